@@ -1,4 +1,4 @@
-# The image that you built from the Containerfile, with its tag. Required.
+# The image that you built with `cargo xtask image`, with its tag. Required.
 image: ""
 imagePullSecrets: []
 
@@ -9,9 +9,14 @@ cluster:
   metadataServers: []
   # A Secret in the namespace of the release that has the cluster password under the key `password`.
   passwordSecret: cairn-password
+  # A Secret that has the secret of each encryption key under the name of the key. It need not exist.
+  keysSecret: cairn-keys
 
 # Volumes get the tag vm=PREFIX/NAMESPACE/POD. Give each Kubernetes cluster its own prefix.
 tagPrefix: k8s
+
+# The directory of the cluster's file system in which ReadWriteMany file systems are created.
+filesDir: /kubernetes
 
 # Needs the snapshot controller and its custom resource definitions.
 snapshots: false
@@ -24,7 +29,7 @@ storageClass:
   # ext4 or xfs.
   fsType: ext4
   mountOptions: []
-  # The settings of `cairn volume set`, such as `replicas: "3:2"` or `template: gold`.
+  # The settings of `cairn volume set`, such as `replicas: "3:2"` or `template: gold`, and `encryption: KEY`.
   parameters: {}
 
 controller:
@@ -37,6 +42,25 @@ node:
   nodeSelector: {}
   tolerations:
     - operator: Exists
+  # Whether an upgrade restarts the `devices` pods: RollingUpdate or OnDelete. The default is RollingUpdate if Helm can
+  # see that no pod of release 0.2 is left, whose restart would fail its volumes.
+  devicesUpdate: ""
+
+resources:
+  controller:
+    requests: {cpu: 10m, memory: 64Mi}
+  node:
+    requests: {cpu: 10m, memory: 32Mi}
+  # All block I/O of a node goes through this container. A limit would stall it, or have it killed.
+  devices:
+    requests: {cpu: 100m, memory: 256Mi}
+  sidecars:
+    requests: {cpu: 10m, memory: 32Mi}
+
+probes:
+  periodSeconds: 20
+  timeoutSeconds: 15
+  failureThreshold: 6
 
 sidecars:
   provisioner: registry.k8s.io/sig-storage/csi-provisioner:v6.3.0

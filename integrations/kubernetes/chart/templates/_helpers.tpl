@@ -9,6 +9,24 @@ app.kubernetes.io/component: {{ index . 1 }}
 {{ required "image is required" .Values.image | quote }}
 {{- end }}
 
+{{/* Not empty when the `devices` pods are known to be of release 0.3 or later. `helm template` cannot know. */}}
+{{- define "cairn.devicesAreCurrent" -}}
+{{- $versions := list }}
+{{- range (lookup "v1" "Pod" .Release.Namespace "").items }}
+{{- $labels := .metadata.labels | default dict }}
+{{- if and (eq (get $labels "app.kubernetes.io/instance") $.Release.Name) (eq (get $labels "app.kubernetes.io/component") "devices") }}
+{{- $versions = append $versions (get $labels "app.kubernetes.io/version") }}
+{{- end }}
+{{- end }}
+{{- if and $versions (not (has "" $versions)) }}yes{{ end }}
+{{- end }}
+
+{{/* A probe. The argument is a list of the root context and the options of `cairn csi probe`. */}}
+{{- define "cairn.probe" -}}
+{{- $command := concat (list "/usr/bin/cairn" "csi" "probe") (rest .) }}
+{{- merge (dict "exec" (dict "command" $command)) ((first .).Values.probes | default (dict "timeoutSeconds" 15)) | toJson }}
+{{- end }}
+
 {{/* The init container that turns the password into the cluster key, in the volume `config`. */}}
 {{- define "cairn.authorize" -}}
 - name: authorize
@@ -19,6 +37,7 @@ app.kubernetes.io/component: {{ index . 1 }}
     - --password-file=/secret/password
     - -b
     - {{ join "," .Values.cluster.metadataServers | required "cluster.metadataServers is required" | quote }}
+  resources: {{ toJson (.Values.resources).sidecars }}
   volumeMounts:
     - {name: config, mountPath: /etc/cairn}
     - {name: password, mountPath: /secret, readOnly: true}

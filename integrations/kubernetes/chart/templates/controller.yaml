@@ -30,7 +30,17 @@ spec:
       containers:
         - name: controller
           image: {{ include "cairn.image" . }}
-          args: [csi, controller, --socket=/csi/csi.sock]
+          args:
+            - csi
+            - controller
+            - --socket=/csi/csi.sock
+            - {{ printf "--files-dir=%s" (.Values.filesDir | default "/kubernetes") | quote }}
+            {{- if not (include "cairn.devicesAreCurrent" .) }}
+            - --accept-unknown-nodes
+            {{- end }}
+          resources: {{ toJson (.Values.resources).controller }}
+          livenessProbe: {{ include "cairn.probe" (list . "--socket=/csi/csi.sock") }}
+          readinessProbe: {{ include "cairn.probe" (list . "--socket=/csi/csi.sock" "--ready") }}
           volumeMounts:
             - {name: config, mountPath: /etc/cairn}
             - {name: socket, mountPath: /csi}
@@ -38,6 +48,7 @@ spec:
         - name: {{ $name }}
           image: {{ index $.Values.sidecars $name | quote }}
           args: {{ concat (list "--csi-address=/csi/csi.sock" "--leader-election" "--timeout=2m") $arguments | toJson }}
+          resources: {{ toJson ($.Values.resources).sidecars }}
           # Only root can connect to the socket.
           securityContext: {runAsUser: 0}
           volumeMounts:

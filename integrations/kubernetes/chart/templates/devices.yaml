@@ -4,26 +4,48 @@ metadata:
   name: {{ .Release.Name }}-devices
   labels: {{- include "cairn.labels" (list . "devices") | nindent 4 }}
 spec:
-  # All I/O of a node goes through this pod. Drain the node before you delete it.
-  updateStrategy: {type: OnDelete}
+  {{- $default := include "cairn.devicesAreCurrent" . | empty | ternary "OnDelete" "RollingUpdate" }}
+  # The block volumes of a node stall while its pod restarts.
+  updateStrategy: {type: {{ .Values.node.devicesUpdate | default $default }}}
   selector:
     matchLabels: {{- include "cairn.labels" (list . "devices") | nindent 6 }}
   template:
     metadata:
       labels: {{- include "cairn.labels" (list . "devices") | nindent 8 }}
+        app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
     spec:
       {{- include "cairn.nodePod" . | nindent 6 }}
       # Older kernels offer NBD's netlink interface only in the host's network namespace.
       hostNetwork: true
+      # The mounts of file volumes outlive this pod, so they need the host's process ids and control groups.
+      hostPID: true
       initContainers: {{- include "cairn.authorize" . | nindent 8 }}
       containers:
         - name: devices
           {{- include "cairn.nodeContainer" . | nindent 10 }}
-          args: [csi, devices, --node-name=$(NODE_NAME), {{ printf "--tag-prefix=%v" .Values.tagPrefix | quote }}]
+          args:
+            - csi
+            - devices
+            - --node-name=$(NODE_NAME)
+            - {{ printf "--tag-prefix=%v" .Values.tagPrefix | quote }}
+            - --keys-dir=/keys
+            - --cgroups=/cgroups
+          resources: {{ toJson (.Values.resources).devices }}
+          livenessProbe: {{ include "cairn.probe" (list . "--state-dir=/run/cairn-csi") }}
+          readinessProbe: {{ include "cairn.probe" (list . "--state-dir=/run/cairn-csi") }}
           volumeMounts:
             - {name: config, mountPath: /etc/cairn}
-            - {name: state, mountPath: /run/cairn-csi}
+            - {name: state, mountPath: /run/cairn-csi, mountPropagation: Bidirectional}
             - {name: dev, mountPath: /dev}
+            - {name: cgroups, mountPath: /cgroups}
+            - {name: keys, mountPath: /keys, readOnly: true}
       volumes:
+        - name: cgroups
+          hostPath: {path: /sys/fs/cgroup, type: Directory}
+        - name: keys
+          secret:
+            secretName: {{ .Values.cluster.keysSecret | default "cairn-keys" | quote }}
+            optional: true
+            defaultMode: 256
         {{- include "cairn.nodeVolumes" . | nindent 8 }}
         {{- include "cairn.authorizeVolumes" (list . "devices") | nindent 8 }}

@@ -16,9 +16,12 @@ spec:
         - name: node
           {{- include "cairn.nodeContainer" . | nindent 10 }}
           args: [csi, node, --socket=/csi/csi.sock, --node-name=$(NODE_NAME)]
+          resources: {{ toJson (.Values.resources).node }}
+          livenessProbe: {{ include "cairn.probe" (list . "--socket=/csi/csi.sock") }}
+          readinessProbe: {{ include "cairn.probe" (list . "--socket=/csi/csi.sock" "--ready") }}
           volumeMounts:
             - {name: socket, mountPath: /csi}
-            - {name: state, mountPath: /run/cairn-csi}
+            - {name: state, mountPath: /run/cairn-csi, mountPropagation: HostToContainer}
             - {name: dev, mountPath: /dev}
             - {name: kubelet, mountPath: {{ $kubelet | quote }}, mountPropagation: Bidirectional}
         - name: registrar
@@ -26,6 +29,7 @@ spec:
           args:
             - --csi-address=/csi/csi.sock
             - {{ printf "--kubelet-registration-path=%s/plugins/csi.cairn/csi.sock" $kubelet | quote }}
+          resources: {{ toJson (.Values.resources).sidecars }}
           # With SELinux, only a privileged container can reach the socket of another one.
           securityContext: {privileged: true, runAsUser: 0}
           volumeMounts:

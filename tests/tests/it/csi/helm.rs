@@ -8,26 +8,26 @@ use cairn_tests::process::Outcome;
 use serde_json::{Value, json};
 use std::fs;
 
-/// etcd and kube-apiserver on loopback.
-struct ApiServer {
+/// etcd and kube-apiserver on an address of this machine.
+pub(super) struct ApiServer {
     _processes: [Daemon; 2],
     dir: PathBuf,
 }
 
-fn words(program: &str, dir: &Path, line: &str) -> Command {
+pub(super) fn words(program: &str, dir: &Path, line: &str) -> Command {
     let mut command = Command::new(program);
     command.args(line.split_whitespace()).current_dir(dir).env("HOME", dir);
     command
 }
 
 /// Runs `kubectl` or `helm` against the server in `dir`.
-fn client(dir: &Path, program: &str, line: &str, input: &str) -> Outcome {
+pub(super) fn client(dir: &Path, program: &str, line: &str, input: &str) -> Outcome {
     let mut command = words(program, dir, &format!("--kubeconfig kubeconfig --namespace cairn {line}"));
     process::run_with_input(&mut command, input, HANGS)
 }
 
 impl ApiServer {
-    fn start(dir: &Path) -> Self {
+    pub(super) fn start(dir: &Path, address: &str) -> Self {
         let [store, peer] = [reserve_port(), reserve_port()].map(|port| format!("http://127.0.0.1:{port}"));
         let etcd = format!(
             "--data-dir etcd --listen-client-urls {store} --advertise-client-urls {store} --listen-peer-urls {peer} \
@@ -38,14 +38,14 @@ impl ApiServer {
         fs::write(dir.join("tokens"), "test-token,admin,1,system:masters\n").expect("write the tokens");
         let port = reserve_port();
         let server = format!(
-            "--etcd-servers {store} --bind-address 127.0.0.1 --advertise-address 127.0.0.1 --secure-port {port} \
+            "--etcd-servers {store} --bind-address {address} --advertise-address {address} --secure-port {port} \
              --endpoint-reconciler-type none --cert-dir certs --token-auth-file tokens --authorization-mode RBAC \
              --allow-privileged --service-cluster-ip-range 10.96.0.0/24 --service-account-issuer https://127.0.0.1 \
              --service-account-key-file accounts.key --service-account-signing-key-file accounts.key"
         );
         let mut server = Daemon::start(&mut words("kube-apiserver", dir, &server), dir.join("apiserver.log"));
         let cluster =
-            json!({"server": format!("https://127.0.0.1:{port}"), "certificate-authority": "certs/apiserver.crt"});
+            json!({"server": format!("https://{address}:{port}"), "certificate-authority": "certs/apiserver.crt"});
         let config = json!({
             "apiVersion": "v1", "kind": "Config", "current-context": "test",
             "clusters": [{"name": "test", "cluster": cluster}],
@@ -53,16 +53,16 @@ impl ApiServer {
             "contexts": [{"name": "test", "context": {"cluster": "test", "user": "test"}}],
         });
         fs::write(dir.join("kubeconfig"), config.to_string()).expect("write the kubeconfig");
-        server.wait_until("the API server listens", || std::net::TcpStream::connect(("127.0.0.1", port)).is_ok());
+        server.wait_until("the API server listens", || std::net::TcpStream::connect((address, port)).is_ok());
         server.wait_until("the API server is ready", || client(dir, "kubectl", "get --raw /readyz", "").code == 0);
         Self { _processes: [server, etcd], dir: dir.to_owned() }
     }
 
-    fn kubectl(&self, line: &str, input: &str) -> String {
+    pub(super) fn kubectl(&self, line: &str, input: &str) -> String {
         client(&self.dir, "kubectl", line, input).must_succeed(line)
     }
 
-    fn get(&self, what: &str) -> Value {
+    pub(super) fn get(&self, what: &str) -> Value {
         serde_json::from_str(&self.kubectl(&format!("get {what} -o json"), "")).expect("JSON")
     }
 
@@ -92,8 +92,31 @@ fn check_arguments(workloads: &Value) -> usize {
     for container in &ours {
         let arguments = container["args"].as_array().expect("arguments").iter().map(|it| it.as_str().expect("text"));
         process::run(Command::new(process::binary()).args(arguments).arg("--help"), HANGS).must_succeed("cairn");
+        assert!(container["resources"]["requests"]["memory"].is_string(), "{container}");
+        for probe in ["livenessProbe", "readinessProbe"].iter().filter(|_| container["name"] != "authorize") {
+            let command = container[probe]["exec"]["command"].as_array().expect("a probe");
+            let arguments = command[1..].iter().map(|it| it.as_str().expect("text"));
+            process::run(Command::new(process::binary()).args(arguments).arg("--help"), HANGS).must_succeed(probe);
+        }
     }
     ours.len()
+}
+
+/// A device service of release 0.2 fails its volumes when it restarts, and does not announce its node.
+fn check_update_strategy(server: &ApiServer, upgrade: impl Fn()) {
+    server.kubectl("create serviceaccount default", "");
+    let devices = "app.kubernetes.io/instance=cairn,app.kubernetes.io/component=devices";
+    for (pod, version, strategy) in
+        [("new", ",app.kubernetes.io/version=0.3.0", "RollingUpdate"), ("old", "", "OnDelete")]
+    {
+        server.kubectl(&format!("run {pod} --image cairn:test --labels {devices}{version}"), "");
+        upgrade();
+        assert_eq!(server.get("daemonset cairn-devices")["spec"]["updateStrategy"]["type"], strategy);
+        assert_eq!(
+            server.get("deployment cairn-controller")["spec"].to_string().contains("unknown-nodes"),
+            pod == "old"
+        );
+    }
 }
 
 #[test]
@@ -102,7 +125,7 @@ fn helm_installs_upgrades_and_removes_the_chart() {
     needs!("helm", "kubectl", "kube-apiserver", "etcd", "openssl");
     let (scratch, root) = (scratch(), Path::new(env!("CARGO_MANIFEST_DIR")).join(".."));
     std::os::unix::fs::symlink(root.join("integrations/kubernetes/chart"), scratch.path().join("chart")).expect("link");
-    let server = ApiServer::start(scratch.path());
+    let server = ApiServer::start(scratch.path(), "127.0.0.1");
     let helm = |line: &str| client(scratch.path(), "helm", line, "");
     server.kubectl("create namespace cairn", "");
     helm("install cairn ./chart").must_fail("no values", 1, "is required");
@@ -126,9 +149,14 @@ fn helm_installs_upgrades_and_removes_the_chart() {
     server.define_snapshot_classes();
     helm("upgrade cairn ./chart --reuse-values --set snapshots=true").must_succeed("upgrade");
     assert_eq!(server.get("volumesnapshotclass cairn")["driver"], cairn_csi::DRIVER_NAME);
+    check_update_strategy(&server, || drop(helm("upgrade cairn ./chart --reuse-values").must_succeed("upgrade")));
     let guide = fs::read_to_string(root.join("docs/guide/kubernetes.md")).expect("read the guide");
     let example = guide.split("```yaml\n").nth(1).and_then(|rest| rest.split("```").next()).expect("an example");
-    server.kubectl("apply -f -", example);
+    let has_attributes =
+        server.kubectl("api-resources --api-group storage.k8s.io", "").contains("VolumeAttributesClass");
+    let objects =
+        example.split("---\n").filter(|object| has_attributes || !object.contains("kind: VolumeAttributesClass"));
+    objects.for_each(|object| drop(server.kubectl("apply -f -", object)));
     helm("uninstall cairn").must_succeed("uninstall");
     assert_eq!(server.get("daemonsets,deployments,csidrivers,storageclasses")["items"], json!([]));
 }
