@@ -8,6 +8,7 @@ use cairn_csi::proto::access_mode::MULTI_NODE_MULTI_WRITER;
 use cairn_tests::cluster::Cluster;
 use std::fs;
 use std::io::{ErrorKind, Write};
+use std::os::unix::fs::MetadataExt;
 
 /// The two processes of a node, and a pod. Dropping it ends the mounts that a failed test has left.
 struct Worker {
@@ -78,6 +79,7 @@ fn two_nodes_share_a_directory_within_its_quota_while_the_driver_restarts() {
         worker.pod.start(&worker.node);
         assert_eq!(worker.quota(), (8 * MIB, 100));
     }
+    assert_eq!(fs::metadata(one.dir.join("mounts")).expect("stat").mode() & 0o077, 0, "only root reaches the mounts");
     let flags = rustix::fs::statvfs(&two.pod.target).expect("statvfs").f_flag;
     assert!(flags.contains(rustix::fs::StatVfsMountFlags::NOEXEC), "the mount options of the class apply");
     let open = |pod: &Pod| File::options().create(true).append(true).open(pod.target.join("log")).expect("open");

@@ -122,7 +122,13 @@ impl Controller {
         let quota = QuotaChange { quota_bytes: Some(size), quota_files: wanted.quota_files };
         quotas::check(&self.local, quota).await?;
         // Every user of a pod may write to its volume. Those of other mounts do not get that far.
-        let parent = InodeId(self.find_or_make(&self.settings.files_dir, "0700").await?.inode);
+        let Directory { path: above, inode, mode, .. } = self.find_or_make(&self.settings.files_dir, "0700").await?;
+        if !mode.ends_with('0') {
+            let text =
+                format!("{above} has the mode {mode}, so all users could reach the volume; run `chmod o=` on it");
+            return Err(Error::refused(text));
+        }
+        let parent = InodeId(inode);
         self.check_placement(parent, &wanted.change).await?;
         let inherited = config::pairs(&self.local.client, MdsRequest::AttributesGet { inode: parent }).await?;
         let inherited_key = inherited.into_iter().find(|(name, _)| name == "encryption").map(|(_, key)| key);

@@ -27,7 +27,15 @@ impl Keys {
         let files = self.secrets_dir.iter().flat_map(std::fs::read_dir).flatten().flatten();
         // Kubernetes keeps its own entries under names that start with a dot.
         let named = files.map(|file| (file.file_name().to_string_lossy().into_owned(), file.path()));
-        for (name, path) in named.filter(|(name, _)| !name.starts_with('.')).collect::<Vec<_>>() {
+        let named: BTreeMap<String, PathBuf> = named.filter(|(name, _)| !name.starts_with('.')).collect();
+        // A key that has left the directory is withdrawn from this node.
+        for copy in std::fs::read_dir(&self.copies_dir).into_iter().flatten().flatten() {
+            let is_gone = |dir: &PathBuf| dir.is_dir() && matches!(dir.join(copy.file_name()).try_exists(), Ok(false));
+            if self.secrets_dir.as_ref().is_some_and(is_gone) {
+                std::fs::remove_file(copy.path()).map_err(Error::io(format!("remove {}", copy.path().display())))?;
+            }
+        }
+        for (name, path) in named {
             let outcome = self.load(local, &name, path).await.map_err(|error| error.to_string());
             match &outcome {
                 _ if self.outcomes.get(&name) == Some(&outcome) => {}

@@ -4,6 +4,7 @@ use crate::{Error, Result, names};
 use nix::mount::{MntFlags, umount2};
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, ErrorKind};
+use std::os::unix::fs::DirBuilderExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -43,7 +44,9 @@ impl Mounter {
         if has_failed(point) {
             unmount(point)?;
         }
-        fs::create_dir_all(point).map_err(Error::io(format!("create {}", point.display())))?;
+        // Every user may write to the mount, and it shows on the host. So only root may reach it there.
+        let created = fs::DirBuilder::new().recursive(true).mode(0o700).create(point);
+        created.map_err(Error::io(format!("create {}", point.display())))?;
         if rustix::fs::statfs(point).is_ok_and(|known| known.f_type == libc::FUSE_SUPER_MAGIC) {
             return Ok(());
         }

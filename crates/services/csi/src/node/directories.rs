@@ -29,7 +29,8 @@ impl Node {
             let text = format!("the mount on {} has not reached this pod; its parent must be shared", point.display());
             return Err(Error::new(Code::Internal, text));
         };
-        let read_only = read_only || capability.is_read_only() || staged.read_only;
+        let has_option = capability.mount.iter().flat_map(|mount| &mount.mount_flags).any(|flag| flag == "ro");
+        let read_only = read_only || capability.is_read_only() || staged.read_only || has_option;
         if has_failed(target) {
             mounts::unmount(target)?;
         }
