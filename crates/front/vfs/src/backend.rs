@@ -105,7 +105,7 @@ pub trait Volume {
         false
     }
 
-    /// Gives an encrypted file that is empty or packed its layers, so that it can be written. Tells whether it has them.
+    /// Gives an encrypted file that is empty or packed its layers, so that it can be written. True when it has them.
     fn take_layers(&self, done: Box<dyn FnOnce(bool)>) {
         done(false);
     }
