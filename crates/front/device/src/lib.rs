@@ -4,8 +4,7 @@
 //! [`state`] keeps what the processes of a host must know about it.
 //!
 //! Invariants:
-//! - A kernel device outlives its server: requests wait, and those in flight are repeated. Those of a device from
-//!   [`Server::start_failing`] fail instead.
+//! - A kernel device outlives its server: requests wait, and those in flight are repeated.
 //! - A kernel device is taken over or removed only if it carries the id of the attachment. Numbers are reused.
 //! - No call that may wait for the device's own requests runs on the thread that serves them.
 
@@ -117,16 +116,6 @@ impl Driver {
     }
 }
 
-/// Which kernel device a server gets.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Start {
-    /// A new one, whose requests wait while it has no server.
-    Waiting,
-    /// A new one, whose requests fail then.
-    Failing,
-    Existing(u32),
-}
-
 /// The server of one kernel device. It needs a `tokio::task::LocalSet`.
 pub struct Server {
     driver: Driver,
@@ -147,34 +136,19 @@ impl Server {
         device: Rc<dyn BlockDevice>,
         dir: &'a Path,
     ) -> LocalBoxFuture<'a, io::Result<Self>> {
-        Box::pin(Self::start_as(driver, id, existing.map_or(Start::Waiting, Start::Existing), device, dir))
-    }
-
-    /// Serves `device` as a new kernel device that no server takes over. After this one has ended, the device keeps its
-    /// name and fails all requests; see [`abandon`]. It has the driver of [`Driver::choose`], or NBD if that fails.
-    ///
-    /// # Errors
-    /// Those of the kernel.
-    pub async fn start_failing(id: &str, device: Rc<dyn BlockDevice>, dir: &Path) -> io::Result<Self> {
-        if off_thread(|| Driver::choose(None)).await? == Driver::Ublk {
-            match Self::start_as(Driver::Ublk, id, Start::Failing, Rc::clone(&device), dir).await {
-                Err(error) => tracing::warn!("{id} gets an NBD device: {error}"),
-                started => return started,
-            }
-        }
-        Self::start_as(off_thread(|| Driver::choose(Some(Driver::Nbd))).await?, id, Start::Failing, device, dir).await
+        Box::pin(Self::start_as(driver, id, existing, device, dir))
     }
 
     async fn start_as(
         driver: Driver,
         id: &str,
-        start: Start,
+        existing: Option<u32>,
         device: Rc<dyn BlockDevice>,
         dir: &Path,
     ) -> io::Result<Self> {
         let (index, task) = match driver {
-            Driver::Ublk => ublk::start(id, start, device).await?,
-            Driver::Nbd => nbd::start(id, start, device, dir).await?,
+            Driver::Ublk => ublk::start(id, existing, device).await?,
+            Driver::Nbd => nbd::start(id, existing, device, dir).await?,
         };
         Ok(Self { driver, id: id.to_owned(), index, task })
     }

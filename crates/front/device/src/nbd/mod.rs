@@ -2,7 +2,7 @@
 
 mod netlink;
 
-use crate::{Driver, Start, failed, off_thread};
+use crate::{Driver, failed, off_thread};
 use cairn_env::block::BlockDevice;
 use cairn_nbd::{ExportOptions, Exports, NbdServer, Notice, ServerConfig};
 use netlink::{Attributes, Family};
@@ -53,11 +53,11 @@ fn owner(index: u32) -> Option<String> {
     Some(backend.strip_prefix(BACKEND)?.strip_suffix('\n')?.to_owned())
 }
 
-/// Ends the requests that were sent to a server from [`crate::Server::start_failing`] which is gone. `is_gone` is asked
-/// with the id of each attachment.
+/// Ends the requests of devices that no server will take over, such as those of the CSI driver of release 0.2.
+/// `is_gone` is asked with the id of each attachment.
 ///
-/// ublk fails them by itself. NBD fails only new requests, and the others would wait forever without a timeout. A
-/// disconnect would end them too, but would free the device's name while it is mounted.
+/// They would wait forever without a timeout. A disconnect would end them too, but would free the device's name while
+/// it is mounted.
 pub fn abandon(is_gone: impl Fn(&str) -> bool) {
     for index in Driver::Nbd.indexes() {
         let Some(id) = owner(index).filter(|id| is_gone(id)) else { continue };
@@ -101,7 +101,7 @@ fn scan_partitions(index: u32) {
 
 pub(crate) async fn start(
     id: &str,
-    start: Start,
+    existing: Option<u32>,
     device: Rc<dyn BlockDevice>,
     dir: &Path,
 ) -> io::Result<(u32, JoinHandle<io::Error>)> {
@@ -127,17 +127,17 @@ pub(crate) async fn start(
         io::Error::other(format!("the kernel's NBD connection ended: {}", ending.unwrap_or_default()))
     });
     let id = id.to_owned();
-    let index = off_thread(move || connect(stream, &id, start)).await.map_err(failed("connect the NBD device"))?;
+    let index = off_thread(move || connect(stream, &id, existing)).await.map_err(failed("connect the NBD device"))?;
     Ok((index, task))
 }
 
 /// Negotiates the export, and hands the socket to the kernel. Returns the number of the device.
-fn connect(mut stream: UnixStream, id: &str, start: Start) -> io::Result<u32> {
+fn connect(mut stream: UnixStream, id: &str, existing: Option<u32>) -> io::Result<u32> {
     let (size, flags) = negotiate(&mut stream, EXPORT)?;
     let socket = Attributes::default().u32(SOCK_FD, stream.as_raw_fd() as u32);
     let attributes = identify(id).nested(ATTR_SOCKETS, &Attributes::default().nested(SOCK_ITEM, &socket));
     let mut family = Family::open(FAMILY)?;
-    if let Start::Existing(index) = start {
+    if let Some(index) = existing {
         return family.call(CMD_RECONFIGURE, &attributes.u32(ATTR_INDEX, index)).map(|_| index);
     }
     // With one connection and no timeout, the kernel waits out a stall of any length.
@@ -146,7 +146,7 @@ fn connect(mut stream: UnixStream, id: &str, start: Start) -> io::Result<u32> {
         .u64(ATTR_BLOCK_SIZE_BYTES, SECTOR_SIZE)
         .u64(ATTR_SERVER_FLAGS, flags.into())
         .u64(ATTR_TIMEOUT, 0)
-        .u64(ATTR_DEAD_CONN_TIMEOUT, if start == Start::Waiting { RECONNECT_WAIT_SECONDS } else { 0 });
+        .u64(ATTR_DEAD_CONN_TIMEOUT, RECONNECT_WAIT_SECONDS);
     let indexes = INDEXES.lock();
     let index = u32::from_ne_bytes(family.call(CMD_CONNECT, &attributes)?.get(ATTR_INDEX)?);
     if !owns(index, id) {
@@ -154,9 +154,6 @@ fn connect(mut stream: UnixStream, id: &str, start: Start) -> io::Result<u32> {
         return Err(io::Error::other("the kernel keeps no backend identifier; Linux 5.14 or later is needed"));
     }
     drop(indexes);
-    if start == Start::Failing {
-        return Ok(index);
-    }
     // Unlike `ATTR_TIMEOUT`, this does not make the kernel close a connection that stalls.
     let timer = format!("/sys/block/nbd{index}/queue/io_timeout");
     if let Err(error) = std::fs::write(&timer, REQUEST_TIMER_MS.to_string()) {

@@ -3,7 +3,7 @@
 mod control;
 mod queue;
 
-use crate::{Start, failed, off_thread};
+use crate::{failed, off_thread};
 use cairn_env::block::BlockDevice;
 use control::{Control, Info};
 use queue::Queue;
@@ -22,7 +22,6 @@ const F_USER_RECOVERY: u64 = 1 << 3;
 const F_USER_RECOVERY_REISSUE: u64 = 1 << 4;
 const F_CMD_IOCTL_ENCODE: u64 = 1 << 6;
 const F_USER_COPY: u64 = 1 << 7;
-const F_USER_RECOVERY_FAIL_IO: u64 = 1 << 9;
 const F_UPDATE_SIZE: u64 = 1 << 10;
 const REQUIRED: u64 = F_USER_RECOVERY | F_USER_RECOVERY_REISSUE | F_CMD_IOCTL_ENCODE | F_USER_COPY;
 
@@ -70,24 +69,17 @@ pub(crate) fn resize(index: u32, size: u64) -> io::Result<()> {
 
 pub(crate) async fn start(
     id: &str,
-    start: Start,
+    existing: Option<u32>,
     device: Rc<dyn BlockDevice>,
 ) -> io::Result<(u32, JoinHandle<io::Error>)> {
     let mut control = Control::open()?;
-    if let Start::Existing(index) = start {
+    if let Some(index) = existing {
         begin_recovery(&mut control, index).await.map_err(failed("begin the recovery of the ublk device"))?;
         let task = Queue::start(index, device)?;
         off_thread(move || Control::open()?.end_recovery(index)).await.map_err(failed("recover the ublk device"))?;
         return Ok((index, task));
     }
-    let features = control.features()?;
-    let mut flags = REQUIRED | (features & F_UPDATE_SIZE);
-    if start == Start::Failing {
-        flags = (flags & !F_USER_RECOVERY_REISSUE) | F_USER_RECOVERY_FAIL_IO;
-    }
-    if flags & !features != 0 {
-        return Err(io::Error::other("such a ublk device needs Linux 6.13 or later"));
-    }
+    let flags = REQUIRED | (control.features()? & F_UPDATE_SIZE);
     let index = control.add(Info::new(flags, mark(id))).map_err(failed("add a ublk device"))?;
     let started = async {
         control.set_parameters(index, device.size() / SECTOR_SIZE, device.read_only())?;
