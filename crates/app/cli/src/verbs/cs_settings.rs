@@ -19,7 +19,7 @@ pub struct SetArgs {
     #[arg(long, value_name = "SIZE", value_parser = crate::size)]
     memory: Option<u64>,
     /// Days within which all replicas are scrubbed, 1 to 365. Default: 30.
-    #[arg(long, value_name = "DAYS")]
+    #[arg(long, value_name = "DAYS", value_parser = days)]
     scrub_days: Option<u32>,
     /// Returns the settings that are not given to their defaults.
     #[arg(long)]
@@ -33,8 +33,19 @@ pub struct GrowArgs {
     #[arg(short = 'r', value_name = "DIR")]
     repository: PathBuf,
     /// New size of the store. Default, and the most: 90 % of its present size and the free space together.
-    #[arg(long, value_parser = crate::size)]
+    #[arg(long, value_parser = new_size)]
     size: Option<u64>,
+}
+
+fn days(text: &str) -> Result<u32, &'static str> {
+    text.strip_suffix('d').unwrap_or(text).parse().map_err(|_| "give a whole number of days, such as 14")
+}
+
+fn new_size(text: &str) -> Result<u64, String> {
+    if text.trim_start().starts_with('+') {
+        return Err("give the new size of the store, not the difference".to_owned());
+    }
+    crate::size(text)
 }
 
 /// Runs `cs set`.
@@ -44,6 +55,9 @@ pub fn set(context: &Context, args: &SetArgs) -> Result<()> {
     let old = if args.reset { Settings::default() } else { Settings::read(dir)? };
     let new =
         Settings { memory_bytes: args.memory.or(old.memory_bytes), scrub_days: args.scrub_days.or(old.scrub_days) };
+    if args.memory.is_some_and(|memory| (1..memory).contains(&host_memory())) {
+        return Err(usage(format!("--memory exceeds the {} of this host", format_size(host_memory()))));
+    }
     if new != old || args.reset {
         new.write(dir).map_err(|error| match error {
             SettingsError::File(error) => error.into(),
@@ -70,4 +84,17 @@ pub fn grow(args: &GrowArgs) -> Result<()> {
         format_size(new)
     );
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn days_may_have_their_unit_and_a_size_is_no_difference() {
+        assert_eq!([days("14"), days("14d")], [Ok(14), Ok(14)]);
+        assert!(days("1.5").unwrap_err().contains("whole number"));
+        assert_eq!(new_size("1G"), Ok(1 << 30));
+        assert!(new_size("+1G").unwrap_err().contains("not the difference"));
+    }
 }
