@@ -93,13 +93,24 @@ fn a_drain_is_a_job_that_can_be_called_off() {
 #[test]
 fn the_drain_of_a_dead_server_shows_its_progress() {
     let mut cluster = cluster(5, 100, Level::MOVE_JOBS);
-    let pairs = vec![("mds.wd.rebuilds_per_cs".into(), "1".into())];
+    let pairs = vec![("mds.wd.rebuilds_per_cs".into(), "1".into()), ("mds.rebalance.gap".into(), "100".into())];
     cluster.world.call(cluster.session, MdsRequest::ConfigSet { pairs }).unwrap();
+    cluster.run(30);
     let cs = *cluster.servers.keys().next().unwrap();
     let held = cluster.servers[&cs].copies.len() as u64;
     cluster.silence(cs, CsState::Inactive);
     cluster.world.call(cluster.session, MdsRequest::CsRemove { cs, force: false, cancel: false }).unwrap();
-    assert_eq!(watch(&mut cluster, MoveKind::Drain(cs)).total, held * MIB);
+    let after_a_second = |cluster: &mut Cluster| {
+        cluster.run(1);
+        moves(cluster, false).into_iter().find(|job| job.kind == MoveKind::Drain(cs)).unwrap()
+    };
+    let seen: Vec<MoveInfo> = (0..200).map(|_| after_a_second(&mut cluster)).collect();
+    assert!(seen.is_sorted_by_key(|job| job.done) && seen.iter().all(|job| job.total == held * MIB), "{seen:?}");
+    assert!(seen.iter().any(|job| job.done > 0 && job.done < job.total && job.seconds_left.is_some()), "{seen:?}");
+    // It still has its old replicas, which only it can delete.
+    assert_eq!((seen[199].done, seen[199].state), (held * MIB, JobState::Running));
+    cluster.servers.get_mut(&cs).unwrap().up = true;
+    assert!((0..200).any(|_| after_a_second(&mut cluster).state == JobState::Done));
 }
 
 #[test]
