@@ -156,6 +156,8 @@ fn in_the_guest(servers: &str) {
             devices = start("devices");
         };
         interrupt(pid, || write(&format!("during {signal}")), restart).expect("the write only waits");
+        // It may still be in the page cache, which the fence below discards.
+        File::open(pod.target.join(format!("before {signal}"))).and_then(|file| file.sync_all()).expect("fsync");
         assert!(!is_abnormal(&node));
     }
 
