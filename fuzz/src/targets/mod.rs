@@ -5,6 +5,7 @@ use crate::Target;
 mod arguments;
 mod auth;
 mod backup;
+mod backup_index;
 mod bridge;
 mod client_core;
 mod cluster_files;
@@ -79,5 +80,6 @@ pub static TARGETS: &[Target] = &[
     backup::TARGET,
     snapshot_stream::TARGET,
     pack_record::TARGET,
+    backup_index::TARGET,
     metric_report::TARGET,
 ];

@@ -115,6 +115,12 @@ async fn groups(local: &Local, store: &Store, policies: &[PolicyInfo], name: &st
     Ok(groups.into_values().collect())
 }
 
+/// The volumes that a policy selects if no other competes with it, in the groups that are cut at one instant.
+pub async fn select(local: &Local, policy: &Policy) -> Result<Vec<Vec<VolumeInfo>>> {
+    let store = Handle::attach(&local.client, &local.cluster).store();
+    groups(local, &store, &[PolicyInfo::new(policy.clone(), None)], &policy.name).await
+}
+
 /// Counts the existing snapshots that a policy would delete if it had these settings: those of its volumes, and their
 /// copies on a tier. Copies in a peer are not counted.
 pub async fn count_expired(local: &Local, policy: &Policy) -> Result<u64> {
@@ -196,8 +202,8 @@ fn full_name(snapshot: &SnapshotInfo) -> String {
     format!("{}@{}", snapshot.volume_name, snapshot.label.name)
 }
 
-/// The time in the name of a policy's snapshot.
-fn time_of(name: &str) -> Option<u64> {
+/// The time at the end of a name: the inverse of [`stamp`].
+pub fn time_of(name: &str) -> Option<u64> {
     let time = name.rsplit('-').next()?;
     let part = |range: std::ops::Range<usize>| time.get(range);
     let text = format!("{}-{}-{}:{}:{}", part(0..4)?, part(4..6)?, part(6..11)?, part(11..13)?, time.get(13..)?);

@@ -7,6 +7,7 @@
 pub mod access;
 pub mod attachments;
 pub mod audit;
+pub mod backup_jobs;
 pub mod clients;
 pub mod cluster;
 pub mod config;
