@@ -2,6 +2,7 @@
 
 pub(crate) mod alerts;
 mod attachments;
+mod backups;
 mod cluster;
 mod config;
 mod directories;
@@ -59,6 +60,7 @@ fn api() -> OpenApiRouter<App> {
         nodes::routes(),
         attachments::routes(),
         policies::routes(),
+        backups::routes(),
         peers::routes(),
         replication::routes(),
         mirrors::routes(),
