@@ -218,6 +218,26 @@ const steps = {
     await shell("cairn s3 bucket delete scans --yes");
   },
 
+  async "a volume is backed up, restored, verified and put on a schedule"() {
+    const place = `${(await shell("echo $CAIRN_QUICKSTART_DIR")).trim()}/backups`;
+    await shell("cairn volume create saved 4M --tag nightly");
+    await visit(page, "Data protection", "Backups");
+    await act(page, "Add target", { Name: "nas", Place: place });
+    await act(page, "Back up", { Volumes: "saved" });
+    await shell("cairn job wait");
+    const [{ id }] = JSON.parse(await shell("cairn -o json backup list"));
+    await act(page, `Restore ${id}`, { Name: "returned" });
+    await act(page, `Verify ${id}`);
+    await shell("cairn job wait && cairn volume delete returned -y");
+    await act(page, `Delete ${id}`);
+    await act(page, "Create policy", { Name: "nightly", "Volumes with these tags": "nightly" });
+    await button(page, "Run nightly").waitFor();
+    incidents.push(...(await violations(page)));
+    await act(page, "Delete nightly");
+    await shell("cairn job wait");
+    assert.ok(!(await shell("cairn backup list")).includes(id));
+  },
+
   async "the object store gets an encoding"() {
     await visit(page, "Object storage");
     await act(page, "Set redundancy", { "Replicas or encoding": "2+1" });
@@ -350,6 +370,7 @@ const PAGES = [
   ["Object storage", "Buckets"],
   ["Object storage", "S3 users"],
   ["Data protection"],
+  ["Data protection", "Backups"],
   ["Data protection", "Replication"],
   ["Data protection", "Peers"],
   ["Data protection", "Manager and witness"],

@@ -20,6 +20,7 @@ import { Overview } from "../pages/Overview";
 import { Buckets } from "../pages/s3/Buckets";
 import { S3Status } from "../pages/s3/S3Status";
 import { S3Users } from "../pages/s3/S3Users";
+import { Backups } from "../pages/backups/Backups";
 import { GroupPage } from "../pages/protection/Groups";
 import { Manager } from "../pages/protection/Manager";
 import { Peers } from "../pages/protection/Peers";
@@ -58,7 +59,7 @@ export const SECTIONS: Section[][] = [
     },
     { href: "/exports/iscsi", title: "Exports", key: "x", also: ["/exports"] },
     { href: "/s3", title: "Object storage", key: "b" },
-    { href: "/policies", title: "Data protection", key: "p", also: ["/replication", "/peers", "/manager"] },
+    { href: "/policies", title: "Data protection", key: "p", also: ["/backups", "/replication", "/peers", "/manager"] },
     { href: "/clients", title: "Clients", key: "c" },
     { href: "/ha", title: "High availability", key: "r" },
   ],
@@ -109,6 +110,7 @@ export function Routes() {
       <Route path="/s3/buckets" component={Buckets} />
       <Route path="/s3/users" component={S3Users} />
       <Route path="/policies" component={Policies} />
+      <Route path="/backups" component={Backups} />
       <Route path="/replication" component={Replication} />
       <Route path="/replication/:id">{() => <GroupPage id={lastSegment()} />}</Route>
       <Route path="/peers" component={Peers} />
