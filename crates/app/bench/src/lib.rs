@@ -9,7 +9,8 @@
 extern crate cairn_command;
 
 mod awake;
-pub mod baseline;
+pub mod backup;
+mod baseline;
 mod bridge;
 mod clients;
 pub mod cpu;
@@ -49,7 +50,7 @@ use std::time::Duration;
 pub const SERVER_ROLES: [&str; 2] = ["mds", "cs"];
 
 const SUITES: &str = "core, paths, recovery, files, snapshots, encoding, management, overhead, targets, bridge, security, \
-    journal, scale or s3";
+    journal, scale, s3 or backup";
 
 /// Part of a volume that is used.
 const SIZE_DEFAULT: u64 = 1 << 30;
@@ -95,8 +96,9 @@ pub struct BenchArgs {
     #[arg(long, default_value_t = 0)]
     fsync: u32,
     /// Runs a suite: `core` or `paths` (in a temporary quickstart cluster unless a cluster is named), `recovery`,
-    /// `files`, `snapshots`, `encoding`, `management`, `overhead`, `targets`, `bridge`, `security` or `s3` (always in a
-    /// temporary one). `s3` needs `minio` on the PATH. `journal` and `scale` need no cluster, and work in `--raw-dir`.
+    /// `files`, `snapshots`, `encoding`, `management`, `overhead`, `targets`, `bridge`, `security`, `s3` or `backup`
+    /// (always in a temporary one). `s3` needs `minio` on the PATH, and `backup` needs `rclone`. `journal` and `scale`
+    /// need no cluster, and work in `--raw-dir`.
     #[arg(long)]
     suite: Option<String>,
     /// With `--suite management`: percentage of the hosts, volumes and subscribers to use. With `--suite files`: of the
@@ -185,6 +187,7 @@ pub fn run(cluster: &Cluster, args: &BenchArgs) -> Result<()> {
             "overhead" => overhead::run(cluster, args),
             "targets" => targets::run(cluster, args),
             "journal" => journal::run(cluster, args),
+            "backup" => backup::run(cluster, args),
             "bridge" => bridge::run(cluster, args),
             _ => Err(usage(format!("--suite {name}: use {SUITES}"))),
         };
