@@ -93,6 +93,7 @@ const steps = {
     const { size, iops_limit: iops, bandwidth_limit: bandwidth, tags } = await info();
     assert.deepEqual([size, iops, bandwidth, tags], [2 ** 31, 500, 20 * 2 ** 20, { env: "prod" }]);
     const dialog = await open(page, "Roll back to first");
+    await dialog.getByLabel("Keep the current content as a snapshot").uncheck();
     await dialog.getByText("since snapshot first").waitFor();
     await submit(dialog);
     assert.equal((await info()).size, 2 ** 30);
@@ -114,12 +115,51 @@ const steps = {
     await link(page, name).click();
     await loaded(page);
     const dialog = await open(page, "Delete");
+    await dialog.getByLabel("Keep it in the trash").uncheck();
     await dialog.getByText("is lost for good").waitFor();
     assert.ok(await button(dialog, "Delete").isDisabled());
     await dialog.getByRole("textbox").fill(name);
     await button(dialog, "Delete").click();
     await heading(page, "Volumes").waitFor();
     assert.ok(!(await shell("cairn volume list")).includes("100%"));
+    assert.deepEqual(JSON.parse(await shell("cairn -o json volume trash")), []);
+  },
+
+  async "a rollback keeps what it replaces, and a protected snapshot cannot be deleted"() {
+    await shell("cairn volume create mistake 1G && cairn snapshot create mistake old");
+    await visit(page, "Volumes", "mistake");
+    await act(page, "Roll back to old", { "Name of that snapshot": "replaced" });
+    await act(page, "Protect replaced");
+    await row("replaced").getByText("Protected", { exact: true }).waitFor();
+    assert.ok(await button(page, "Delete replaced").isDisabled());
+    assert.ok(await button(page, "Delete").isDisabled());
+    await shell("cairn snapshot unprotect mistake@replaced && cairn snapshot protect mistake@old");
+    await button(page, "Protect replaced").waitFor();
+    await act(page, "Unprotect old");
+    await button(page, "Protect old").waitFor();
+  },
+
+  async "a volume goes to the trash, comes back under another name, and is purged"() {
+    const dialog = await open(page, "Delete");
+    await dialog.getByText("its 2 snapshots can be restored for 7 days").waitFor();
+    assert.equal(await commandOf(dialog), "cairn volume delete mistake --trash");
+    incidents.push(...(await violations(page)));
+    await submit(dialog);
+    await visit(page, "Volumes", "Trash");
+    await row("mistake").getByText("7 days").waitFor();
+    await act(page, "Restore mistake", { Name: "rescued" });
+    await heading(page, "rescued").waitFor();
+    await row("replaced").waitFor();
+
+    await visit(page, "Volumes", "Trash");
+    await page.getByText("The trash is empty").waitFor();
+    await shell("cairn volume delete rescued --trash");
+    await act(page, "Purge rescued", { "Type rescued to confirm": "rescued" });
+    await page.getByText("The trash is empty").waitFor();
+    // The tours of the pages then meet a row.
+    await shell(`cairn volume create '${MARKUP}2' 1G && cairn volume delete '${MARKUP}2' --trash`);
+    await row(`${MARKUP}2`).waitFor();
+    assert.equal(await page.locator("main img").count(), 0);
   },
 
   async "a disabled button says why"() {
@@ -358,6 +398,7 @@ const PAGES = [
   ["Hosts and disks", hostname()],
   ["Volumes"],
   ["Volumes", MARKUP],
+  ["Volumes", "Trash"],
   ["Volumes", "Templates"],
   ["Volumes", "Attachments"],
   ["Volumes", "Directory quotas"],

@@ -31,6 +31,7 @@ import { Settings } from "../pages/Settings";
 import { Attachments } from "../pages/volumes/Attachments";
 import { Quotas } from "../pages/volumes/Quotas";
 import { Templates } from "../pages/volumes/Templates";
+import { Trash } from "../pages/volumes/Trash";
 import { VolumePage } from "../pages/volumes/VolumePage";
 import { Volumes } from "../pages/volumes/Volumes";
 import { Empty, Page, Panel } from "../ui/layout";
@@ -54,7 +55,7 @@ export const SECTIONS: Section[][] = [
       href: "/volumes",
       title: "Volumes",
       key: "v",
-      also: ["/templates", "/attachments", "/quotas"],
+      also: ["/trash", "/templates", "/attachments", "/quotas"],
       audience: "anyone",
     },
     { href: "/exports/iscsi", title: "Exports", key: "x", also: ["/exports"] },
@@ -95,6 +96,7 @@ export function Routes() {
       <Route path="/disks/:id">{({ id }) => <DiskPage id={id} />}</Route>
       <Route path="/volumes" component={Volumes} />
       <Route path="/volumes/:id">{() => <VolumePage id={lastSegment()} />}</Route>
+      <Route path="/trash" component={Trash} />
       <Route path="/templates" component={Templates} />
       <Route path="/attachments" component={Attachments} />
       <Route path="/quotas" component={Quotas} />

@@ -16,7 +16,7 @@ const READING_WORDS: &str = "list info show status stat get get-config serve wai
 const READING_COMMANDS: &str = "agent, alert channel test, backup-metadata, bridge, completions, cs run, \
     csi controller, csi devices, csi node, discover, doctor cs, drives, explain, get-attr, get-event, hwflush-check, \
     key export, list-services, make-report, man-pages, mds run, mgmt, mount, preflight, quickstart, send-diskinfo, \
-    backup fetch-metadata, csi probe, sim, top, usage, view-license";
+    backup fetch-metadata, csi probe, sim, top, usage, view-license, volume trash";
 /// Commands that change something only with one of these arguments.
 const CHANGING_ARGUMENTS: [(&str, &str); 4] = [
     ("alert hold", "duration reset"),

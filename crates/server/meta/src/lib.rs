@@ -34,6 +34,7 @@ mod packs;
 pub mod quota;
 pub mod recover;
 mod redundancy;
+pub mod safeguards;
 mod services;
 mod state;
 mod storage;

@@ -163,6 +163,7 @@ pub async fn serve_behind(
     tasks.spawn(metrics::run(app.clone()));
     tasks.spawn(alerts::run(app.clone()));
     tasks.spawn(routes::policies::run(app.clone()));
+    tasks.spawn(routes::trash::run(app.clone()));
     tasks.spawn(iscsi::run(app.clone()));
     tasks.spawn(nvme::run(app.clone()));
     let outcome = tokio::select! {

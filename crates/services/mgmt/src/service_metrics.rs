@@ -1,4 +1,5 @@
-//! The metrics of alerts, buckets, quotas, policies, backups, peers and replication, and the catalogue of all metrics.
+//! The metrics of alerts, buckets, quotas, trash, policies, backups, peers and replication, and the catalogue of all
+//! metrics.
 
 use crate::App;
 use cairn_admin::quotas::Quota;
@@ -24,6 +25,7 @@ pub fn metric_catalogue() -> Families {
     replications(&mut out, &[]);
     quotas(&mut out, None);
     backups(&mut out, Vec::new());
+    trash(&mut out, None);
     out
 }
 
@@ -49,6 +51,9 @@ pub(crate) async fn render(app: &App, deadline: Duration) -> String {
     replications(&mut out, &found.4.unwrap_or_default());
     quotas(&mut out, found.5);
     backups(&mut out, found.6.unwrap_or_default());
+    let volumes = app.cache.volumes();
+    let trashed = volumes.iter().map(|it| &it.info).filter(|it| cairn_admin::trash::contains(it));
+    trash(&mut out, Some(trashed.map(|it| it.chunks.saturating_mul(it.chunk_size)).collect()));
     out.into_text()
 }
 
@@ -108,6 +113,14 @@ fn quotas(out: &mut Families, all: Option<Vec<Quota>>) {
     add("used_files", "Files and directories below it.", |it| Some(it.used_files));
     add("quota_bytes", "Most bytes, if the directory has that limit.", |it| it.quota_bytes);
     add("quota_files", "Most files, if the directory has that limit.", |it| it.quota_files);
+}
+
+/// `allocated` has the bytes of each volume in the trash.
+fn trash(out: &mut Families, allocated: Option<Vec<u64>>) {
+    let family = out.gauge("trash_volumes", &[], "Volumes in the trash.");
+    allocated.iter().for_each(|all| family.set(Vec::new(), all.len() as f64));
+    let family = out.gauge("trash_allocated_bytes", &[], "Bytes in their allocated chunks, before replication.");
+    allocated.iter().for_each(|all| family.set(Vec::new(), all.iter().fold(0.0, |sum, size| sum + *size as f64)));
 }
 
 fn policies(out: &mut Families, policies: &[cairn_policy::PolicyInfo]) {

@@ -2,6 +2,7 @@
 
 use crate::policy::{self, Policy, PolicyInfo, PolicyStatus, choose};
 use crate::{copy, stamp};
+use cairn_admin::snapshot_protection::Protected;
 use cairn_admin::{Local, Result, locks, volumes};
 use cairn_env_real::clock::wall_ns;
 use cairn_service::{Batch, Handle, Record, Store};
@@ -183,7 +184,16 @@ impl Run<'_> {
             let holds = self.store.list::<Hold>(&hold_key(volume, "")).await?;
             expired.retain(|it| holds.iter().all(|hold| hold.value.snapshot != it.label.id.to_string()));
         }
-        Ok(expired)
+        self.unprotected(volume, expired).await
+    }
+
+    /// Those of these snapshots of a volume that may be deleted.
+    pub async fn unprotected(&self, volume: VolumeId, mut snapshots: Vec<SnapshotInfo>) -> Result<Vec<SnapshotInfo>> {
+        if !snapshots.is_empty() {
+            let protected = Protected::read(&self.local.cluster, Some(volume)).await?;
+            snapshots.retain(|it| !protected.contains(it));
+        }
+        Ok(snapshots)
     }
 
     pub async fn delete(&self, snapshots: Vec<SnapshotInfo>) -> Result<()> {

@@ -25,14 +25,17 @@ pub mod nodes;
 pub mod placement;
 pub mod protection;
 pub mod quotas;
+pub mod rollback;
 pub mod secrets;
 pub mod sectors;
 pub mod servers;
 pub mod settings;
+pub mod snapshot_protection;
 pub mod snapshots;
 mod table;
 pub mod templates;
 pub mod transfer;
+pub mod trash;
 pub mod usage;
 pub mod volumes;
 

@@ -7,6 +7,7 @@ mod encoding;
 mod encryption;
 mod faults;
 mod streams;
+mod trash;
 
 use cairn_stdx::Rng;
 use cairn_tests::cluster::Cluster;

@@ -19,19 +19,9 @@ import { CreateVolume, type Volume } from "./dialogs";
 import { tagText } from "./settings";
 
 export function VolumeTabs() {
-  return (
-    useSeesCluster() && (
-      <Tabs
-        label="Volumes and templates"
-        tabs={{
-          "/volumes": "Volumes",
-          "/templates": "Templates",
-          "/attachments": "Attachments",
-          "/quotas": "Directory quotas",
-        }}
-      />
-    )
-  );
+  const ofCluster = { "/templates": "Templates", "/attachments": "Attachments", "/quotas": "Directory quotas" };
+  const tabs = { "/volumes": "Volumes", ...(useSeesCluster() && ofCluster), "/trash": "Trash" };
+  return <Tabs label="Volumes and templates" tabs={tabs} />;
 }
 
 const PAGE_SIZE = 200;

@@ -259,8 +259,8 @@ pub fn agent(context: &Context) -> Result<()> {
             }
         };
         let local = cairn_admin::Local { client: client.clone(), cluster: cairn_export::attach(&client) };
-        let surveys =
-            cairn_hardware::survey::answer(cairn_service::Handle::attach(&client, &local.cluster), context.host()?);
+        let handle = cairn_service::Handle::attach(&client, &local.cluster);
+        let surveys = cairn_hardware::survey::answer(handle.clone(), context.host()?);
         let alerts = cairn_alerts::Alerts::new(&cairn_service::Handle::attach(&client, &local.cluster));
         let forget = async |kind: Kind| alerts.forget_stopped(&host_name(), Some(kind.template())).await;
         // Its jobs go back to the queue when the session closes.
@@ -269,6 +269,7 @@ pub fn agent(context: &Context) -> Result<()> {
             stop = ha.run(&local, super::nbd::stop_signal()) => stop,
             error = revoked => Err(error.into()),
             () = surveys => Ok(()),
+            () = cairn_admin::trash::run_expiry(handle) => Ok(()),
             () = host.run(&local, || context.own_ip().ok(), forget) => Ok(()),
             never = super::volume::attach::agent::run(context, &local) => match never {},
             never = cairn_bridge::manager::attest(cairn_bridge::Site::new(&local)) => match never {},

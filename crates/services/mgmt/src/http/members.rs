@@ -20,8 +20,18 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The header that names the cluster which has answered.
 const ANSWERED_BY: &str = "cairn-cluster";
 /// The first segments of the routes that a member may use. They match the commands that it may run.
-const AREAS: [&str; 9] =
-    ["volumes", "snapshots", "usage", "templates", "policies", "replications", "peer-exports", "moves", "jobs"];
+const AREAS: [&str; 10] = [
+    "volumes",
+    "snapshots",
+    "trash",
+    "usage",
+    "templates",
+    "policies",
+    "replications",
+    "peer-exports",
+    "moves",
+    "jobs",
+];
 /// Further routes that it may read.
 const READABLE: [&str; 3] = ["/cluster", "/config", "/peers"];
 

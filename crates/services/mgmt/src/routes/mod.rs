@@ -28,6 +28,7 @@ mod session;
 mod snapshots;
 mod stream;
 mod templates;
+pub(crate) mod trash;
 mod users;
 mod volume_list;
 mod volumes;
@@ -54,6 +55,7 @@ fn api() -> OpenApiRouter<App> {
         volume_list::routes(),
         volumes::routes(),
         snapshots::routes(),
+        trash::routes(),
         templates::routes(),
         directories::routes(),
         keys::routes(),

@@ -159,7 +159,9 @@ fn only_reads(verb: &Verb) -> bool {
     use super::{ExportCommand, replication::ReplicationCommand as R};
     use crate::verbs::{job::JobVerb, policy::PolicyCommand, template::TemplateVerb, volume::VolumeVerb};
     match verb {
-        Verb::Volume(verb) => matches!(verb, VolumeVerb::List { .. } | VolumeVerb::Info { .. } | VolumeVerb::Moves),
+        Verb::Volume(verb) => {
+            matches!(verb, VolumeVerb::List { .. } | VolumeVerb::Info { .. } | VolumeVerb::Moves | VolumeVerb::Trash)
+        }
         Verb::Snapshot(verb) => matches!(verb, SnapshotVerb::List { .. } | SnapshotVerb::Info { .. }),
         Verb::Template(verb) => matches!(verb, TemplateVerb::List | TemplateVerb::Info { .. }),
         Verb::Policy(command) => matches!(command, PolicyCommand::List | PolicyCommand::Info { .. }),
