@@ -209,7 +209,10 @@ fn a_token_for_one_tag_has_its_own_trash_in_the_api() {
     let [entry] = &own.list("/trash")[..] else { panic!("one volume is expected") };
     assert_eq!(json!([entry["id"], entry["name"], entry["snapshots"]]), json!([id, "binned", 2]));
     assert_eq!(own.list("/usage?tag=bin")[0]["allocated"], entry["allocated"]);
-    assert!(admin.get_root("/metrics").text.contains("\ncairn_trash_volumes 1\n"));
+    let page = admin.get_root("/metrics").text;
+    let gauge = |name: &str| page.lines().find_map(|line| line.strip_prefix(name)?.trim().parse::<f64>().ok());
+    assert_eq!(gauge("cairn_trash_volumes"), Some(1.0));
+    assert_eq!(gauge("cairn_trash_allocated_bytes"), entry["allocated"].as_f64());
     other.post(&format!("/trash/{id}/restore"), json!({})).expect_problem(404, "not_found");
     other.delete("/trash/binned").expect_problem(404, "not_found");
     own.post("/trash/binned/restore", json!({"name": ".incoming-1"})).expect_problem(400, "invalid");
