@@ -13,6 +13,7 @@ pub mod backup;
 mod baseline;
 mod bridge;
 mod clients;
+mod comparison;
 pub mod cpu;
 mod encoding;
 mod files;
@@ -28,8 +29,11 @@ mod s3;
 mod scale;
 mod security;
 mod snapshots;
+mod sockets;
 mod suite;
 mod targets;
+mod topology;
+mod wakeups;
 
 use anyhow::{Context, Result};
 use baseline::RawFile;
@@ -105,6 +109,9 @@ pub struct BenchArgs {
     /// files. With `--suite scale`: of the hosts, replicas and writers.
     #[arg(long, value_name = "PERCENT", default_value_t = 100, value_parser = clap::value_parser!(u8).range(1..=100))]
     scale: u8,
+    /// With `--suite paths` in a temporary cluster: where the replicas are. Default: hyperconverged,remote.
+    #[arg(long, value_enum, value_name = "LIST", value_delimiter = ',', requires = "suite")]
+    topology: Vec<topology::Topology>,
     /// With `--suite files`: a directory on another file system to compare with.
     #[arg(long, value_name = "DIR", requires = "suite")]
     peer_dir: Option<PathBuf>,
@@ -114,7 +121,8 @@ pub struct BenchArgs {
     /// With `--suite files`: repeats Cairn's measurements with ten times the files.
     #[arg(long, requires = "suite")]
     tenfold: bool,
-    /// Directory for the file of the raw disk baseline. It should be on the disk of the stores.
+    /// Directory for the file of the raw disk baseline. It should be on the disk of the stores. A suite keeps its
+    /// temporary cluster there, which may be on tmpfs.
     #[arg(long)]
     raw_dir: Option<PathBuf>,
 }
@@ -172,10 +180,13 @@ fn raw_dir(args: &BenchArgs) -> PathBuf {
 
 /// Runs the benchmark.
 pub fn run(cluster: &Cluster, args: &BenchArgs) -> Result<()> {
+    if !args.topology.is_empty() && args.suite.as_deref() != Some("paths") {
+        return Err(usage("--topology is for --suite paths"));
+    }
     if let Some(name) = &args.suite {
         return match name.as_str() {
             "core" => suite::run(cluster, args),
-            "paths" => paths::run_suite(cluster, args),
+            "paths" => comparison::run(cluster, args),
             "recovery" => recovery::run(cluster, args),
             "files" => files::run(cluster, args),
             "s3" => s3::run(cluster, args),
