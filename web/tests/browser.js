@@ -162,6 +162,26 @@ const steps = {
     assert.equal(await page.locator("main img").count(), 0);
   },
 
+  async "an image is uploaded as a volume and downloaded again"() {
+    const disk = Buffer.alloc(2 ** 20, "a disk");
+    await visit(page, "Volumes");
+    const dialog = await open(page, "Import image", { Tags: "os=test" });
+    const choose = (name, buffer) => dialog.getByLabel("Image file").setInputFiles({ name, mimeType: "", buffer });
+    await choose("other.img", Buffer.from("KDMV"));
+    await button(dialog, "Import").click();
+    await dialog.getByRole("alert").getByText("VMDK image").waitFor();
+    await choose("uploaded.img", disk);
+    assert.equal(await commandOf(dialog), "cairn volume import uploaded.img uploaded --tag os=test");
+    incidents.push(...(await violations(page)));
+    await button(dialog, "Import").click();
+    await heading(page, "uploaded").waitFor();
+    const started = page.waitForEvent("download");
+    await act(page, "Export", { Format: { option: "raw" } });
+    const download = await started;
+    assert.equal(download.suggestedFilename(), "uploaded.raw");
+    assert.ok(disk.equals(Buffer.concat(await (await download.createReadStream()).toArray())));
+  },
+
   async "a disabled button says why"() {
     await visit(page, "Volumes", "demo");
     await page.getByText("In use", { exact: true }).waitFor();

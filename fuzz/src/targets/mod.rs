@@ -27,6 +27,7 @@ mod nbd;
 mod nfs;
 mod nvme;
 mod pack_record;
+mod qcow2;
 mod raft_log;
 mod raft_message;
 mod repository;
@@ -79,6 +80,7 @@ pub static TARGETS: &[Target] = &[
     listings::TARGET,
     backup::TARGET,
     snapshot_stream::TARGET,
+    qcow2::TARGET,
     pack_record::TARGET,
     backup_index::TARGET,
     metric_report::TARGET,

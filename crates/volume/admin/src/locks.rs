@@ -106,7 +106,7 @@ pub(crate) async fn is_copy(cluster: &Cluster, volume: VolumeId) -> Result<bool>
 }
 
 /// The primary of a mirror is locked too, but it is the original, and its secondary grows with it.
-async fn is_mirror_primary(cluster: &Cluster, volume: VolumeId) -> Result<bool, cairn_export::Error> {
+pub(crate) async fn is_mirror_primary(cluster: &Cluster, volume: VolumeId) -> Result<bool, cairn_export::Error> {
     let (sides, _) = entries(cluster, ServiceRequest::Get { key: format!("volume-mirror/{}", volume.0) }).await?;
     let side = sides.first().and_then(|entry| serde_json::from_slice::<serde_json::Value>(&entry.value).ok());
     Ok(side.is_some_and(|side| side["data"]["is_primary"] == true))

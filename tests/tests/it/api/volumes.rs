@@ -150,6 +150,7 @@ fn a_tag_limited_token_neither_sees_nor_touches_other_volumes() {
             ("GET", "volumes" | "snapshots" | "jobs" | "templates") => 200,
             ("POST", "volumes" | "snapshots") => 400,
             ("GET", "templates/{name}") => 404,
+            ("POST", "volume-imports") => 400,
             (_, route) if route.starts_with("volumes/") || route.starts_with("jobs/") => 404,
             _ => 403,
         };

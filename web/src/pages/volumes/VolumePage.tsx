@@ -20,6 +20,7 @@ import {
   type Volume,
   at,
 } from "./dialogs";
+import { ExportAction } from "./images";
 import { describeLimits } from "./settings";
 import { CreateSnapshot, SnapshotTree } from "./Snapshots";
 import { Tags } from "./Volumes";
@@ -72,6 +73,7 @@ function Details({ volume }: { volume: Volume }) {
       <Action needs="operator" dialog={<FlattenVolume volume={volume} />}>
         Flatten
       </Action>
+      <ExportAction volume={volume} snapshots={names ?? []} />
       {volume.encoding && (
         <Action needs="operator" dialog={<SealVolume volume={volume} />}>
           Seal

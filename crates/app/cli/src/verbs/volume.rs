@@ -1,6 +1,7 @@
 //! `cairn volume …`: block volumes.
 
 pub(crate) mod attach;
+mod images;
 mod libvirt;
 pub(crate) mod settings;
 pub(crate) mod show;
@@ -172,6 +173,10 @@ pub enum VolumeVerb {
         #[arg(long)]
         wait: bool,
     },
+    /// Creates a volume from a raw or qcow2 image. Zeros take no space.
+    Import(images::ImportArgs),
+    /// Writes a volume or a snapshot to a raw or qcow2 image. Zeros become holes.
+    Export(images::ExportArgs),
     /// Commands for local block devices.
     #[command(flatten)]
     Device(attach::AttachCommand),
@@ -207,6 +212,8 @@ pub fn run(context: &Context, verb: &VolumeVerb) -> Result<()> {
         VolumeVerb::Device(command) => {
             return attach::run(context, command).map(|()| warn_of_sectors(context, command));
         }
+        VolumeVerb::Import(args) => return images::import(context, args),
+        VolumeVerb::Export(args) => return images::export(context, args),
         VolumeVerb::LibvirtXml(args) => return libvirt::run(context, args),
         VolumeVerb::Move(args) => return super::clusters::moves::run(context, args),
         VolumeVerb::Moves => return super::clusters::moves::list(context),

@@ -23,6 +23,8 @@ const SCOPED_ROUTES: &[(&str, &str)] = &[
     ("POST", "/volumes/{volume}/flatten"),
     ("POST", "/volumes/{volume}/seal"),
     ("GET", "/volumes/{volume}/space"),
+    ("GET", "/volumes/{volume}/export"),
+    ("POST", "/volume-imports"),
     ("GET POST", "/volumes/{volume}/snapshots"),
     ("GET PATCH DELETE", "/volumes/{volume}/snapshots/{name}"),
     ("PUT DELETE", "/volumes/{volume}/snapshots/{name}/protection"),

@@ -10,6 +10,7 @@ mod drives;
 mod events;
 mod ha;
 mod health;
+mod images;
 pub(crate) mod iscsi;
 mod jobs;
 mod keys;
@@ -54,6 +55,7 @@ fn api() -> OpenApiRouter<App> {
         services::routes(),
         volume_list::routes(),
         volumes::routes(),
+        images::routes(),
         snapshots::routes(),
         trash::routes(),
         templates::routes(),

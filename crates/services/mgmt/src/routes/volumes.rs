@@ -139,7 +139,7 @@ pub(super) fn shown(core: &Core, scope: &Scope, volume: Volume) -> Json<Volume> 
 
 /// Refuses a limited caller the tags that would put its volume among those of others: the tag of another token, and the
 /// virtual machine of a volume outside its scope, whose snapshots and failovers the volume would join.
-async fn check_foreign_tags(core: &Core, scope: &Scope, change: &VolumeChange) -> ApiResult<()> {
+pub(super) async fn check_foreign_tags(core: &Core, scope: &Scope, change: &VolumeChange) -> ApiResult<()> {
     let tags = || change.tags.iter().filter_map(|(key, value)| Some((key, value.as_deref()?)));
     if !scope.is_limited() || tags().next().is_none() {
         return Ok(());
@@ -161,7 +161,7 @@ pub(super) async fn changed(local: &Local, volume: VolumeId) -> cairn_admin::Res
 }
 
 /// The same with `warnings`, and with `check_placement` one more if the chunk servers cannot meet its placement.
-async fn warned(
+pub(super) async fn warned(
     local: &Local,
     volume: VolumeId,
     mut warnings: Vec<String>,
@@ -177,7 +177,7 @@ async fn warned(
 }
 
 /// True when a change chooses a placement, for a caller who may know about the chunk servers.
-fn is_placing(scope: &Scope, change: &VolumeChange) -> bool {
+pub(super) fn is_placing(scope: &Scope, change: &VolumeChange) -> bool {
     !scope.is_limited() && (change.template.is_some() || change.settings != Settings::default())
 }
 
