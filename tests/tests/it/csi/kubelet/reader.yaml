@@ -18,6 +18,7 @@ spec:
   containers:
     - name: main
       image: tools:test
+      resources: {requests: {cpu: 100m}}
       volumeMounts:
         - {name: restored, mountPath: /data}
         - {name: shared, mountPath: /shared}

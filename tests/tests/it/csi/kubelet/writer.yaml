@@ -34,6 +34,7 @@ spec:
   containers:
     - name: main
       image: tools:test
+      resources: {requests: {cpu: 100m}}
       command: [sh, -ec, "n=0; while :; do n=$((n + 1)); echo $n >>/data/log; sync /data/log; echo $n; sleep 2; done"]
       volumeMounts:
         - {name: data, mountPath: /data}
