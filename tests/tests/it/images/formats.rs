@@ -43,7 +43,7 @@ fn holes_and_zeros_take_no_space_in_either_direction() {
     desk.disk("disk.raw", 64 << 30);
     let settings = "--replicas 2 --chunk-size 1M --tag os=debian --iops-limit 1";
     let imported = desk.run(&format!("cairn volume import disk.raw sparse {settings} --progress -o json"));
-    assert!(imported.stderr.contains("importing: 64 GiB of 64 GiB (100%)"), "{}", imported.stderr);
+    assert!(imported.stderr.contains("importing: 64.0 GiB of 64.0 GiB (100%)"), "{}", imported.stderr);
     let volume: serde_json::Value = imported.must_succeed("import").parse().expect("JSON");
     let found = ["size", "chunks", "tags", "iops_limit"].map(|field| &volume[field]);
     assert_eq!(found, [&json!(64u64 << 30), &json!(3), &json!({"os": "debian"}), &json!(1)]);

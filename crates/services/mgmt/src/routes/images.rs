@@ -6,6 +6,7 @@ use crate::http::upload::Upload;
 use crate::http::{audit, auth};
 use crate::prelude::*;
 use axum::body::Body;
+use axum::extract::OriginalUri;
 use axum::http::request::Parts;
 use axum::http::{HeaderValue, Method, header};
 use axum::response::{IntoResponse, Response};
@@ -207,7 +208,8 @@ async fn import_volume(
 async fn export_volume(
     Operator(caller): Operator,
     app: App,
-    parts: Parts,
+    mut parts: Parts,
+    OriginalUri(uri): OriginalUri,
     Path(path): Path<VolumePath>,
     Query(query): Query<ExportQuery>,
 ) -> ApiResult<Response> {
@@ -224,6 +226,8 @@ async fn export_volume(
         return Ok(StatusCode::NO_CONTENT.into_response());
     }
     let disposition = attachment(&format!("{}.{}", subject.name(), format.name()));
+    // The router has removed the prefix, which other audit events have.
+    parts.uri = uri;
     let intent = audit::Intent::new(&format!("{}: {}", audit::who(&caller, &parts), audit::what(&parts, &[])));
     let ((started, size), (sender, mut pieces)) = (oneshot::channel(), mpsc::channel(PIECES_MAX));
     let download = Download { app: app.clone(), subject, format, started: Some(started), sender };
