@@ -75,13 +75,22 @@ impl MigratableVolume {
         if let State::Held(attachment, _) = &*self.state.borrow() { Some(attachment.clone()) } else { None }
     }
 
-    /// A front end has connected, and is about to read the size.
-    pub(crate) async fn connected(&self) {
-        if let ChainOf::Volume(volume) = self.of
-            && let Ok(Ok(info)) = tokio::time::timeout(SIZE_WAIT_MAX, self.site.info(volume)).await
-        {
-            self.size.set(info.size);
-        }
+    /// A front end has connected, and is about to read the size. Returns false if the server on another host would
+    /// serve another volume under this name. It is the last moment at which an arriving guest can stay where it is.
+    pub(crate) async fn connected(&self) -> bool {
+        let look = async {
+            if self.site.cluster.resolve(&self.options.name).await.is_ok_and(|it| it.chain_of() != self.of) {
+                return false;
+            }
+            let ChainOf::Volume(volume) = self.of else { return true };
+            !self.site.info(volume).await.map(|info| self.size.set(info.size)).is_err_and(|it| it.is_not_found())
+        };
+        tokio::time::timeout(SIZE_WAIT_MAX, look).await.unwrap_or(true)
+    }
+
+    /// The next front end is not the one that was dropped, so it starts without a history.
+    pub(crate) fn forget(&self) {
+        self.state.replace(State::Idle);
     }
 
     /// A queue starts, so the guest runs here.
@@ -106,14 +115,18 @@ impl MigratableVolume {
     /// without a message to us.
     pub(crate) async fn stopped(&self, is_migrating: bool) {
         let (Some(attachment), name) = (self.held(), &self.options.name) else { return };
-        if self.is_dirty.take()
+        if (self.is_dirty.take() || (is_migrating && !self.options.read_only))
             && let Err(error) = attachment.run(BlockOp::Flush).await
         {
             tracing::error!("{name}: the guest has stopped, and its writes could not be flushed: {error}");
             self.flush_error.replace(Some(error));
         }
-        // Only this server can tell the guest of a failed flush.
-        if is_migrating && self.flush_error.borrow().is_none() {
+        // At the destination the guest would never learn of it. QEMU migrates even after an error, so it gets no answer.
+        if is_migrating && self.flush_error.borrow().is_some() {
+            tracing::error!("{name}: the guest has lost writes or its volume, and cannot migrate; end its QEMU");
+            return std::future::pending().await;
+        }
+        if is_migrating {
             self.size.set(self.size());
             self.state.replace(State::Released(attachment.clone()));
             match attachment.close().await {
@@ -123,7 +136,7 @@ impl MigratableVolume {
         }
     }
 
-    /// The front end has gone. Requests that wait for the volume fail, and the next guest starts without a history.
+    /// The front end has gone. Requests that wait for the volume fail. The history stays until [`Self::forget`].
     pub(crate) async fn disconnected(&self) {
         self.size.set(self.size());
         self.is_dirty.set(false);
@@ -136,6 +149,7 @@ impl MigratableVolume {
             }
             State::Released(attachment) => attachment,
         };
+        self.state.replace(State::Released(attachment.clone()));
         if let Err(error) = attachment.close().await {
             tracing::warn!("{}: close the volume: {error}", self.options.name);
         }

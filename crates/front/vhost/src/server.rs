@@ -35,7 +35,7 @@ fn run(
     volume: Option<Rc<MigratableVolume>>,
 ) -> LocalBoxFuture<'static, Infallible> {
     Box::pin(async move {
-        let mut next = None;
+        let (mut next, mut dropped) = (None, None);
         loop {
             let stream = match next.take() {
                 Some(stream) => stream,
@@ -43,6 +43,10 @@ fn run(
             };
             let who = peer(&stream);
             tracing::info!("{}: {who} connected", disk.name);
+            // A guest that has made us drop its front end must not escape its fence that way.
+            if dropped.take().as_ref() != Some(&who) {
+                volume.iter().for_each(|volume| volume.forget());
+            }
             let mut session = Session::new(disk.clone(), volume.clone());
             let outcome = {
                 let mut running = pin!(session.run(&stream));
@@ -59,6 +63,7 @@ fn run(
                     tracing::warn!("{}: {} was refused, because {who} uses the disk", disk.name, peer(&other));
                 }
             };
+            dropped = outcome.is_err().then(|| who.clone());
             match outcome {
                 Ok(()) => tracing::info!("{}: {who} disconnected", disk.name),
                 Err(error) => tracing::warn!("{}: {who} was disconnected: {error}", disk.name),

@@ -119,7 +119,7 @@ impl Session {
     /// Serves the front end until it disconnects or breaks the protocol.
     pub async fn run(&mut self, stream: &UnixStream) -> Result<()> {
         if let Some(volume) = &self.migratable {
-            volume.connected().await;
+            require(volume.connected().await, "its volume was deleted or replaced; restart this server")?;
         }
         loop {
             let mut receiving = pin!(Message::receive(stream));

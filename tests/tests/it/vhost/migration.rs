@@ -168,3 +168,16 @@ fn a_second_guest_waits_for_a_migratable_volume_and_leaves_no_claim_when_it_dies
     process::poll("the revoked server ends", HANGS, has_ended);
     assert_eq!((cluster.stop_by_hand("contested-a").code(), holder(&cluster, volume)), (Some(5), None));
 }
+
+#[test]
+fn an_idle_server_refuses_a_guest_once_its_name_belongs_to_another_volume() {
+    use std::io::Read;
+    let mut cluster = Cluster::shared();
+    let [socket, _] = two_servers(&mut cluster, "vhost-replaced", "4M");
+    for line in ["volume rename vhost-replaced vhost-replaced-old", "volume create vhost-replaced 4M"] {
+        cluster.cairn(&Vec::from_iter(line.split(' '))).must_succeed(line);
+    }
+    let mut stream = std::os::unix::net::UnixStream::connect(socket).expect("connect");
+    stream.set_read_timeout(Some(HANGS)).expect("set the timeout");
+    assert_eq!(stream.read(&mut [0]).expect("the server hangs up"), 0);
+}
