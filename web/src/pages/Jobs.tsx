@@ -72,7 +72,7 @@ const COLUMNS: Columns<Job> = [
         </Action>
       ) : (
         job.state !== "done" &&
-        job.kind !== "backup" && (
+        !["backup", "prune"].includes(job.kind) && (
           <Action needs="operator" label={`Retry job ${job.id}`} dialog={<RetryJob job={job} />}>
             Retry
           </Action>

@@ -101,8 +101,8 @@ impl Listing {
     }
 }
 
-/// Words that name backups, and tags that further volumes must have. An empty list of tags takes all volumes.
-pub(crate) type Wanted<'a> = (&'a [String], Option<&'a [String]>);
+/// Words that name backups, and tags that further volumes must have.
+pub(crate) type Wanted<'a> = (&'a [String], &'a [String]);
 
 /// What is wanted of several backups of one volume.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -117,12 +117,12 @@ pub(crate) async fn select(
     (words, tags): Wanted<'_>,
     several: Several,
 ) -> Result<Vec<Listed>> {
-    if words.is_empty() && tags.is_none() {
+    if words.is_empty() && tags.is_empty() {
         return Err(Error::Invalid("name a backup, a volume or a tag".to_owned()));
     }
     let mut ids = repository.ids(None).await?;
     let by_id = Vec::from_iter(ids.iter().filter(|id| words.contains(&id.to_string())).cloned());
-    if tags.is_none() && by_id.len() == words.len() {
+    if tags.is_empty() && by_id.len() == words.len() {
         ids = by_id;
     }
     let all = repository.read(ids).await?;
@@ -132,7 +132,7 @@ pub(crate) async fn select(
     let unknown = all.iter().find_map(|(id, manifest)| Some((id, manifest.as_ref().err().filter(|_| is_unknown(id))?)));
     match (chosen, unknown) {
         (Err(Error::NotFound(text)), Some((_, why))) => Err(Error::NotFound(format!("{text}; but {why}"))),
-        (Ok(_), Some((id, why))) if tags.is_some() => {
+        (Ok(_), Some((id, why))) if !tags.is_empty() => {
             Err(Error::Refused(format!("{why}, so a volume may be missing; name the volumes, or delete backup {id}")))
         }
         (chosen, _) => chosen,
@@ -155,7 +155,7 @@ fn choose(all: &[Listed], (words, tags): Wanted<'_>, several: Several) -> Result
             chosen.extend(found.last().map(|it| (it.id.clone(), Ok((*it).clone()))));
         }
     }
-    if let Some(tags) = tags {
+    if !tags.is_empty() {
         let wanted = Vec::from_iter(tags.iter().map(|tag| split_tag(tag)));
         let is_tagged = |it: &&Manifest| has_tags(&wanted, |key| it.settings.tags.get(key).map(String::as_str));
         let mut by_name = BTreeMap::<_, Vec<_>>::new();
@@ -164,8 +164,7 @@ fn choose(all: &[Listed], (words, tags): Wanted<'_>, several: Several) -> Result
             .filter(is_tagged)
             .for_each(|it| by_name.entry(&it.name).or_default().push(it));
         if by_name.is_empty() {
-            let with = if tags.is_empty() { String::new() } else { format!(" with the tag {}", tags.join(" and ")) };
-            return Err(Error::NotFound(format!("the target has no backup of a volume{with}")));
+            return Err(Error::NotFound(format!("no backup has the tag {}", tags.join(" and "))));
         }
         for (name, found) in by_name {
             let found = of_one_volume(name, found, several)?;
@@ -175,6 +174,7 @@ fn choose(all: &[Listed], (words, tags): Wanted<'_>, several: Several) -> Result
             known.sort_by_key(|it| it.id.time_ns);
         }
     }
+    let mut newest_ones = Vec::new();
     for (series, found) in &volumes {
         let newest = found.last().expect("it is not empty");
         // To restore an older backup without a word would lose data.
@@ -182,9 +182,12 @@ fn choose(all: &[Listed], (words, tags): Wanted<'_>, several: Several) -> Result
         if let Some(why) = later.find_map(|(_, manifest)| manifest.as_ref().err()) {
             return Err(Error::Refused(format!("{why}; the backup of {} before it is {}", newest.name, newest.id)));
         }
-        let it = newest_of_group(found, &volumes)?;
-        chosen.insert(it.id.clone(), Ok(it.clone()));
+        newest_ones.push(newest_of_group(found, &volumes)?);
     }
+    if let Some(why) = mixed_moments(&newest_ones).next() {
+        return Err(Error::Refused(format!("{why}; give the ids that you want")));
+    }
+    chosen.extend(newest_ones.into_iter().map(|it| (it.id.clone(), Ok(it.clone()))));
     Ok(chosen.into_iter().collect())
 }
 
@@ -210,7 +213,6 @@ fn of_one_volume<'a>(word: &str, found: Vec<&'a Manifest>, several: Several) -> 
 
 /// The newest of a volume's backups whose moment the other wanted volumes of its group have too.
 fn newest_of_group<'a>(found: &[&'a Manifest], wanted: &BTreeMap<Series, Vec<&Manifest>>) -> Result<&'a Manifest> {
-    let moment = |it: &Manifest| it.snapshot.as_ref().map(|snapshot| snapshot.name.clone());
     let is_complete = |it: &Manifest| {
         let series = |volume: &u64| Series { volume: *volume, ..it.id.series.clone() };
         let mut members = it.group.iter().filter_map(|volume| wanted.get(&series(volume)));
@@ -224,6 +226,59 @@ fn newest_of_group<'a>(found: &[&'a Manifest], wanted: &BTreeMap<Series, Vec<&Ma
             ))
         },
     )
+}
+
+fn moment(backup: &Manifest) -> Option<&str> {
+    backup.snapshot.as_ref().map(|snapshot| snapshot.name.as_str())
+}
+
+/// Describes each of these backups that was cut together with a volume whose chosen backup is a later one.
+fn mixed_moments<'a>(chosen: &'a [&Manifest]) -> impl Iterator<Item = String> + 'a {
+    chosen.iter().filter_map(|it| {
+        let is_mate = |other: &Manifest| {
+            other.id.series.cluster == it.id.series.cluster && it.group.contains(&other.id.series.volume)
+        };
+        let other = chosen.iter().find(|other| is_mate(other) && moment(other) != moment(it))?;
+        Some(format!("{} ({}) and {} ({}) of one group are of different moments", it.name, it.id, other.name, other.id))
+    })
+}
+
+/// The newest backup of every volume. What is in doubt is left out and named, so that the rest can go ahead.
+#[derive(Debug, Default)]
+pub(crate) struct Everything {
+    pub backups: Vec<Manifest>,
+    pub skipped: Vec<String>,
+    pub warnings: Vec<String>,
+}
+
+impl Everything {
+    /// `all` is oldest first.
+    pub fn of(all: &[Listed]) -> Self {
+        let (mut found, mut series) = (Self::default(), BTreeMap::<Series, Vec<&Manifest>>::new());
+        let volumes = || all.iter().filter(|(id, _)| id.series.volume != Series::METADATA);
+        for it in volumes().filter_map(|(_, manifest)| manifest.as_ref().ok()) {
+            series.entry(it.id.series.clone()).or_default().push(it);
+        }
+        let newest = BTreeMap::from_iter(volumes().map(|(id, manifest)| (&id.series, manifest)));
+        found.skipped.extend(newest.values().filter_map(|it| it.as_ref().err().cloned()));
+        let newest = Vec::from_iter(newest.into_values().flatten());
+        let mut wanted = BTreeMap::new();
+        for it in &newest {
+            let mut namesakes = newest.iter().filter(|other| other.name == it.name && other.id != it.id);
+            let subject = format!("{} ({})", it.name, it.id);
+            if namesakes.clone().any(|other| other.id.series.cluster != it.id.series.cluster) {
+                found.skipped.push(format!("{subject}: another cluster has a volume of that name"));
+            } else if namesakes.any(|other| other.id > it.id) {
+                found.warnings.push(format!("{subject} is left out, because a later volume had its name"));
+            } else {
+                wanted.extend(series.remove_entry(&it.id.series));
+            }
+        }
+        let choose = |backups: &Vec<_>| newest_of_group(backups, &wanted).ok().or(backups.last().copied());
+        let chosen = Vec::from_iter(wanted.values().filter_map(choose));
+        found.warnings.extend(mixed_moments(&chosen));
+        Self { backups: chosen.into_iter().cloned().collect(), ..found }
+    }
 }
 
 /// Describes a backup for the subject of a job.
@@ -259,8 +314,7 @@ mod tests {
 
     fn chosen(all: &[Listed], words: &[&str], tags: &[&str], several: Several) -> Result<Vec<(u64, u64)>, String> {
         let [words, tags] = [words, tags].map(|all| Vec::from_iter(all.iter().map(ToString::to_string)));
-        let found = choose(all, (&words, (!tags.is_empty()).then_some(&tags[..])), several)
-            .map_err(|error| error.to_string())?;
+        let found = choose(all, (&words, &tags), several).map_err(|error| error.to_string())?;
         Ok(found.iter().map(|(id, _)| (id.series.volume, id.time_ns / 1_000_000_000)).collect())
     }
 
@@ -274,6 +328,27 @@ mod tests {
         assert_eq!(chosen(&all, &[], &["vm=web"], Several::Newest), Ok(vec![(1, 1), (2, 1)]));
         assert!(chosen(&all[1..], &["a", "b"], &[], Several::Newest).unwrap_err().contains("same moment"));
         assert!(chosen(&all, &["a"], &[], Several::Refuse).unwrap_err().contains("has 2 backups"));
+    }
+
+    #[test]
+    fn the_disks_of_a_group_are_not_taken_from_different_moments_without_a_word() {
+        let (a, b) = ((1, "a"), (2, "b"));
+        let all = [backup('a', a, 1, &[1, 2]), backup('a', b, 1, &[1, 2]), backup('a', a, 2, &[1])];
+        assert!(chosen(&all, &[], &["vm=web"], Several::Newest).unwrap_err().contains("different moments"));
+        let found = Everything::of(&all);
+        assert_eq!((found.backups.len(), found.warnings.len(), found.skipped.len()), (2, 1, 0));
+    }
+
+    #[test]
+    fn everything_takes_what_is_clear_and_names_the_rest() {
+        let damaged = (backup('a', (5, "d"), 7, &[]).0, Err("object x is damaged".to_owned()));
+        let reused = [backup('a', (1, "a"), 1, &[]), backup('a', (2, "a"), 2, &[])];
+        let shared = [backup('a', (3, "b"), 3, &[]), backup('b', (3, "b"), 4, &[])];
+        // The other disk of this group has no backup of that moment left.
+        let rest = [backup('a', (4, "c"), 5, &[2, 4]), backup('a', (5, "d"), 6, &[]), damaged];
+        let found = Everything::of(&[&reused[..], &shared, &rest].concat());
+        assert_eq!(Vec::from_iter(found.backups.iter().map(|it| it.id.series.volume)), [2, 4]);
+        assert_eq!((found.skipped.len(), found.warnings.len()), (3, 2), "{found:?}");
     }
 
     #[test]

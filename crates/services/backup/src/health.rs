@@ -79,11 +79,25 @@ pub(crate) async fn record(store: &Store, batch: Batch, job: &BackupJob) -> Resu
     Ok(batch.put(key, &outcome))
 }
 
-/// True when a verification has failed since the volume's last backup. The next must not build on that one.
-pub(crate) async fn is_damaged(store: &Store, job: &BackupJob) -> Result<bool> {
-    let verified = store.get::<Outcome>(&key(&job.series, &job.target, Kind::Verify)).await?;
-    let Some((failed_ns, _)) = verified.and_then(|it| it.value.failure) else { return Ok(false) };
-    Ok(store.get::<Outcome>(&outcome_key(job)).await?.and_then(|it| it.value.success_ns) < Some(failed_ns))
+/// When a job last found damage in a series. No earlier backup is used as a base.
+#[derive(Serialize, Deserialize)]
+struct Damage {
+    found_ns: u64,
+}
+
+impl Record for Damage {}
+
+fn damage_key(job: &BackupJob) -> String {
+    format!("backup-log/damage/{}/{}", job.series, job.target)
+}
+
+pub(crate) fn record_damage(batch: Batch, job: &BackupJob) -> Batch {
+    batch.put(damage_key(job), &Damage { found_ns: wall_ns() })
+}
+
+/// The time up to which the backups of a job's series may share a damaged object.
+pub(crate) async fn damaged_until(store: &Store, job: &BackupJob) -> Result<u64> {
+    Ok(store.get::<Damage>(&damage_key(job)).await?.map_or(0, |it| it.value.found_ns))
 }
 
 pub(crate) async fn forget(store: &Store, target: &str) -> Result<()> {

@@ -22,6 +22,13 @@ pub(crate) async fn publish(local: &Local, storage: &Storage, series: &Series, i
     if stored.as_ref() == Some(&bytes) { Ok(()) } else { storage.put(name(series, id), bytes).await }
 }
 
+/// As [`publish`], if this cluster has stored the key there before.
+pub(crate) async fn refresh(local: &Local, storage: &Storage, id: &str) -> Result<()> {
+    let series = Series::own(local, Series::METADATA);
+    let is_stored = storage.get(name(&series, id), SIZE_MAX).await?.is_some();
+    if is_stored { publish(local, storage, &series, id).await } else { Ok(()) }
+}
+
 /// A key as the cluster of a series has stored it.
 pub(crate) async fn fetch(storage: &Storage, series: &Series, id: &str) -> Result<WrappedKey> {
     let id = KeyId::parse(id).ok_or_else(|| Error::Damaged("a manifest names no valid key".to_owned()))?.to_string();

@@ -117,6 +117,7 @@ pub(crate) async fn save(attempt: &Attempt, key: Option<String>) -> Result<()> {
         keys::publish(local, storage, &series, id).await?;
     }
     let id = series.backup(save::next_time(&repository.ids(Some(&series)).await?));
+    attempt.save((0, 0), &id).await?;
     let uploader = Uploader::new(objects, id.time_ns, 0);
     let mut file = Appender { uploader, tree: Tree::default(), page: Page::default(), size: 0 };
     let (name, spool) = (cairn_admin::cluster::stat(&local.client).await?.name, RefCell::default());
@@ -130,7 +131,7 @@ pub(crate) async fn save(attempt: &Attempt, key: Option<String>) -> Result<()> {
         writer.pairs(&pairs).map_err(failed)?;
         file.drain(&spool, false).await?;
         if attempt.is_checkpoint_due() {
-            attempt.save((file.size, 0), &()).await?;
+            attempt.save((file.size, 0), &id).await?;
         }
         pairs = pages.read().await.map_err(cairn_admin::Error::from)?.2;
     }

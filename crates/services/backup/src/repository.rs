@@ -60,7 +60,7 @@ impl Repository {
             Err(Error::Damaged(why)) => Ok(Some((id, Err(why)))),
             found => Ok::<_, Error>(found?.map(|manifest| (id, Ok(manifest)))),
         };
-        let all: Vec<_> = futures::stream::iter(ids).map(|id| read(id)).buffered(REQUESTS_MAX).try_collect().await?;
+        let all: Vec<_> = futures::stream::iter(ids).map(&read).buffered(REQUESTS_MAX).try_collect().await?;
         Ok(all.into_iter().flatten().collect())
     }
 

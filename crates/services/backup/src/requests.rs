@@ -1,6 +1,6 @@
 //! What users ask for. Each request is checked, and becomes jobs for the agents.
 
-use crate::catalog::{self, Several, Wanted};
+use crate::catalog::{self, Everything, Several, Wanted};
 use crate::format::{BackupId, Series};
 use crate::repository::Listed;
 use crate::targets::{self, BackupTarget};
@@ -15,7 +15,7 @@ use cairn_layers::admin::Target;
 use cairn_wire::mds::VolumeInfo;
 use cairn_wire::mds::encryption::KEY_TAG;
 use cairn_wire::mds::layers::SnapshotInfo;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use utoipa::ToSchema;
 
@@ -178,15 +178,36 @@ pub async fn create(local: &Local, target: &str, new: &NewBackup) -> Result<Vec<
 }
 
 async fn select(local: &Local, target: &str, names: Wanted<'_>, several: Several) -> Result<Vec<Listed>> {
-    check_counts([names.0, names.1.unwrap_or_default()])?;
+    check_counts([names.0, names.1])?;
     catalog::select(&targets::open(&crate::store(local), target).await?, names, several).await
 }
 
+/// What a restore has begun.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+pub struct Restoring {
+    /// A job for each volume.
+    pub jobs: Vec<Job>,
+    /// With `all`: the volumes that need a decision, and got no job. Restore them by the id of a backup.
+    pub skipped: Vec<String>,
+    /// With `all`: what else to know, such as volumes that exist already.
+    pub warnings: Vec<String>,
+}
+
 /// Queues a job for each volume. No existing volume is changed.
-pub async fn restore(local: &Local, target: &str, new: &NewRestore) -> Result<Vec<Job>> {
+pub async fn restore(local: &Local, target: &str, new: &NewRestore) -> Result<Restoring> {
     targets::check_bandwidth(new.bandwidth_limit)?;
-    let tags = (new.all || !new.tags.is_empty()).then_some(&new.tags[..]);
-    let chosen = select(local, target, (&new.backups, tags), Several::Newest).await?;
+    let Everything { backups: chosen, skipped, mut warnings } = if new.all {
+        let repository = targets::open(&crate::store(local), target).await?;
+        let all = repository.read(repository.ids(None).await?).await?;
+        Some(Everything::of(&all))
+            .filter(|it| !it.backups.is_empty() || !it.skipped.is_empty())
+            .ok_or_else(|| Error::NotFound(format!("target {target} has no backup of a volume")))?
+    } else {
+        let chosen = select(local, target, (&new.backups, &new.tags), Several::Newest).await?;
+        let backups =
+            chosen.into_iter().map(|(_, manifest)| manifest.map_err(Error::Refused)).collect::<Result<_>>()?;
+        Everything { backups, ..Everything::default() }
+    };
     if new.name.is_some() && chosen.len() > 1 {
         return Err(Error::Invalid(format!("a name is for one volume, and this restores {}", chosen.len())));
     }
@@ -194,15 +215,22 @@ pub async fn restore(local: &Local, target: &str, new: &NewRestore) -> Result<Ve
     let queued = backup_jobs::queued(&store).await?;
     let restoring = queued.iter().filter(|it| it.value.kind == backup_jobs::Kind::Restore);
     let mut names = BTreeSet::from_iter(restoring.map(|it| it.value.volume.clone()));
-    for (id, manifest) in chosen {
-        let manifest = manifest.map_err(Error::Refused)?;
+    for manifest in chosen {
+        let id = manifest.id.clone();
         if id.series.volume == Series::METADATA {
             return Err(Error::Invalid(format!("{id} holds metadata; get it with `cairn backup fetch-metadata`")));
         }
         let name = new.name.clone().unwrap_or_else(|| manifest.name.clone());
-        restore::check_name(local, &name).await?;
-        if !names.insert(name.clone()) {
-            return Err(Error::Exists(format!("a volume named {name} is being restored already; give another name")));
+        let is_free = match names.insert(name.clone()) {
+            true => restore::check_name(local, &name).await,
+            false => Err(Error::Exists(format!("a volume named {name} is being restored already; give another name"))),
+        };
+        match is_free {
+            Err(Error::Exists(_)) if new.all => {
+                warnings.push(format!("{name} ({id}) is left out, because a volume has that name"));
+                continue;
+            }
+            is_free => is_free?,
         }
         let mut settings = manifest.settings;
         if new.replicas.is_some() {
@@ -215,7 +243,7 @@ pub async fn restore(local: &Local, target: &str, new: &NewRestore) -> Result<Ve
         let job = tasks::job(local, target, (&id.series, &name), &task);
         jobs.push(BackupJob { subject: format!("{name} from {id}"), bandwidth_limit: new.bandwidth_limit, ..job });
     }
-    backup_jobs::submit(&store, jobs).await
+    Ok(Restoring { jobs: backup_jobs::submit(&store, jobs).await?, skipped, warnings })
 }
 
 /// Queues a job that reads each of these backups back. A volume's name means its newest backup.
@@ -226,7 +254,7 @@ pub async fn verify(local: &Local, target: &str, backups: &[String], bandwidth_l
         let job = tasks::job(local, target, (&id.series, &name), &Task::Verify { backup: id.clone() });
         BackupJob { subject: catalog::subject(&id, &manifest), bandwidth_limit, ..job }
     };
-    let jobs = select(local, target, (backups, None), Several::Newest).await?.into_iter().map(job).collect();
+    let jobs = select(local, target, (backups, &[]), Several::Newest).await?.into_iter().map(job).collect();
     backup_jobs::submit(&crate::store(local), jobs).await
 }
 
@@ -239,7 +267,7 @@ pub struct Deletion {
 impl Deletion {
     /// Finds the backups. Those of other clusters are refused unless `foreign` is set.
     pub async fn plan(local: &Local, target: &str, backups: &[String], foreign: bool) -> Result<Self> {
-        let backups = select(local, target, (backups, None), Several::Refuse).await?;
+        let backups = select(local, target, (backups, &[]), Several::Refuse).await?;
         if let Some((id, _)) = backups.iter().find(|(id, _)| !foreign && !id.series.is_own(local)) {
             let why = format!("another cluster made backup {id}; delete it there, or add --foreign if that is gone");
             return Err(Error::Refused(why));

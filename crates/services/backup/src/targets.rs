@@ -245,6 +245,16 @@ async fn write(local: &Local, mut target: BackupTarget, old: Option<Stored<Backu
     Ok(target)
 }
 
+/// Stores the present wrapping of a key on the targets that have an earlier one. Returns what failed.
+pub async fn refresh_key(local: &Local, name: &str) -> Result<Vec<String>> {
+    let (store, id, mut failures) = (crate::store(local), keys::find(local, name).await?.id, Vec::new());
+    for target in list(&store).await? {
+        let refresh = async { crate::keys::refresh(local, &open(&store, &target.name).await?.storage, &id).await };
+        failures.extend(refresh.await.err().map(|error| format!("backup target {}: {error}", target.name)));
+    }
+    Ok(failures)
+}
+
 /// Forgets a target. Its backups stay on it. The snapshots that were kept for its next backups are deleted.
 pub async fn remove(local: &Local, name: &str) -> Result<()> {
     let store = crate::store(local);

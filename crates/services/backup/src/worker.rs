@@ -151,6 +151,7 @@ impl Worker {
         };
         // A checkpoint may have been stored although its commit was interrupted.
         attempt.load().await?;
+        let is_damaged = matches!(outcome, Some(Err(Error::Damaged(_))));
         let state = match outcome {
             None => State::Cancelled,
             Some(Ok(())) => State::Done(attempt.progress.borrow().total),
@@ -161,21 +162,21 @@ impl Worker {
             }
             Some(Err(error)) => State::Failed(error.to_string()),
         };
-        if !matches!(state, State::Done(_)) {
-            // Whoever has taken the job over needs what is there. After this commit none can resume it.
-            let queued = self.store.get::<BackupJob>(&format!("{QUEUE}{}", job.id)).await?;
-            let batch =
-                queued.map(|it| attempt.batch().put(it.key, &BackupJob { state: State::Cancelling, ..it.value }));
-            self.store.commit(batch.ok_or_else(|| Error::refused("another agent has finished it"))?).await?;
+        let subject = if matches!(state, State::Done(_)) { attempt.final_subject() } else { job.subject.clone() };
+        let ended = BackupJob { state, subject, ..job.clone() };
+        let mut batch = health::record(&self.store, attempt.batch(), &ended).await?;
+        if !matches!(ended.state, State::Done(_)) {
+            // After this commit no agent resumes the job, so what it has left can go. The failure is known by then.
+            batch = if is_damaged { health::record_damage(batch, job) } else { batch };
+            let stopped = BackupJob { state: State::Cancelling, ..job.clone() };
+            self.store.commit(batch.put(format!("{QUEUE}{}", job.id), &stopped)).await?;
+            batch = attempt.batch();
             if let Err(error) = attempt.abandon().await {
                 tracing::warn!("job {} ({}) has left something behind: {error}", job.id, job.subject);
             }
         }
         self.pauses.borrow_mut().retain(|key, _| *key != job.id.to_string() && *key != target_pause(job));
-        let subject = if matches!(state, State::Done(_)) { attempt.final_subject() } else { job.subject.clone() };
-        let ended = BackupJob { state, subject, ..job.clone() };
-        let batch = health::record(&self.store, attempt.batch().delete(&attempt.claim.0), &ended).await?;
-        self.store.commit(backup_jobs::finish(batch, &ended)).await?;
+        self.store.commit(backup_jobs::finish(batch.delete(&attempt.claim.0), &ended)).await?;
         Ok(())
     }
 

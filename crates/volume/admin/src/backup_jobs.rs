@@ -152,6 +152,12 @@ impl BackupJob {
     }
 }
 
+/// The target for whose backups a snapshot named `backup-TARGET-TIME` was taken.
+pub fn target_of_snapshot(name: &str) -> Option<&str> {
+    let (target, time) = name.strip_prefix("backup-")?.rsplit_once('-')?;
+    (time.replace(|c: char| c.is_ascii_digit(), "0") == "00000000T000000.000Z").then_some(target)
+}
+
 /// Gives the jobs their ids, and queues them.
 pub async fn submit(store: &Store, mut jobs: Vec<BackupJob>) -> Result<Vec<Job>> {
     for jobs in jobs.chunks_mut(BATCH_MAX) {
@@ -239,12 +245,22 @@ pub(crate) async fn retry(store: &Store, id: u64) -> Result<Vec<Job>> {
         let why = format!("job {id} is a backup of an earlier moment; make a new one with `cairn backup create`");
         return Err(Error::Refused(why));
     }
+    // Who may retry a job may not delete backups.
+    if job.kind == Kind::Prune {
+        return Err(Error::Refused(format!("job {id} deletes backups; repeat `cairn backup delete` instead")));
+    }
     submit(store, vec![BackupJob { state: State::Queued, created_ns: cairn_env_real::clock::wall_ns(), ..job }]).await
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_name_with_a_time_is_that_of_a_backup() {
+        assert_eq!(target_of_snapshot("backup-off-site-20260101T000000.123Z"), Some("off-site"));
+        assert_eq!(target_of_snapshot("backup-before-upgrade"), None);
+    }
 
     #[test]
     fn a_stored_job_is_read() {

@@ -494,7 +494,12 @@ pub async fn remove(local: &Local, info: &VolumeInfo, snapshots: &[SnapshotInfo]
 /// Deletes what gateways and policies have recorded about a volume that is gone.
 pub(crate) async fn delete_records(local: &Local, VolumeId(id): VolumeId) -> Result<()> {
     let mut batch = Batch::new().delete(format!("reservations/{id}")).delete(format!("volume-identity/{id}"));
-    for prefix in [format!("snapshot-hold/{id}/"), format!("policy/copy/{id}/"), format!("backup/outcomes/{id}/")] {
+    for prefix in [
+        format!("snapshot-hold/{id}/"),
+        format!("policy/copy/{id}/"),
+        format!("backup/outcomes/{id}/"),
+        format!("backup-log/damage/{id}/"),
+    ] {
         batch = crate::table::all(&local.cluster, &prefix).await?.into_iter().fold(batch, |all, it| all.delete(it.key));
     }
     Handle::attach(&local.client, &local.cluster).store().commit(batch).await?;

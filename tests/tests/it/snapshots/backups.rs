@@ -151,6 +151,8 @@ fn a_new_cluster_restores_from_the_target_alone_and_damage_is_named() {
     disks.iter_mut().for_each(|disk| disk.write(MIB, 2 * MIB));
     done(&old, "backup create --tag vm=shop");
     done(&old, "backup create --metadata --encrypt main");
+    std::fs::write(old.beside("rotated"), SECRET.to_uppercase()).expect("write the secret");
+    done(&old, &format!("key rotate main --file {}", old.beside("rotated").display()));
     let [db, www] = disks.map(|disk| disk.close(&mut old));
     let holding = |piece: &[u8]| {
         let has =
@@ -165,6 +167,7 @@ fn a_new_cluster_restores_from_the_target_alone_and_damage_is_named() {
 
     let mut new = Cluster::start_sized(4 * HANGS, "512M");
     let (secret, file) = (secret_file(&new), new.beside("metadata.cairn").display().to_string());
+    std::fs::write(&secret, SECRET.to_uppercase()).expect("write the secret");
     let fetch = format!("backup fetch-metadata {} {file}", dir.display());
     refused(&new, &fetch, 2, "give the secret of key main");
     done(&new, &format!("{fetch} --key-file {secret}"));
@@ -178,6 +181,7 @@ fn a_new_cluster_restores_from_the_target_alone_and_damage_is_named() {
     wait_for_job(&new, job, "it asks for the key", |job| job["error"].to_string().contains("cairn key load main"));
     done(&new, &format!("key load main --file {secret}"));
     done(&new, "job wait");
+    assert_eq!(json(&new, "backup restore --all"), json!([]), "it can be repeated");
     let info = json(&new, "volume info db");
     assert_eq!((&info["replicas"], &info["iops_limit"]), (&json!("2:2"), &json!(5000)));
     assert_eq!((&info["tags"]["vm"], &info["tags"]["owner"]), (&json!("shop"), &json!("anna")));
@@ -315,6 +319,7 @@ fn a_policy_keeps_its_count_and_alerts_tell_of_late_and_damaged_backups() {
     let manual = back_up(&cluster, "a").0;
     operator.post("/backup-policies", policy.clone()).expect(403);
     operator.delete(&format!("/backup-targets/nas/backups/{manual}")).expect(403);
+    operator.post("/backup-targets/nas/backups", json!({"metadata": true})).expect(403);
     admin.post("/backup-policies", policy).expect(201);
     poll("the policy runs by itself", HANGS, || (backups(&cluster, "a").len() == 2).then_some(()));
     let oldest = text(&backups(&cluster, "a")[1]["id"]);
@@ -368,4 +373,39 @@ fn backups_of_format_version_1_are_restored() {
     content[MIB..MIB + 4 * KIB].fill(2);
     content[MIB - 8 * KIB..MIB - 4 * KIB].fill(0);
     check_backup(&mut cluster, "plain", &content);
+}
+
+#[test]
+fn a_recovery_of_the_metadata_does_not_resume_a_restore_that_has_ended() {
+    let (mut cluster, _) = with_directory();
+    let mut disk = Disk::create(&mut cluster, "a", 4 * MIB);
+    disk.write(0, 4 * MIB);
+    disk.close(&mut cluster);
+    back_up(&cluster, "a");
+    let (job, file) = (queue(&cluster, "backup restore a --name b --bandwidth-limit 256K"), cluster.beside("metadata"));
+    wait_for_job(&cluster, job, "it has its volume", |job| job["total_bytes"] != 0);
+    done(&cluster, &format!("backup-metadata {}", file.display()));
+    done(&cluster, &format!("job wait {job}"));
+    let mut disk = Disk::open(&mut cluster, "b", &vec![0; 4 * MIB]);
+    disk.write(0, 4 * MIB);
+    let content = disk.close(&mut cluster);
+
+    let (dir, servers) = (cluster.dir().display().to_string(), ["cs1", "cs2", "cs3", "cs4"]);
+    let state: Value = std::fs::read_to_string(format!("{dir}/quickstart.json")).expect("read").parse().expect("JSON");
+    cluster.kill_everything();
+    (1..=3).for_each(|number| drop(std::fs::remove_dir_all(format!("{dir}/mds{number}"))));
+    let sources = format!("--from-backup {} {}", file.display(), servers.map(|it| format!("{dir}/{it}")).join(" "));
+    done(&cluster, &format!("recover-metadata -r {dir}/mds1 -a 127.0.0.1:{} {sources}", state["mds_ports"][0]));
+    ["mds1"].iter().chain(&servers).for_each(|label| cluster.restart(label));
+    cluster.stat();
+    assert!(!done(&cluster, "job list --unfinished").contains("restore"));
+    let names = json(&cluster, "volume list")
+        .as_array()
+        .expect("a list")
+        .iter()
+        .map(|it| text(&it["name"]))
+        .collect::<Vec<_>>();
+    let name = names.iter().find(|name| name.starts_with(".incoming-restore-")).expect("the name of that time");
+    done(&cluster, &format!("volume rename {name} b"));
+    check(&mut cluster, "b", &content);
 }

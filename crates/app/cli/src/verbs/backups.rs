@@ -178,8 +178,14 @@ pub fn run(context: &Context, command: &BackupCommand) -> Result<()> {
                 bandwidth_limit: run.bandwidth_limit.unwrap_or(0),
             };
             context.with_local(async |local| {
-                let jobs = requests::restore(local, &run.target.resolve(local).await?, &new).await?;
-                job::follow(context, local, jobs, !run.no_wait).await
+                let begun = requests::restore(local, &run.target.resolve(local).await?, &new).await?;
+                begun.warnings.iter().for_each(|text| eprintln!("warning: {}", crate::quote::escape(text)));
+                begun.skipped.iter().for_each(|text| eprintln!("skipped: {}", crate::quote::escape(text)));
+                job::follow(context, local, begun.jobs, !run.no_wait).await?;
+                if !begun.skipped.is_empty() {
+                    bail!("{} volume(s) were skipped; restore them by the id of a backup", begun.skipped.len());
+                }
+                Ok(())
             })
         }
         BackupCommand::Verify { backups, run } => context.with_local(async |local| {
@@ -201,7 +207,7 @@ pub fn run(context: &Context, command: &BackupCommand) -> Result<()> {
 
 fn print(context: &Context, all: &[Backup]) -> Result<()> {
     let row = |it: &Backup| {
-        let snapshot = it.snapshot.as_ref().filter(|name| !name.starts_with("backup-"));
+        let snapshot = it.snapshot.as_ref().filter(|name| cairn_admin::backup_jobs::target_of_snapshot(name).is_none());
         let size = |bytes: u64| or_dash(it.error.is_none().then(|| format_size(bytes)));
         [
             it.id.clone(),

@@ -158,7 +158,9 @@ fn conclude(context: &Context, jobs: &[Job]) -> Result<()> {
         print_many(context, jobs);
     }
     match jobs.iter().find(|job| matches!(job.state, "failed" | "cancelled")) {
-        Some(Job { id, error: Some(error), state: "failed", kind: "backup", .. }) => bail!("job {id} failed: {error}"),
+        Some(Job { id, error: Some(error), state: "failed", kind: "backup" | "prune", .. }) => {
+            bail!("job {id} failed: {error}")
+        }
         Some(Job { id, error: Some(error), state: "failed", .. }) => {
             bail!("job {id} failed: {error}; `cairn job retry {id}` runs it again")
         }

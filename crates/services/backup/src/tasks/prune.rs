@@ -10,7 +10,7 @@ use crate::repository::Repository;
 use crate::storage::{Depth, REQUESTS_MAX};
 use crate::{Error, Result, keys};
 use cairn_admin::Local;
-use cairn_admin::backup_jobs::{self, BackupJob};
+use cairn_admin::backup_jobs::{self, BackupJob, PROGRESS, Progress};
 use cairn_policy::{Retention, stamp, time_of};
 use futures::{StreamExt, TryStreamExt};
 use std::collections::BTreeMap;
@@ -71,6 +71,9 @@ pub(super) async fn run(attempt: &Attempt, backups: &[BackupId]) -> Result<()> {
         repository.retract(id).await?;
     }
     attempt.save((0, 0), &()).await?;
+    // Through another name for this target, a backup can be overtaken. It is either found here, or listed below.
+    let running = attempt.store.list::<Progress>(PROGRESS).await?;
+    let running = Vec::from_iter(running.iter().filter_map(|it| it.value.checkpoint["time_ns"].as_u64()));
     let (kept, mut marks) = (repository.ids(Some(series)).await?, Marks::default());
     for id in &kept {
         mark(&attempt.local, &repository, id, &mut marks).await.map_err(|error| match error {
@@ -83,7 +86,7 @@ pub(super) async fn run(attempt: &Attempt, backups: &[BackupId]) -> Result<()> {
     let bound = kept.last().map_or(0, |last| last.time_ns).max(newest.time_ns);
     for name in repository.storage.list(objects::directory(series), Depth::Children).await? {
         let time = name.strip_suffix('/').and_then(time_of).filter(|time| name == format!("{}/", stamp(*time)));
-        if let Some(time_ns) = time.filter(|time| *time <= bound) {
+        if let Some(time_ns) = time.filter(|time| *time <= bound && !running.contains(time)) {
             sweep(&repository, &series.backup(time_ns), &marks).await?;
         }
     }
@@ -122,7 +125,11 @@ async fn sweep(repository: &Repository, id: &BackupId, marks: &Marks) -> Result<
     Ok(())
 }
 
-/// Deletes the objects of a backup that has no manifest and never will. No other backup builds on it.
+/// Deletes the objects of a backup that was given up. If it has a manifest after all, or a later one may build on it,
+/// that is left to the next deletion.
 pub(super) async fn remove_unfinished(repository: &Repository, id: &BackupId) -> Result<()> {
+    if repository.ids(Some(&id.series)).await?.last().is_some_and(|newest| newest >= id) {
+        return Ok(());
+    }
     sweep(repository, id, &Marks::default()).await
 }

@@ -7,7 +7,7 @@ use crate::storage::REQUESTS_MAX;
 use crate::{Error, Result, keys, tree};
 use cairn_admin::Error::{Exists, Invalid};
 use cairn_admin::dependents::VM_TAG;
-use cairn_admin::{Local, inheritance, sectors, settings, templates, volumes};
+use cairn_admin::{Local, inheritance, sectors, settings, templates, trash, volumes};
 use cairn_env::Buf;
 use cairn_env::block::BlockOp;
 use cairn_types::VolumeId;
@@ -143,7 +143,8 @@ async fn fill(attempt: &Attempt, objects: &Objects, manifest: &Manifest, from: &
 async fn reveal(attempt: &Attempt, Restore { backup, settings }: &Restore, volume: VolumeId) -> Result<()> {
     let (local, job) = (&attempt.local, &attempt.job);
     let series = &backup.series;
-    let has_original = series.is_own(local) && find(local, &series.volume.to_string()).await?.is_some();
+    let has_original =
+        series.is_own(local) && find(local, &series.volume.to_string()).await?.is_some_and(|it| !trash::contains(&it));
     // The first kind ties a volume to its origin, and the second would make a copy part of the original's machine.
     let is_kept = |key: &str| {
         (key == sectors::TAG || !key.starts_with("cairn."))

@@ -55,8 +55,7 @@ pub(crate) fn snapshot_name(target: &str) -> String {
 
 /// True when a snapshot has a name of [`snapshot_name`].
 pub(crate) fn owns(target: &str, snapshot: &SnapshotInfo) -> bool {
-    let name = &snapshot.label.name;
-    cairn_policy::time_of(name).is_some_and(|time| *name == format!("backup-{target}-{}", cairn_policy::stamp(time)))
+    backup_jobs::target_of_snapshot(&snapshot.label.name) == Some(target)
 }
 
 /// Deletes snapshots that were taken for a target. One that the user has protected stays.
@@ -93,6 +92,8 @@ struct Saving<'a> {
     series: Series,
     snapshots: Vec<SnapshotInfo>,
     snapshot: SnapshotInfo,
+    /// Backups up to this time are no base.
+    damaged_ns: u64,
 }
 
 pub(super) async fn run(attempt: &Attempt, task: &Save) -> Result<()> {
@@ -102,10 +103,10 @@ pub(super) async fn run(attempt: &Attempt, task: &Save) -> Result<()> {
     let snapshots = snapshots.map_err(|error| if error.is_not_found() { gone() } else { error.into() })?;
     let snapshot = snapshots.iter().find(|it| it.label.id.to_string() == task.snapshot).cloned().ok_or_else(gone)?;
     let (repository, series) = (attempt.repository().await?, Series::own(local, task.volume));
-    let saving = Saving { attempt, task, repository, series, snapshots, snapshot };
+    let damaged_ns = health::damaged_until(&attempt.store, job).await?;
+    let saving = Saving { attempt, task, repository, series, snapshots, snapshot, damaged_ns };
     if !attempt.checkpoint::<Checkpoint>().is_some_and(|it| it.is_published) {
-        let is_full = task.full || health::is_damaged(&attempt.store, job).await?;
-        match saving.send(saving.resume().await?, is_full).await {
+        match saving.send(saving.resume().await?, task.full).await {
             Err(Error::Damaged(why)) => {
                 tracing::warn!("the backup of {} starts again in full: {why}", job.volume);
                 saving.send(None, true).await?;
@@ -119,6 +120,9 @@ pub(super) async fn run(attempt: &Attempt, task: &Save) -> Result<()> {
 impl Saving<'_> {
     /// The manifest and the snapshot of a backup that this one can build on.
     async fn base(&self, time_ns: u64) -> Result<Option<(Manifest, SnapshotInfo)>> {
+        if time_ns <= self.damaged_ns {
+            return Ok(None);
+        }
         let manifest = match self.repository.find(&self.series.backup(time_ns)).await {
             Err(Error::Damaged(_)) => None,
             found => found?.filter(|manifest| manifest.key == self.task.key),

@@ -38,7 +38,7 @@ pub(super) async fn run(attempt: &Attempt, backup: &BackupId) -> Result<()> {
         (Some((segment + 1) * SEGMENT_SIZE), sizes)
     };
     let segments = tree::segments(&objects, &root, checkpoint.offset);
-    let mut checked = Box::pin(segments.map(|found| read(found)).buffered(REQUESTS_MAX));
+    let mut checked = Box::pin(segments.map(&read).buffered(REQUESTS_MAX));
     while let Some((end, sizes)) = checked.next().await {
         for size in sizes {
             match size {
@@ -61,6 +61,9 @@ pub(super) async fn run(attempt: &Attempt, backup: &BackupId) -> Result<()> {
     }
     // A new cluster would need the keys too.
     for id in manifest.key.iter().chain(&manifest.settings.encryption_key) {
+        if backup.series.is_own(&attempt.local) {
+            keys::publish(&attempt.local, &repository.storage, &backup.series, id).await?;
+        }
         keys::fetch(&repository.storage, &backup.series, id).await?;
     }
     Ok(())

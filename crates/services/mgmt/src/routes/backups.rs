@@ -5,7 +5,7 @@ use super::jobs::QueuedJobs;
 use crate::prelude::*;
 use cairn_backup::catalog::{self, Backup};
 use cairn_backup::policies::{self, BackupPolicy, BackupPolicyInfo};
-use cairn_backup::requests::{self, Deletion, NewBackup, NewRestore};
+use cairn_backup::requests::{self, Deletion, NewBackup, NewRestore, Restoring};
 use cairn_backup::targets::{self, BackupTarget};
 use std::cmp::Reverse;
 
@@ -90,10 +90,18 @@ async fn list_backups(
     Ok(Json(Page { items, next_cursor, total }))
 }
 
-/// Takes snapshots, and queues a backup of each.
+/// Takes snapshots, and queues a backup of each. That of the metadata, which has secrets, needs an admin.
 #[utoipa::path(post, path = "/backup-targets/{name}/backups", tag = "backups", params(("name" = String, Path)),
     request_body = NewBackup, responses((status = 202, body = QueuedJobs)))]
-async fn create_backups(_: Operator, app: App, Path(name): Path<String>, Json(new): Json<NewBackup>) -> Accepted {
+async fn create_backups(
+    Operator(caller): Operator,
+    app: App,
+    Path(name): Path<String>,
+    Json(new): Json<NewBackup>,
+) -> Accepted {
+    if new.metadata {
+        crate::http::extract::require(&caller, cairn_admin::access::Role::Admin)?;
+    }
     app.run(async move |local| requests::create(&local, &name, &new).await).await.map(QueuedJobs::of)
 }
 
@@ -128,9 +136,14 @@ async fn verify_backup(_: Operator, app: App, Path((name, id)): Path<(String, St
 
 /// Queues jobs that create volumes from backups. No existing volume is changed.
 #[utoipa::path(post, path = "/backup-targets/{name}/restore", tag = "backups", params(("name" = String, Path)),
-    request_body = NewRestore, responses((status = 202, body = QueuedJobs)))]
-async fn restore_backups(_: Operator, app: App, Path(name): Path<String>, Json(new): Json<NewRestore>) -> Accepted {
-    app.run(async move |local| requests::restore(&local, &name, &new).await).await.map(QueuedJobs::of)
+    request_body = NewRestore, responses((status = 202, body = Restoring)))]
+async fn restore_backups(
+    _: Operator,
+    app: App,
+    Path(name): Path<String>,
+    Json(new): Json<NewRestore>,
+) -> ApiResult<(StatusCode, Json<Restoring>)> {
+    Ok((StatusCode::ACCEPTED, Json(app.run(async move |local| requests::restore(&local, &name, &new).await).await?)))
 }
 
 /// Lists the backup policies.

@@ -106,10 +106,15 @@ fn unless_gone(outcome: Result<()>) -> Result<()> {
     outcome.or_else(|error| if error.is_not_found() { Ok(()) } else { Err(error) })
 }
 
+/// True for the key of a record that makes [`sweep`] remove something.
+pub fn is_record(key: &str) -> bool {
+    key.starts_with(PREFIX) && !key.ends_with(RUNNING)
+}
+
 /// Removes the temporary volumes and snapshots of the transfers whose process has died.
 pub async fn sweep(local: &Local) -> Result<()> {
     let (records, mut outcome) = (crate::table::list::<TransferRecord>(&local.cluster, PREFIX).await?, Ok(()));
-    for (key, record) in records.iter().filter(|(key, _)| !key.ends_with(RUNNING)) {
+    for (key, record) in records.iter().filter(|(key, _)| is_record(key)) {
         // A listing is not of one instant, so the mark is read by itself.
         if crate::table::get::<Mark>(&local.cluster, format!("{key}{RUNNING}")).await?.is_none() {
             let (id, exported) = (key[PREFIX.len()..].to_owned(), record.volume.map(VolumeId));

@@ -19,7 +19,7 @@ pub use input::Input;
 pub use leftovers::sweep;
 pub use output::Output;
 
-pub(crate) use leftovers::SNAPSHOT_PREFIX;
+pub use leftovers::{SNAPSHOT_PREFIX, is_record};
 
 /// The bytes that are read or written at once.
 const PIECE_SIZE: usize = 1 << 20;
