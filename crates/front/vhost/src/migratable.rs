@@ -121,7 +121,7 @@ impl MigratableVolume {
             tracing::error!("{name}: the guest has stopped, and its writes could not be flushed: {error}");
             self.flush_error.replace(Some(error));
         }
-        // At the destination the guest would never learn of it. QEMU migrates even after an error, so it gets no answer.
+        // At the destination the guest would never learn of it. QEMU ignores an error, so it gets no answer.
         if is_migrating && self.flush_error.borrow().is_some() {
             tracing::error!("{name}: the guest has lost writes or its volume, and cannot migrate; end its QEMU");
             return std::future::pending().await;
