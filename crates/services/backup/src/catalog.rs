@@ -158,20 +158,16 @@ fn choose(all: &[Listed], (words, tags): Wanted<'_>, several: Several) -> Result
     if !tags.is_empty() {
         let wanted = Vec::from_iter(tags.iter().map(|tag| split_tag(tag)));
         let is_tagged = |it: &&Manifest| has_tags(&wanted, |key| it.settings.tags.get(key).map(String::as_str));
+        // A volume that was renamed counts under its last name.
+        let names = BTreeMap::from_iter(readable().map(|it| (&it.id.series, &it.name)));
         let mut by_name = BTreeMap::<_, Vec<_>>::new();
-        readable()
-            .filter(|it| it.snapshot.is_some())
-            .filter(is_tagged)
-            .for_each(|it| by_name.entry(&it.name).or_default().push(it));
+        readable().filter(is_tagged).for_each(|it| by_name.entry(names[&it.id.series]).or_default().push(it));
         if by_name.is_empty() {
             return Err(Error::NotFound(format!("no backup has the tag {}", tags.join(" and "))));
         }
         for (name, found) in by_name {
             let found = of_one_volume(name, found, several)?;
-            // A volume that was renamed is found under each name.
-            let known: &mut Vec<&Manifest> = volumes.entry(found[0].id.series.clone()).or_default();
-            known.extend(found);
-            known.sort_by_key(|it| it.id.time_ns);
+            volumes.insert(found[0].id.series.clone(), found);
         }
     }
     let mut newest_ones = Vec::new();
@@ -203,11 +199,12 @@ fn of_one_volume<'a>(word: &str, found: Vec<&'a Manifest>, several: Several) -> 
             let some = named(&mut found.iter().copied());
             Err(Error::Invalid(format!("`{word}` has {} backups; give an id, such as {some}", found.len())))
         }
-        (_, 2..) => {
+        (_, 2..) if newest.keys().any(|series| series.cluster != found[0].id.series.cluster) => {
             let some = named(&mut newest.values().copied());
             Err(Error::Invalid(format!("several volumes were named `{word}`; give an id. Their newest are {some}")))
         }
-        _ => Ok(found),
+        // Within a cluster, a name belongs to the volume that had it last.
+        _ => Ok(found.iter().copied().filter(|it| it.id.series == found[found.len() - 1].id.series).collect()),
     }
 }
 
@@ -357,6 +354,8 @@ mod tests {
         let all = [first.clone(), second.clone()];
         assert!(chosen(&all, &["a"], &[], Several::Newest).unwrap_err().contains("several volumes"));
         assert_eq!(chosen(&all, &[&second.0.to_string()], &[], Several::Newest), Ok(vec![(1, 2)]));
+        let reused = [first.clone(), backup('a', (2, "a"), 2, &[])];
+        assert_eq!(chosen(&reused, &["a"], &["vm"], Several::Newest), Ok(vec![(2, 2)]));
         let all = [first, (backup('a', (1, "a"), 3, &[]).0, Err("object x is damaged".to_owned()))];
         assert!(chosen(&all, &["a"], &[], Several::Newest).unwrap_err().starts_with("object x is damaged; "));
     }

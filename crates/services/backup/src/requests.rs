@@ -8,10 +8,12 @@ use crate::tasks::{self, Task, restore, save};
 use cairn_admin::access::Scope;
 use cairn_admin::backup_jobs::{self, BackupJob};
 use cairn_admin::jobs::Job;
+use cairn_admin::placement::{Layout, Placement};
 use cairn_admin::settings::{has_tags, split_tag};
 use cairn_admin::{Error, Local, Result, keys, volumes};
 use cairn_env_real::clock::wall_ns;
 use cairn_layers::admin::Target;
+use cairn_types::InodeId;
 use cairn_wire::mds::VolumeInfo;
 use cairn_wire::mds::encryption::KEY_TAG;
 use cairn_wire::mds::layers::SnapshotInfo;
@@ -147,7 +149,7 @@ pub async fn create(local: &Local, target: &str, new: &NewBackup) -> Result<Vec<
         return Err(Error::Invalid("name a volume, a snapshot or a tag".to_owned()));
     }
     let mut order = Order { full: new.full, ..Order::new(&target) };
-    order.key = new.encryption_key.as_deref().or(order.key);
+    order.key = new.encryption_key.as_deref().or(order.key).filter(|key| *key != cairn_admin::inheritance::NO_KEY);
     order.bandwidth_limit = new.bandwidth_limit.unwrap_or(order.bandwidth_limit);
     targets::check_bandwidth(order.bandwidth_limit)?;
     let (mut infos, mut snapshots) = (BTreeMap::new(), BTreeMap::new());
@@ -212,6 +214,8 @@ pub async fn restore(local: &Local, target: &str, new: &NewRestore) -> Result<Re
         return Err(Error::Invalid(format!("a name is for one volume, and this restores {}", chosen.len())));
     }
     let (store, mut jobs) = (crate::store(local), Vec::new());
+    let (layout, root) =
+        (Layout::fetch(&local.client).await?, Placement::of_inode(&local.client, InodeId::ROOT).await?);
     let queued = backup_jobs::queued(&store).await?;
     let restoring = queued.iter().filter(|it| it.value.kind == backup_jobs::Kind::Restore);
     let mut names = BTreeSet::from_iter(restoring.map(|it| it.value.volume.clone()));
@@ -238,7 +242,9 @@ pub async fn restore(local: &Local, target: &str, new: &NewRestore) -> Result<Re
         }
         settings.failure_domain = new.failure_domain.clone().or(settings.failure_domain);
         settings.tier = new.tier.or(settings.tier);
-        restore::placement(&settings)?;
+        layout.require_writable(root, &restore::placement(&settings)?).map_err(|error| {
+            Error::Refused(format!("{name}: {error}; restore it with fewer replicas or a smaller failure domain"))
+        })?;
         let task = Task::Restore(restore::Restore { backup: id.clone(), settings });
         let job = tasks::job(local, target, (&id.series, &name), &task);
         jobs.push(BackupJob { subject: format!("{name} from {id}"), bandwidth_limit: new.bandwidth_limit, ..job });

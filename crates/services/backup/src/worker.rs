@@ -155,6 +155,7 @@ impl Worker {
         let state = match outcome {
             None => State::Cancelled,
             Some(Ok(())) => State::Done(attempt.progress.borrow().total),
+            Some(Err(_)) if attempt.is_volume_gone().await => State::Cancelled,
             Some(Err(error)) if self.pause(job, &error) => {
                 let progress = Progress { error: Some(error.to_string()), ..attempt.progress.take() };
                 self.commit(attempt.batch().put(attempt.progress_key(), &progress).delete(&attempt.claim.0)).await?;

@@ -443,8 +443,10 @@ pub async fn plan_delete(
 ) -> Result<Vec<SnapshotInfo>> {
     check_not_of_s3(info)?;
     let snapshots = cluster.snapshots(Some(info.volume)).await?;
-    if !snapshots.is_empty() && !with_snapshots {
-        let (name, count) = (&info.name, snapshots.len());
+    // The base of the next backup is not the user's.
+    let count = snapshots.iter().filter(|it| crate::backup_jobs::target_of_snapshot(&it.label.name).is_none()).count();
+    if count > 0 && !with_snapshots {
+        let name = &info.name;
         return Err(Error::Refused(format!(
             "volume {name} has {count} snapshot(s); delete them first, or add {option}"
         )));

@@ -97,6 +97,8 @@ fn later_backups_send_only_changes_and_each_can_be_deleted_alone() {
     assert_eq!(snapshot_names(&cluster, "a").len(), 2, "the snapshot of a user replaces no base");
 
     refused(&cluster, "backup restore a", 1, "volume a exists");
+    refused(&cluster, "backup restore a --name b --replicas 9", 1, "fewer replicas");
+    refused(&cluster, &format!("backup target add typo {}/x/y", dir.display()), 1, "does not exist");
     refused(&cluster, "backup delete a", 2, "has 3 backups");
     done(&cluster, &format!("backup delete {}", second.0));
     check_backup(&mut cluster, &first.0, &full);
@@ -133,6 +135,9 @@ fn a_thin_volume_is_compressed_and_comes_back_thin_across_the_pages_of_its_index
     nbd.write_at(&[9; 4096], 1 << 30).expect("write");
     back_up(&cluster, "thin");
     done(&cluster, "backup restore thin --name copy");
+    back_up(&cluster, "copy");
+    done(&cluster, "volume delete copy -y");
+    done(&cluster, "backup restore copy");
     assert!(json(&cluster, "volume info copy")["chunks"].as_u64() <= Some(4));
     let (mut copy, mut found) = (open(&mut cluster, "copy"), [[1; 16_384]; 2]);
     for at in places {

@@ -78,6 +78,8 @@ impl Backend for Directory {
     fn put(&self, key: &str, bytes: &[u8]) -> Result<()> {
         if key != MARKER {
             self.check_mounted()?;
+        } else if let Some(parent) = self.0.parent().filter(|parent| !parent.is_dir()) {
+            return Err(Error::refused(format!("the directory {} does not exist", parent.display())));
         }
         let path = self.0.join(key);
         let parent = path.parent().map_or(Ok(()), create_directory);

@@ -127,6 +127,13 @@ impl Attempt {
         targets::open(&self.store, &self.job.target).await
     }
 
+    /// True for the backup of a volume that was deleted meanwhile. Nobody can make up for that one.
+    pub async fn is_volume_gone(&self) -> bool {
+        let Ok(Task::Save(task)) = Task::of(&self.job) else { return false };
+        let found = self.local.cluster.volume(&task.volume.to_string()).await;
+        found.is_err_and(|error| error.is_not_found())
+    }
+
     /// The subject of a job that is done. That of a backup gains its id.
     pub fn final_subject(&self) -> String {
         let time_ns = self.progress.borrow().checkpoint["time_ns"].as_u64().filter(|_| self.job.kind == Kind::Backup);

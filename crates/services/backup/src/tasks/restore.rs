@@ -91,7 +91,7 @@ pub(super) async fn run(attempt: &Attempt, task: &Restore) -> Result<()> {
     };
     attempt.save((attempt.done(), manifest.data_size), &checkpoint).await?;
     fill(attempt, &objects, &manifest, &checkpoint).await?;
-    reveal(attempt, task, VolumeId(checkpoint.volume)).await
+    reveal(attempt, task, &manifest.name, VolumeId(checkpoint.volume)).await
 }
 
 async fn create(local: &Local, name: &str, size: u64, stored: &VolumeSettings) -> Result<VolumeId> {
@@ -140,11 +140,17 @@ async fn fill(attempt: &Attempt, objects: &Objects, manifest: &Manifest, from: &
 }
 
 /// Gives the complete volume its tags, its limits and its name.
-async fn reveal(attempt: &Attempt, Restore { backup, settings }: &Restore, volume: VolumeId) -> Result<()> {
+async fn reveal(
+    attempt: &Attempt,
+    Restore { backup, settings }: &Restore,
+    original: &str,
+    volume: VolumeId,
+) -> Result<()> {
     let (local, job) = (&attempt.local, &attempt.job);
     let series = &backup.series;
     let has_original =
         series.is_own(local) && find(local, &series.volume.to_string()).await?.is_some_and(|it| !trash::contains(&it));
+    let has_original = has_original || find(local, original).await?.is_some();
     // The first kind ties a volume to its origin, and the second would make a copy part of the original's machine.
     let is_kept = |key: &str| {
         (key == sectors::TAG || !key.starts_with("cairn."))
