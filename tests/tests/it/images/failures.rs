@@ -28,17 +28,17 @@ fn end(mut child: Child, signal: libc::c_int) -> Option<i32> {
 fn an_existing_file_or_volume_is_kept() {
     let desk = Desk::new(Cluster::shared());
     desk.disk("disk.raw", 4 * MIB);
-    desk.done("cairn volume import disk.raw kept; echo precious > out");
-    desk.refused("cairn volume import out kept", 1, "exists");
-    desk.refused("cairn volume export kept out", 1, "--force");
-    desk.refused("cairn volume export kept out.vmdk", 2, "--format");
-    desk.refused("cairn volume export kept@none other", 1, "none");
-    desk.refused("cairn volume export kept /dev/full", 1, "No space left");
-    desk.refused("trap '' XFSZ; ulimit -f 512; cairn volume export kept out --force", 1, "File too large");
+    desk.done("cairn volume import disk.raw image-kept; echo precious > out");
+    desk.refused("cairn volume import out image-kept", 1, "exists");
+    desk.refused("cairn volume export image-kept out", 1, "--force");
+    desk.refused("cairn volume export image-kept out.vmdk", 2, "--format");
+    desk.refused("cairn volume export image-kept@none other", 1, "none");
+    desk.refused("cairn volume export image-kept /dev/full", 1, "No space left");
+    desk.refused("trap '' XFSZ; ulimit -f 512; cairn volume export image-kept out --force", 1, "File too large");
     assert_eq!(desk.done("cat out; ls -A"), "precious\ndisk.raw\nout\n");
-    desk.done("ln -s out link; cairn volume export kept link --force; cmp out disk.raw");
-    assert!(desk.names("snapshot list kept").is_empty());
-    desk.done("cairn volume delete kept -y");
+    desk.done("ln -s out link; cairn volume export image-kept link --force; cmp out disk.raw");
+    assert!(desk.names("snapshot list image-kept").is_empty());
+    desk.done("cairn volume delete image-kept -y");
 }
 
 #[test]

@@ -120,22 +120,25 @@ fn an_encrypted_volume_in_use_and_its_snapshot_are_exported_as_plain_images() {
     let mut desk = Desk::new(Cluster::shared());
     desk.disk("disk.raw", 4 * MIB);
     desk.done("cairn key create of-images --command 'printf %040d 7'; qemu-img convert -O qcow2 disk.raw in.qcow2");
-    let volume = desk.json("cat in.qcow2 | cairn volume import - busy --encrypt of-images -o json");
+    let volume = desk.json("cat in.qcow2 | cairn volume import - image-in-use --encrypt of-images -o json");
     assert!(volume["encryption_key"].is_string(), "{volume}");
-    desk.done("cairn snapshot create busy before");
+    desk.done("cairn snapshot create image-in-use before");
     let port = cairn_testkit::reserve_port();
-    desk.cluster.run_by_hand("busy", &["nbd", "serve", "busy", "--listen", &format!("127.0.0.1:{port}")]);
-    let connect = || cairn_tests::nbd::NbdClient::connect(port, "busy").ok();
+    desk.cluster
+        .run_by_hand("image-in-use", &["nbd", "serve", "image-in-use", "--listen", &format!("127.0.0.1:{port}")]);
+    let connect = || cairn_tests::nbd::NbdClient::connect(port, "image-in-use").ok();
     let mut nbd = cairn_tests::process::poll("the NBD server serves", super::HANGS, connect);
     nbd.write_at(&[0; 1 << 20], 2 * MIB).expect("write zeros");
     nbd.write_at(&[3; 5000], 3 * MIB).expect("write");
 
-    desk.done(&format!("cairn volume export busy now.qcow2; qemu-img compare now.qcow2 nbd://127.0.0.1:{port}/busy"));
+    desk.done(&format!(
+        "cairn volume export image-in-use now.qcow2; qemu-img compare now.qcow2 nbd://127.0.0.1:{port}/image-in-use"
+    ));
     assert_eq!(desk.mapped("now.qcow2"), 8 * (64 << 10), "zeros that were written are holes");
-    desk.done("cairn volume export busy@before before.img; cmp before.img disk.raw");
-    assert_eq!(desk.names("snapshot list busy"), ["before"]);
+    desk.done("cairn volume export image-in-use@before before.img; cmp before.img disk.raw");
+    assert_eq!(desk.names("snapshot list image-in-use"), ["before"]);
     nbd.write_durable_at(&[4; 512], 0).expect("the holder goes on");
     drop(nbd);
-    desk.cluster.stop_by_hand("busy");
-    desk.done("cairn volume delete busy --snapshots -y");
+    desk.cluster.stop_by_hand("image-in-use");
+    desk.done("cairn volume delete image-in-use --snapshots -y");
 }
