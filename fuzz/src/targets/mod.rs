@@ -5,7 +5,6 @@ use crate::Target;
 mod arguments;
 mod auth;
 mod backup;
-mod backup_index;
 mod bridge;
 mod client_core;
 mod cluster_files;
@@ -27,7 +26,6 @@ mod nbd;
 mod nfs;
 mod nvme;
 mod pack_record;
-mod qcow2;
 mod raft_log;
 mod raft_message;
 mod repository;
@@ -80,8 +78,6 @@ pub static TARGETS: &[Target] = &[
     listings::TARGET,
     backup::TARGET,
     snapshot_stream::TARGET,
-    qcow2::TARGET,
     pack_record::TARGET,
-    backup_index::TARGET,
     metric_report::TARGET,
 ];

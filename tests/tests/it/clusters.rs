@@ -12,7 +12,6 @@ mod peers;
 mod policies;
 mod recovery;
 mod succession;
-mod trash;
 
 use cairn_stdx::Rng;
 use cairn_tests::cluster;

@@ -33,7 +33,6 @@ mod guide;
 mod ha;
 mod hosts;
 mod idle;
-mod images;
 mod inspect;
 mod integrations;
 mod io_uring;

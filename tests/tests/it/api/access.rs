@@ -42,8 +42,7 @@ fn every_operation_needs_a_login_and_its_role() {
         send(&forged).expect_problem(401, "unauthenticated");
         let is_admins = match path[3] {
             "users" | "tokens" => true,
-            "servers" | "clients" | "config" | "channels" | "backup-policies" => method != "GET",
-            "backup-targets" => method != "GET" && (path.len() <= 5 || method == "DELETE"),
+            "servers" | "clients" | "config" | "channels" => method != "GET",
             _ => false,
         };
         if is_admins || method != "GET" {

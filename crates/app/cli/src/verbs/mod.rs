@@ -4,7 +4,6 @@ mod alerts;
 pub mod attr;
 pub mod auth;
 pub mod backup;
-pub mod backups;
 pub mod clone;
 pub mod cluster;
 pub mod clusters;

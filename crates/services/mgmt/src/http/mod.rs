@@ -16,4 +16,3 @@ pub mod server;
 mod stall;
 pub(crate) mod streams;
 pub(crate) mod throttle;
-pub(crate) mod upload;

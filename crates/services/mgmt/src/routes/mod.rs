@@ -2,7 +2,6 @@
 
 pub(crate) mod alerts;
 mod attachments;
-mod backups;
 mod cluster;
 mod config;
 mod directories;
@@ -10,7 +9,6 @@ mod drives;
 mod events;
 mod ha;
 mod health;
-mod images;
 pub(crate) mod iscsi;
 mod jobs;
 mod keys;
@@ -29,7 +27,6 @@ mod session;
 mod snapshots;
 mod stream;
 mod templates;
-pub(crate) mod trash;
 mod users;
 mod volume_list;
 mod volumes;
@@ -55,16 +52,13 @@ fn api() -> OpenApiRouter<App> {
         services::routes(),
         volume_list::routes(),
         volumes::routes(),
-        images::routes(),
         snapshots::routes(),
-        trash::routes(),
         templates::routes(),
         directories::routes(),
         keys::routes(),
         nodes::routes(),
         attachments::routes(),
         policies::routes(),
-        backups::routes(),
         peers::routes(),
         replication::routes(),
         mirrors::routes(),

@@ -6,9 +6,8 @@ use crate::prelude::*;
 use cairn_admin::access::{Scope, tokens};
 use cairn_admin::dependents::{self, Operation, VM_TAG};
 use cairn_admin::placement::{Layout, Placement};
-use cairn_admin::trash::{self, Choice, Plan};
 use cairn_admin::volumes::{self, NewVolume, Volume, VolumeUpdate};
-use cairn_admin::{Error, Local, inheritance, jobs, rollback, snapshots};
+use cairn_admin::{Error, Local, inheritance, jobs, snapshots};
 use cairn_types::{InodeId, VolumeId};
 use cairn_wire::mds::VolumeInfo;
 use cairn_wire::mds::catalog::{Settings, VolumeChange};
@@ -43,12 +42,6 @@ pub(super) struct VolumePath {
 struct DeleteQuery {
     /// Deletes its snapshots too. Their clones are not affected.
     snapshots: Option<bool>,
-    /// With true it goes to the trash with its snapshots, and with false it is deleted at once. Default: the parameter
-    /// `gen.trash_default`.
-    trash: Option<bool>,
-    /// Moves it to the trash for this time. Default: the parameter `gen.trash_retention`.
-    #[param(minimum = 1, maximum = 315360000)]
-    keep_seconds: Option<u64>,
 }
 
 #[derive(Deserialize, ToSchema)]
@@ -66,8 +59,6 @@ struct Resize {
 struct Rollback {
     /// Name of a snapshot of this volume.
     snapshot: String,
-    /// Keeps the present content of the volume as a new snapshot with this name.
-    keep_as: Option<String>,
 }
 
 /// Bytes that a volume or snapshot reads from, before replication.
@@ -133,13 +124,13 @@ where
     })
 }
 
-pub(super) fn shown(core: &Core, scope: &Scope, volume: Volume) -> Json<Volume> {
+fn shown(core: &Core, scope: &Scope, volume: Volume) -> Json<Volume> {
     Json(core.cache.volumes().hide_origin(scope, volume))
 }
 
 /// Refuses a limited caller the tags that would put its volume among those of others: the tag of another token, and the
 /// virtual machine of a volume outside its scope, whose snapshots and failovers the volume would join.
-pub(super) async fn check_foreign_tags(core: &Core, scope: &Scope, change: &VolumeChange) -> ApiResult<()> {
+async fn check_foreign_tags(core: &Core, scope: &Scope, change: &VolumeChange) -> ApiResult<()> {
     let tags = || change.tags.iter().filter_map(|(key, value)| Some((key, value.as_deref()?)));
     if !scope.is_limited() || tags().next().is_none() {
         return Ok(());
@@ -156,12 +147,12 @@ pub(super) async fn check_foreign_tags(core: &Core, scope: &Scope, change: &Volu
 }
 
 /// The state of a volume after a change.
-pub(super) async fn changed(local: &Local, volume: VolumeId) -> cairn_admin::Result<Volume> {
+async fn changed(local: &Local, volume: VolumeId) -> cairn_admin::Result<Volume> {
     volumes::get(local, volume).await.map_err(|error| Error::Partial(error.into()))
 }
 
 /// The same with `warnings`, and with `check_placement` one more if the chunk servers cannot meet its placement.
-pub(super) async fn warned(
+async fn warned(
     local: &Local,
     volume: VolumeId,
     mut warnings: Vec<String>,
@@ -177,7 +168,7 @@ pub(super) async fn warned(
 }
 
 /// True when a change chooses a placement, for a caller who may know about the chunk servers.
-pub(super) fn is_placing(scope: &Scope, change: &VolumeChange) -> bool {
+fn is_placing(scope: &Scope, change: &VolumeChange) -> bool {
     !scope.is_limited() && (change.template.is_some() || change.settings != Settings::default())
 }
 
@@ -259,7 +250,7 @@ async fn update_volume(
     Ok(shown(&app, &caller.scope, volume.await?))
 }
 
-/// Deletes a volume that is not in use and its data, or moves it to the trash.
+/// Deletes a volume that is not in use, and its data.
 #[utoipa::path(delete, path = "/volumes/{volume}", tag = "volumes", params(VolumePath, DeleteQuery), responses((status = 204)))]
 async fn delete_volume(
     Operator(caller): Operator,
@@ -268,10 +259,7 @@ async fn delete_volume(
     Query(query): Query<DeleteQuery>,
 ) -> ApiResult<StatusCode> {
     change_volume(&app, &caller.scope, path.volume, async move |local, info| {
-        let choice = Choice { trash: query.trash, retention_seconds: query.keep_seconds };
-        if let Plan::Trash(seconds) = trash::plan(&local, &info, choice).await? {
-            return trash::put(&local, info.volume, seconds).await.map(|()| StatusCode::NO_CONTENT);
-        }
+        dependents::check(&local, &info, Operation::Delete).await?;
         let snapshots =
             volumes::plan_delete(&local.cluster, &info, query.snapshots == Some(true), "?snapshots=true").await?;
         volumes::delete(&local, &info, &snapshots).await.map(|()| StatusCode::NO_CONTENT)
@@ -306,8 +294,7 @@ async fn resize_volume(
     Ok(shown(&app, &caller.scope, volume.await?))
 }
 
-/// Returns a volume that is not in use to one of its snapshots. What was written since its last snapshot is lost,
-/// unless `keep_as` is given.
+/// Returns a volume that is not in use to one of its snapshots. What was written since its last snapshot is lost.
 #[utoipa::path(post, path = "/volumes/{volume}/rollback", tag = "volumes", params(VolumePath), request_body = Rollback,
     responses((status = 200, body = Volume)))]
 async fn roll_back_volume(
@@ -316,13 +303,8 @@ async fn roll_back_volume(
     Path(path): Path<VolumePath>,
     Json(to): Json<Rollback>,
 ) -> ApiResult<Json<Volume>> {
-    let scope = caller.scope.clone();
     let volume = change_volume(&app, &caller.scope, path.volume, async move |local, info| {
-        let target = local.cluster.snapshot_of(info.volume, &to.snapshot).await?;
-        match &to.keep_as {
-            Some(name) => rollback::keeping(&local, &scope, &target, name).await?,
-            None => volumes::rollback(&local, &target).await?,
-        }
+        volumes::rollback(&local, &local.cluster.snapshot_of(info.volume, &to.snapshot).await?).await?;
         changed(&local, info.volume).await
     });
     Ok(shown(&app, &caller.scope, volume.await?))

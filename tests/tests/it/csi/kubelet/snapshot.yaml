@@ -1,6 +1,0 @@
-apiVersion: snapshot.storage.k8s.io/v1
-kind: VolumeSnapshot
-metadata: {name: saved}
-spec:
-  volumeSnapshotClassName: cairn
-  source: {persistentVolumeClaimName: data}
