@@ -317,6 +317,18 @@ groups:
         annotations:
           summary: "The last run of a snapshot policy failed for a volume."
           command: "cairn -c {{ $labels.cluster }} explain {{ $labels.alert }}"
+      # backup-overdue
+      - alert: CairnBackupOverdue
+        expr: max by (cluster, alert, severity, subject, host) (cairn_alert_active{rule="backup-overdue"})
+        annotations:
+          summary: "A scheduled backup is one period late, or another has waited for its target for an hour."
+          command: "cairn -c {{ $labels.cluster }} explain {{ $labels.alert }}"
+      # backup-failed
+      - alert: CairnBackupFailed
+        expr: max by (cluster, alert, severity, subject, host) (cairn_alert_active{rule="backup-failed"})
+        annotations:
+          summary: "The last backup of a volume, its verification or the deletion of its old backups failed."
+          command: "cairn -c {{ $labels.cluster }} explain {{ $labels.alert }}"
       # drain-stalled
       - alert: CairnDrainStalled
         expr: max by (cluster, alert, severity, subject, host) (cairn_alert_active{rule="drain-stalled"})

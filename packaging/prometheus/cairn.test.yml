@@ -828,6 +828,42 @@ tests:
             exp_annotations:
               summary: "The last run of a snapshot policy failed for a volume."
               command: "cairn -c bad explain policy-failing"
+  - name: CairnBackupOverdue
+    interval: 1m
+    input_series:
+      - series: 'cairn_alert_active{cluster="bad",instance="a",alert="backup-overdue",rule="backup-overdue",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="bad",instance="b",alert="backup-overdue",rule="backup-overdue",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="good",instance="c",alert="other",rule="other",severity="warning"}'
+        values: _ 1+0x5
+    alert_rule_test:
+      - {alertname: CairnBackupOverdue, eval_time: 0m, exp_alerts: []}
+      - alertname: CairnBackupOverdue
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: "bad", alert: "backup-overdue"}
+            exp_annotations:
+              summary: "A scheduled backup is one period late, or another has waited for its target for an hour."
+              command: "cairn -c bad explain backup-overdue"
+  - name: CairnBackupFailed
+    interval: 1m
+    input_series:
+      - series: 'cairn_alert_active{cluster="bad",instance="a",alert="backup-failed",rule="backup-failed",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="bad",instance="b",alert="backup-failed",rule="backup-failed",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="good",instance="c",alert="other",rule="other",severity="warning"}'
+        values: _ 1+0x5
+    alert_rule_test:
+      - {alertname: CairnBackupFailed, eval_time: 0m, exp_alerts: []}
+      - alertname: CairnBackupFailed
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: "bad", alert: "backup-failed"}
+            exp_annotations:
+              summary: "The last backup of a volume, its verification or the deletion of its old backups failed."
+              command: "cairn -c bad explain backup-failed"
   - name: CairnDrainStalled
     interval: 1m
     input_series:

@@ -93,6 +93,7 @@ const steps = {
     const { size, iops_limit: iops, bandwidth_limit: bandwidth, tags } = await info();
     assert.deepEqual([size, iops, bandwidth, tags], [2 ** 31, 500, 20 * 2 ** 20, { env: "prod" }]);
     const dialog = await open(page, "Roll back to first");
+    await dialog.getByLabel("Keep the current content as a snapshot").uncheck();
     await dialog.getByText("since snapshot first").waitFor();
     await submit(dialog);
     assert.equal((await info()).size, 2 ** 30);
@@ -114,12 +115,71 @@ const steps = {
     await link(page, name).click();
     await loaded(page);
     const dialog = await open(page, "Delete");
+    await dialog.getByLabel("Keep it in the trash").uncheck();
     await dialog.getByText("is lost for good").waitFor();
     assert.ok(await button(dialog, "Delete").isDisabled());
     await dialog.getByRole("textbox").fill(name);
     await button(dialog, "Delete").click();
     await heading(page, "Volumes").waitFor();
     assert.ok(!(await shell("cairn volume list")).includes("100%"));
+    assert.deepEqual(JSON.parse(await shell("cairn -o json volume trash")), []);
+  },
+
+  async "a rollback keeps what it replaces, and a protected snapshot cannot be deleted"() {
+    await shell("cairn volume create mistake 1G && cairn snapshot create mistake old");
+    await visit(page, "Volumes", "mistake");
+    await act(page, "Roll back to old", { "Name of that snapshot": "replaced" });
+    await act(page, "Protect replaced");
+    await row("replaced").getByText("Protected", { exact: true }).waitFor();
+    assert.ok(await button(page, "Delete replaced").isDisabled());
+    assert.ok(await button(page, "Delete").isDisabled());
+    await shell("cairn snapshot unprotect mistake@replaced && cairn snapshot protect mistake@old");
+    await button(page, "Protect replaced").waitFor();
+    await act(page, "Unprotect old");
+    await button(page, "Protect old").waitFor();
+  },
+
+  async "a volume goes to the trash, comes back under another name, and is purged"() {
+    const dialog = await open(page, "Delete");
+    await dialog.getByText("its 2 snapshots can be restored for 7 days").waitFor();
+    assert.equal(await commandOf(dialog), "cairn volume delete mistake --trash");
+    incidents.push(...(await violations(page)));
+    await submit(dialog);
+    await visit(page, "Volumes", "Trash");
+    await row("mistake").getByText("7 days").waitFor();
+    await act(page, "Restore mistake", { Name: "rescued" });
+    await heading(page, "rescued").waitFor();
+    await row("replaced").waitFor();
+
+    await visit(page, "Volumes", "Trash");
+    await page.getByText("The trash is empty").waitFor();
+    await shell("cairn volume delete rescued --trash");
+    await act(page, "Purge rescued", { "Type rescued to confirm": "rescued" });
+    await page.getByText("The trash is empty").waitFor();
+    // The tours of the pages then meet a row.
+    await shell(`cairn volume create '${MARKUP}2' 1G && cairn volume delete '${MARKUP}2' --trash`);
+    await row(`${MARKUP}2`).waitFor();
+    assert.equal(await page.locator("main img").count(), 0);
+  },
+
+  async "an image is uploaded as a volume and downloaded again"() {
+    const disk = Buffer.alloc(2 ** 20, "a disk");
+    await visit(page, "Volumes");
+    const dialog = await open(page, "Import image", { Tags: "os=test" });
+    const choose = (name, buffer) => dialog.getByLabel("Image file").setInputFiles({ name, mimeType: "", buffer });
+    await choose("other.img", Buffer.from("KDMV"));
+    await button(dialog, "Import").click();
+    await dialog.getByRole("alert").getByText("VMDK image").waitFor();
+    await choose("uploaded.img", disk);
+    assert.equal(await commandOf(dialog), "cairn volume import uploaded.img uploaded --tag os=test");
+    incidents.push(...(await violations(page)));
+    await button(dialog, "Import").click();
+    await heading(page, "uploaded").waitFor();
+    const started = page.waitForEvent("download");
+    await act(page, "Export", { Format: { option: "raw" } });
+    const download = await started;
+    assert.equal(download.suggestedFilename(), "uploaded.raw");
+    assert.ok(disk.equals(Buffer.concat(await (await download.createReadStream()).toArray())));
   },
 
   async "a disabled button says why"() {
@@ -216,6 +276,26 @@ const steps = {
     const { buckets, keys } = JSON.parse(await shell("cairn -o json s3 user info archive"));
     assert.deepEqual([buckets, keys[0].policy.includes("scans/2030/*")], [["scans"], true]);
     await shell("cairn s3 bucket delete scans --yes");
+  },
+
+  async "a volume is backed up, restored, verified and put on a schedule"() {
+    const place = `${(await shell("echo $CAIRN_QUICKSTART_DIR")).trim()}/backups`;
+    await shell("cairn volume create saved 4M --tag nightly");
+    await visit(page, "Data protection", "Backups");
+    await act(page, "Add target", { Name: "nas", Place: place });
+    await act(page, "Back up", { Volumes: "saved" });
+    await shell("cairn job wait");
+    const [{ id }] = JSON.parse(await shell("cairn -o json backup list"));
+    await act(page, `Restore ${id}`, { Name: "returned" });
+    await act(page, `Verify ${id}`);
+    await shell("cairn job wait && cairn volume delete returned -y");
+    await act(page, `Delete ${id}`);
+    await act(page, "Create policy", { Name: "nightly", "Volumes with these tags": "nightly" });
+    await button(page, "Run nightly").waitFor();
+    incidents.push(...(await violations(page)));
+    await act(page, "Delete nightly");
+    await shell("cairn job wait");
+    assert.ok(!(await shell("cairn backup list")).includes(id));
   },
 
   async "the object store gets an encoding"() {
@@ -338,6 +418,7 @@ const PAGES = [
   ["Hosts and disks", hostname()],
   ["Volumes"],
   ["Volumes", MARKUP],
+  ["Volumes", "Trash"],
   ["Volumes", "Templates"],
   ["Volumes", "Attachments"],
   ["Volumes", "Directory quotas"],
@@ -350,6 +431,7 @@ const PAGES = [
   ["Object storage", "Buckets"],
   ["Object storage", "S3 users"],
   ["Data protection"],
+  ["Data protection", "Backups"],
   ["Data protection", "Replication"],
   ["Data protection", "Peers"],
   ["Data protection", "Manager and witness"],

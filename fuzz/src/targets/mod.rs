@@ -5,6 +5,7 @@ use crate::Target;
 mod arguments;
 mod auth;
 mod backup;
+mod backup_index;
 mod bridge;
 mod client_core;
 mod cluster_files;
@@ -26,6 +27,7 @@ mod nbd;
 mod nfs;
 mod nvme;
 mod pack_record;
+mod qcow2;
 mod raft_log;
 mod raft_message;
 mod repository;
@@ -78,6 +80,8 @@ pub static TARGETS: &[Target] = &[
     listings::TARGET,
     backup::TARGET,
     snapshot_stream::TARGET,
+    qcow2::TARGET,
     pack_record::TARGET,
+    backup_index::TARGET,
     metric_report::TARGET,
 ];

@@ -1,6 +1,9 @@
 //! `cairn bench --path` and `--threads`.
 
 use cairn_tests::cluster::{Cluster, scratch};
+use cairn_tests::process::{self, HANGS};
+use std::path::Path;
+use std::process::Command;
 
 fn run(path: &str) {
     let (cluster, scratch) = (Cluster::shared(), scratch());
@@ -24,6 +27,47 @@ fn two_threads_are_measured_through_vhost_user() {
 fn two_threads_are_measured_through_nbd_and_the_library() {
     run("nbd");
     run("library");
+}
+
+#[test]
+fn a_topology_is_refused_where_it_would_not_be_measured() {
+    let cluster = Cluster::shared();
+    for (suite, list, why) in [
+        ("paths", "remote", "needs a temporary cluster"),
+        ("paths", "unix,remote,unix", "names unix twice"),
+        ("core", "remote", "is for --suite paths"),
+    ] {
+        cluster.cairn(&["bench", "--suite", suite, "--topology", list]).must_fail(list, 2, why);
+    }
+}
+
+fn paths_suite(dir: &Path) -> Command {
+    let mut command = Command::new(process::binary());
+    command.args(["-o", "json", "bench", "--suite", "paths", "--size", "8M", "--runtime", "1", "--raw-dir"]).arg(dir);
+    command.env_remove("CAIRN_CLUSTER");
+    command
+}
+
+#[test]
+#[ignore = "soak"]
+fn the_paths_suite_measures_with_and_without_a_local_replica_and_checks_its_links() {
+    let scratch = scratch();
+    let text = process::run(&mut paths_suite(scratch.path()), HANGS).must_succeed("the suite");
+    let rows: Vec<serde_json::Value> = serde_json::from_str(&text).expect("JSON");
+    let topologies: Vec<_> = rows.iter().map(|row| row["topology"].as_str().expect("a topology")).collect();
+    assert_eq!(topologies, [["hyperconverged"; 7], ["remote"; 7]].concat());
+    assert_eq!(rows[0]["name"], "4k random write depth 1: vhost");
+    assert_eq!(rows[7]["name"], "4k random write depth 1: vhost, remote");
+    for row in &rows {
+        for path in ["library", "vhost", "nbd"] {
+            let figure = |name: &str| row[path][name].as_f64().expect("a number");
+            assert!(figure("cpu_us") > figure("cpu_client_us") && figure("cpu_client_us") > 0.0, "{row}");
+            assert!(figure("wakeups") > figure("wakeups_client") && figure("wakeups_client") > 0.0, "{row}");
+        }
+    }
+    let all_over_tcp = process::run(paths_suite(scratch.path()).env("CAIRN_LINKS", "tcp"), HANGS);
+    all_over_tcp.must_fail("no local link", 1, "is not over a Unix socket alone");
+    assert_eq!(std::fs::read_dir(scratch.path()).expect("list").count(), 0);
 }
 
 #[test]

@@ -12,6 +12,7 @@ mod peers;
 mod policies;
 mod recovery;
 mod succession;
+mod trash;
 
 use cairn_stdx::Rng;
 use cairn_tests::cluster;

@@ -5,6 +5,7 @@ mod claims;
 mod controller;
 mod files;
 mod helm;
+mod kubelet;
 pub mod lease;
 pub mod linux;
 mod multi_writer;

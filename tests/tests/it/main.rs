@@ -33,6 +33,7 @@ mod guide;
 mod ha;
 mod hosts;
 mod idle;
+mod images;
 mod inspect;
 mod integrations;
 mod io_uring;

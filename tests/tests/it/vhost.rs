@@ -1,5 +1,9 @@
 //! `cairn vhost serve`, with libblkio as the front end and with Linux in QEMU.
 
+mod front_end;
+mod migration;
+mod qemu;
+
 use crate::virtual_machine;
 use blkio::{Blkio, Blkioq, Completion, MemoryRegion, ReqFlags};
 use cairn_stdx::Rng;

@@ -29,6 +29,11 @@ export const useClients = () =>
 export const useTemplates = () =>
   useQuery(live(["templates"], ["templates"], () => everything((page) => api.GET("/templates", page))));
 
+export const useParameters = () =>
+  useQuery(
+    live(["config"], ["config"], () => everything((page) => api.GET("/config", page)), { enabled: useSeesCluster() }),
+  );
+
 export const useKeys = () =>
   useQuery(
     live(["keys"], ["volumes"], () => everything((page) => api.GET("/keys", page)), {

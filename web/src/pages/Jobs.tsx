@@ -27,11 +27,15 @@ export function Progress({ job }: { job: Job }) {
   if (job.state === "running") {
     return <Meter progress label={`Progress of job ${job.id}`} value={job.done_bytes} total={job.total_bytes} />;
   }
-  return <None>{job.state === "queued" ? "Waiting for an agent" : `${bytes(job.done_bytes)} copied`}</None>;
+  return (
+    <None>
+      {job.state === "queued" ? (job.error ? "Waiting" : "Waiting for an agent") : `${bytes(job.done_bytes)} copied`}
+    </None>
+  );
 }
 
 const COLUMNS: Columns<Job> = [
-  { title: "Job", width: 72, cell: ({ id }) => id },
+  { title: "Job", width: 112, cell: ({ id }) => id },
   { title: "Kind", width: 100, cell: ({ kind }) => capitalize(kind) },
   {
     title: "Subject",
@@ -67,7 +71,8 @@ const COLUMNS: Columns<Job> = [
           Cancel
         </Action>
       ) : (
-        job.state !== "done" && (
+        job.state !== "done" &&
+        !["backup", "prune"].includes(job.kind) && (
           <Action needs="operator" label={`Retry job ${job.id}`} dialog={<RetryJob job={job} />}>
             Retry
           </Action>
@@ -81,7 +86,7 @@ export function Jobs() {
   const isShown = (job: Job) => view === "all" || (view === "failed" ? job.state === "failed" : isUnfinished(job));
   const empty = (
     <Empty title={view === "all" ? "No jobs" : `No ${view} jobs`}>
-      Deleting a snapshot, flattening a clone, sealing a volume or draining a server starts a job.
+      Deleting a snapshot, flattening a clone, sealing a volume, a backup or draining a server starts a job.
     </Empty>
   );
   return (
@@ -117,7 +122,7 @@ function CancelJob({ job: { id, kind, subject } }: { job: Job }) {
         return `Cancelled job ${id}.`;
       }}
     >
-      <p>{`The ${kind} of ${subject} stops. No data is lost, and you can retry the job later.`}</p>
+      <p>{`The ${kind} of ${subject} stops. No data is lost, and you can start it again later.`}</p>
     </ActionDialog>
   );
 }

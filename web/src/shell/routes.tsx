@@ -20,6 +20,7 @@ import { Overview } from "../pages/Overview";
 import { Buckets } from "../pages/s3/Buckets";
 import { S3Status } from "../pages/s3/S3Status";
 import { S3Users } from "../pages/s3/S3Users";
+import { Backups } from "../pages/backups/Backups";
 import { GroupPage } from "../pages/protection/Groups";
 import { Manager } from "../pages/protection/Manager";
 import { Peers } from "../pages/protection/Peers";
@@ -30,6 +31,7 @@ import { Settings } from "../pages/Settings";
 import { Attachments } from "../pages/volumes/Attachments";
 import { Quotas } from "../pages/volumes/Quotas";
 import { Templates } from "../pages/volumes/Templates";
+import { Trash } from "../pages/volumes/Trash";
 import { VolumePage } from "../pages/volumes/VolumePage";
 import { Volumes } from "../pages/volumes/Volumes";
 import { Empty, Page, Panel } from "../ui/layout";
@@ -53,12 +55,12 @@ export const SECTIONS: Section[][] = [
       href: "/volumes",
       title: "Volumes",
       key: "v",
-      also: ["/templates", "/attachments", "/quotas"],
+      also: ["/trash", "/templates", "/attachments", "/quotas"],
       audience: "anyone",
     },
     { href: "/exports/iscsi", title: "Exports", key: "x", also: ["/exports"] },
     { href: "/s3", title: "Object storage", key: "b" },
-    { href: "/policies", title: "Data protection", key: "p", also: ["/replication", "/peers", "/manager"] },
+    { href: "/policies", title: "Data protection", key: "p", also: ["/backups", "/replication", "/peers", "/manager"] },
     { href: "/clients", title: "Clients", key: "c" },
     { href: "/ha", title: "High availability", key: "r" },
   ],
@@ -94,6 +96,7 @@ export function Routes() {
       <Route path="/disks/:id">{({ id }) => <DiskPage id={id} />}</Route>
       <Route path="/volumes" component={Volumes} />
       <Route path="/volumes/:id">{() => <VolumePage id={lastSegment()} />}</Route>
+      <Route path="/trash" component={Trash} />
       <Route path="/templates" component={Templates} />
       <Route path="/attachments" component={Attachments} />
       <Route path="/quotas" component={Quotas} />
@@ -109,6 +112,7 @@ export function Routes() {
       <Route path="/s3/buckets" component={Buckets} />
       <Route path="/s3/users" component={S3Users} />
       <Route path="/policies" component={Policies} />
+      <Route path="/backups" component={Backups} />
       <Route path="/replication" component={Replication} />
       <Route path="/replication/:id">{() => <GroupPage id={lastSegment()} />}</Route>
       <Route path="/peers" component={Peers} />

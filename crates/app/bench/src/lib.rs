@@ -9,9 +9,11 @@
 extern crate cairn_command;
 
 mod awake;
-pub mod baseline;
+pub mod backup;
+mod baseline;
 mod bridge;
 mod clients;
+mod comparison;
 pub mod cpu;
 mod encoding;
 mod files;
@@ -27,8 +29,11 @@ mod s3;
 mod scale;
 mod security;
 mod snapshots;
+mod sockets;
 mod suite;
 mod targets;
+mod topology;
+mod wakeups;
 
 use anyhow::{Context, Result};
 use baseline::RawFile;
@@ -49,7 +54,7 @@ use std::time::Duration;
 pub const SERVER_ROLES: [&str; 2] = ["mds", "cs"];
 
 const SUITES: &str = "core, paths, recovery, files, snapshots, encoding, management, overhead, targets, bridge, security, \
-    journal, scale or s3";
+    journal, scale, s3 or backup";
 
 /// Part of a volume that is used.
 const SIZE_DEFAULT: u64 = 1 << 30;
@@ -95,14 +100,18 @@ pub struct BenchArgs {
     #[arg(long, default_value_t = 0)]
     fsync: u32,
     /// Runs a suite: `core` or `paths` (in a temporary quickstart cluster unless a cluster is named), `recovery`,
-    /// `files`, `snapshots`, `encoding`, `management`, `overhead`, `targets`, `bridge`, `security` or `s3` (always in a
-    /// temporary one). `s3` needs `minio` on the PATH. `journal` and `scale` need no cluster, and work in `--raw-dir`.
+    /// `files`, `snapshots`, `encoding`, `management`, `overhead`, `targets`, `bridge`, `security`, `s3` or `backup`
+    /// (always in a temporary one). `s3` needs `minio` on the PATH, and `backup` needs `rclone`. `journal` and `scale`
+    /// need no cluster, and work in `--raw-dir`.
     #[arg(long)]
     suite: Option<String>,
     /// With `--suite management`: percentage of the hosts, volumes and subscribers to use. With `--suite files`: of the
     /// files. With `--suite scale`: of the hosts, replicas and writers.
     #[arg(long, value_name = "PERCENT", default_value_t = 100, value_parser = clap::value_parser!(u8).range(1..=100))]
     scale: u8,
+    /// With `--suite paths` in a temporary cluster: where the replicas are. Default: hyperconverged,remote.
+    #[arg(long, value_enum, value_name = "LIST", value_delimiter = ',', requires = "suite")]
+    topology: Vec<topology::Topology>,
     /// With `--suite files`: a directory on another file system to compare with.
     #[arg(long, value_name = "DIR", requires = "suite")]
     peer_dir: Option<PathBuf>,
@@ -112,7 +121,8 @@ pub struct BenchArgs {
     /// With `--suite files`: repeats Cairn's measurements with ten times the files.
     #[arg(long, requires = "suite")]
     tenfold: bool,
-    /// Directory for the file of the raw disk baseline. It should be on the disk of the stores.
+    /// Directory for the file of the raw disk baseline. It should be on the disk of the stores. A suite keeps its
+    /// temporary cluster there, which may be on tmpfs.
     #[arg(long)]
     raw_dir: Option<PathBuf>,
 }
@@ -170,10 +180,13 @@ fn raw_dir(args: &BenchArgs) -> PathBuf {
 
 /// Runs the benchmark.
 pub fn run(cluster: &Cluster, args: &BenchArgs) -> Result<()> {
+    if !args.topology.is_empty() && args.suite.as_deref() != Some("paths") {
+        return Err(usage("--topology is for --suite paths"));
+    }
     if let Some(name) = &args.suite {
         return match name.as_str() {
             "core" => suite::run(cluster, args),
-            "paths" => paths::run_suite(cluster, args),
+            "paths" => comparison::run(cluster, args),
             "recovery" => recovery::run(cluster, args),
             "files" => files::run(cluster, args),
             "s3" => s3::run(cluster, args),
@@ -185,6 +198,7 @@ pub fn run(cluster: &Cluster, args: &BenchArgs) -> Result<()> {
             "overhead" => overhead::run(cluster, args),
             "targets" => targets::run(cluster, args),
             "journal" => journal::run(cluster, args),
+            "backup" => backup::run(cluster, args),
             "bridge" => bridge::run(cluster, args),
             _ => Err(usage(format!("--suite {name}: use {SUITES}"))),
         };

@@ -1,11 +1,12 @@
 //! `cairn bench --path` and `--threads`: a volume for each thread, through the library or a server of its own.
-//! The suite `paths` compares the three paths in the shapes of the core suite.
 
 use super::clients::{self, Client, DEPTH_MAX, Nbd, Vhost};
-use super::cpu::Meter;
+use super::cpu::{self, Meter};
 use super::load::{self, Samples, Shape};
-use super::report::{Figures, Goal, Line};
-use super::{BenchArgs, SERVER_ROLES, print_lines, suite};
+use super::report::Figures;
+use super::topology::Hosts;
+use super::wakeups::WakeUps;
+use super::{BenchArgs, SERVER_ROLES, suite};
 use anyhow::{Context, Result, ensure};
 use cairn_client::LocalClient;
 use cairn_command::context::Context as Cluster;
@@ -13,6 +14,7 @@ use cairn_command::exit::usage;
 use cairn_env::block::BlockDevice;
 use cairn_export::Volume;
 use cairn_wire::mds::layers::ChainOf;
+use cairn_wire::mds::{MdsRequest, VolumeOptions};
 use clap::ValueEnum;
 use serde::Serialize;
 use std::io::{BufRead, BufReader};
@@ -26,8 +28,6 @@ const WARM_UP: Duration = Duration::from_millis(500);
 /// What a server takes from one connection at a time.
 const BYTES_IN_FLIGHT_MAX: usize = 64 << 20;
 const BLOCK_SIZE_MAX: usize = 16 << 20;
-const SUITE_SIZE_DEFAULT: u64 = 256 << 20;
-const SUITE_SECONDS_DEFAULT: u64 = 3;
 
 /// The way from the benchmark to the volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ValueEnum)]
@@ -39,6 +39,31 @@ pub enum Path {
     Vhost,
     /// `cairn nbd serve`, over a Unix socket.
     Nbd,
+}
+
+/// What one run measured.
+#[derive(Serialize)]
+pub struct Measurement {
+    #[serde(flatten)]
+    pub figures: Figures,
+    /// Wake-ups of the client and all servers together, per operation.
+    pub wakeups: f64,
+    /// Those of the client alone.
+    pub wakeups_client: f64,
+}
+
+/// The CPU time and the wake-ups of some processes.
+struct Costs(Meter, WakeUps);
+
+impl Costs {
+    fn start(pids: Vec<u32>) -> Self {
+        Self(Meter::start(pids.iter().copied()), WakeUps::start(pids))
+    }
+
+    /// Microseconds and wake-ups.
+    fn read(&self) -> [f64; 2] {
+        [self.0.used_us(), self.1.count() as f64]
+    }
 }
 
 /// Refuses what the path cannot do.
@@ -54,50 +79,19 @@ pub fn check(args: &BenchArgs, shape: &Shape) -> Result<()> {
     Ok(())
 }
 
-/// Runs the suite, in a quickstart cluster of its own when no cluster is named.
-pub fn run_suite(cluster: &Cluster, args: &BenchArgs) -> Result<()> {
-    let (size, seconds) = (args.size.unwrap_or(SUITE_SIZE_DEFAULT), args.runtime.unwrap_or(SUITE_SECONDS_DEFAULT));
-    if size < 1 << 20 {
-        return Err(usage("--suite paths needs a --size of 1M or more"));
-    }
-    if !cluster.is_named() {
-        let (size, seconds) = (size.to_string(), seconds.to_string());
-        let words = ["bench", "--suite", "paths", "--size", &size, "--runtime", &seconds];
-        return suite::run_in_quickstart(cluster, args, &["--no-mount"], &words);
-    }
-    if suite::is_in_own_quickstart() {
-        suite::wait_until_settled();
-    }
-    super::awake::hold();
-    let lines = with_volumes(cluster, args, size, |names, span| {
-        let compare = |(name, shape): (&str, Shape)| {
-            let shape = Shape { duration: Duration::from_secs(seconds.max(1)), ..shape };
-            eprintln!("{name}");
-            let rate = |path: Path, label: &str| {
-                let figures =
-                    measure(cluster, path, names, &shape, span).with_context(|| format!("{name}: {label}"))?;
-                eprintln!("  {label:<8}{figures}");
-                anyhow::Ok(figures.iops)
-            };
-            let (library, vhost) = (rate(Path::Library, "library")?, rate(Path::Vhost, "vhost")?);
-            let note = format!("op/s: library {library:.0}, vhost {vhost:.0}, NBD {:.0}", rate(Path::Nbd, "NBD")?);
-            anyhow::Ok(Line::new(&format!("{name}: vhost"), 100.0 * vhost / library, "%", Goal::AtLeast, 85.0, note))
-        };
-        suite::shapes().into_iter().map(compare).collect::<Result<Vec<Line>>>()
-    })?;
-    print_lines(cluster, &lines)
-}
-
 /// Measures all threads together.
 pub fn run(cluster: &Cluster, args: &BenchArgs, shape: &Shape, size: u64) -> Result<Figures> {
-    with_volumes(cluster, args, size, |names, span| measure(cluster, args.path, names, shape, span))
+    with_volumes(cluster, args, size, None, |names, span| {
+        Ok(measure(cluster, args.path, names, (shape, span), None)?.figures)
+    })
 }
 
 /// Runs `work` with the names of a filled volume for each thread, and the bytes to use of each.
-fn with_volumes<T>(
+pub fn with_volumes<T>(
     cluster: &Cluster,
     args: &BenchArgs,
     size: u64,
+    hosts: Option<&Hosts>,
     work: impl FnOnce(&[String], u64) -> Result<T>,
 ) -> Result<T> {
     let mut made = Vec::new();
@@ -106,7 +100,9 @@ fn with_volumes<T>(
         for index in 0..args.threads {
             let name = args.volume.clone().unwrap_or_else(|| format!("bench-{}-{index}", std::process::id()));
             if args.volume.is_none() {
-                suite::create_volume(&client, &name, size).await?;
+                let options = VolumeOptions { tier: hosts.map(|hosts| hosts.tier), ..VolumeOptions::default() };
+                let create = MdsRequest::VolumeCreate { name: name.clone(), size, options };
+                client.call(create).await.with_context(|| format!("create volume {name}"))?;
                 made.push(name.clone());
             }
             let volume = open(&client, &name).await?;
@@ -117,7 +113,16 @@ fn with_volumes<T>(
         }
         Ok((names, span))
     });
-    let outcome = prepared.and_then(|(names, span)| work(&names, span));
+    let outcome = prepared.and_then(|(names, span)| {
+        let outcome = work(&names, span)?;
+        // Afterwards, because a server that fails under the load would change it.
+        if let Some(hosts) = hosts {
+            names
+                .iter()
+                .try_for_each(|name| cluster.block_on(async |client| hosts.check_placement(&client, name).await))?;
+        }
+        Ok(outcome)
+    });
     let deleted = cluster.block_on(async |client| {
         for name in &made {
             suite::delete_volume(&client, name).await?;
@@ -133,13 +138,25 @@ async fn open(client: &LocalClient, name: &str) -> Result<Volume> {
     opened.await.with_context(|| format!("open volume {name}"))
 }
 
-fn measure(cluster: &Cluster, path: Path, names: &[String], shape: &Shape, span: u64) -> Result<Figures> {
+/// Runs a shape on the first `span` bytes of each volume. With `hosts`, it fails unless the links are theirs.
+pub fn measure(
+    cluster: &Cluster,
+    path: Path,
+    names: &[String],
+    (shape, span): (&Shape, u64),
+    hosts: Option<&Hosts>,
+) -> Result<Measurement> {
     let servers = Servers::start(cluster, path, names)?;
     let (warm, meters) = (Shape { duration: WARM_UP, ..shape.clone() }, OnceLock::new());
     // The client's CPU is that of this process and of the front end.
-    let own = || servers.children.iter().map(|(child, _)| child.id()).chain([std::process::id()]);
+    let own: Vec<u32> = servers.children.iter().map(|(child, _)| child.id()).chain([std::process::id()]).collect();
+    let roles = if hosts.is_some() { &["mds"][..] } else { &SERVER_ROLES[..] };
+    let storage = cpu::servers(roles).into_iter().map(|server| server.pid);
+    let storage: Vec<u32> = storage.chain(hosts.into_iter().flat_map(Hosts::pids)).collect();
     let start_meters = || {
-        meters.get_or_init(|| (Meter::of_servers(&SERVER_ROLES), Meter::start(own())));
+        hosts.map_or(Ok(()), |hosts| hosts.check_links(own[0]))?;
+        meters.get_or_init(|| [Costs::start(storage.clone()), Costs::start(own.clone())]);
+        anyhow::Ok(())
     };
     let run_thread = |index: usize| -> Result<Samples> {
         let (name, socket) = (&names[index], servers.socket(&names[index]));
@@ -150,13 +167,13 @@ fn measure(cluster: &Cluster, path: Path, names: &[String], shape: &Shape, span:
                 return cluster.block_on(async |client| {
                     let volume = open(&client, name).await?;
                     load::drive(&volume, &warm, span).await?;
-                    start_meters();
+                    start_meters()?;
                     load::sample(&volume, shape, span, &Default::default()).await
                 });
             }
         };
         clients::drive(client.as_mut(), &warm, span)?;
-        start_meters();
+        start_meters()?;
         clients::drive(client.as_mut(), shape, span)
     };
     let all = std::thread::scope(|scope| {
@@ -165,14 +182,23 @@ fn measure(cluster: &Cluster, path: Path, names: &[String], shape: &Shape, span:
         let joined = threads.into_iter().map(|it| it.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)));
         joined.collect::<Result<Vec<Samples>>>()
     })?;
-    let (storage_us, client_us) = meters.get().map_or((0.0, 0.0), |it| (it.0.used_us(), it.1.used_us()));
+    let [[storage_us, storage_wakeups], [client_us, client_wakeups]] =
+        meters.get().map_or([[0.0; 2]; 2], |costs| costs.each_ref().map(Costs::read));
     let mut latency = super::report::histogram()?;
     all.iter().try_for_each(|samples| latency.add(&samples.latency))?;
     let operations: u64 = all.iter().map(|samples| samples.operations).sum();
     let elapsed = all.iter().map(|samples| samples.elapsed).sum::<Duration>() / all.len() as u32;
-    let each = |used_us: f64| Some(used_us / operations.max(1) as f64);
+    let each = |total: f64| total / operations.max(1) as f64;
     let figures = Figures::new(&latency, operations, elapsed, shape.block_size);
-    Ok(Figures { cpu_us: each(storage_us + client_us), cpu_client_us: each(client_us), ..figures })
+    Ok(Measurement {
+        figures: Figures {
+            cpu_us: Some(each(storage_us + client_us)),
+            cpu_client_us: Some(each(client_us)),
+            ..figures
+        },
+        wakeups: each(storage_wakeups + client_wakeups),
+        wakeups_client: each(client_wakeups),
+    })
 }
 
 /// The front ends of one run. They are stopped when this is dropped.

@@ -121,10 +121,11 @@ impl Drop for Minio {
     }
 }
 
-/// The most memory that quickstart's gateway has had, in MB.
-fn gateway_peak(dir: &Path) -> Result<f64> {
+/// The most memory that a process of quickstart has had, in MB.
+pub(super) fn peak_memory(dir: &Path, label: &str) -> Result<f64> {
     let pids = std::fs::read_to_string(dir.join("pids"))?;
-    let pid = pids.lines().find_map(|line| line.strip_prefix("s3 ")).context("the gateway does not run")?;
+    let pid = pids.lines().find_map(|line| line.strip_prefix(label)?.strip_prefix(' '));
+    let pid = pid.with_context(|| format!("the process {label} does not run"))?;
     let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
     let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.split_whitespace().next());
     Ok(peak.context("no VmHWM")?.parse::<f64>()? * 1024.0 / 1e6)
@@ -138,7 +139,14 @@ fn stream_line(cairn: &Server, dir: &Path, size: u64) -> Result<Line> {
     let [put, get] = [written, begun.elapsed() - written].map(|time| size as f64 / 1e6 / time.as_secs_f64());
     client.send("DELETE", "/rates/large", &[], ())?;
     let name = format!("gateway memory, object of {}", format_size(size));
-    Ok(Line::new(&name, gateway_peak(dir)?, "MB", Goal::AtMost, 300.0, format!("PUT {put:.0} MB/s, GET {get:.0} MB/s")))
+    Ok(Line::new(
+        &name,
+        peak_memory(dir, "s3")?,
+        "MB",
+        Goal::AtMost,
+        300.0,
+        format!("PUT {put:.0} MB/s, GET {get:.0} MB/s"),
+    ))
 }
 
 /// Compares a bucket whose default is `AES256` with a plain one. They take turns, so that a drift affects both alike.

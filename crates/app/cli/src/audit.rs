@@ -16,7 +16,7 @@ const READING_WORDS: &str = "list info show status stat get get-config serve wai
 const READING_COMMANDS: &str = "agent, alert channel test, backup-metadata, bridge, completions, cs run, \
     csi controller, csi devices, csi node, discover, doctor cs, drives, explain, get-attr, get-event, hwflush-check, \
     key export, list-services, make-report, man-pages, mds run, mgmt, mount, preflight, quickstart, send-diskinfo, \
-    csi probe, sim, top, usage, view-license";
+    backup fetch-metadata, csi probe, sim, top, usage, view-license, volume trash";
 /// Commands that change something only with one of these arguments.
 const CHANGING_ARGUMENTS: [(&str, &str); 4] = [
     ("alert hold", "duration reset"),
@@ -61,6 +61,8 @@ fn change_of(arguments: &[OsString], matches: &ArgMatches) -> Option<Change> {
         SECRET_ARGUMENTS.into_iter().chain(license).filter(|id| is_given(id)).filter_map(|id| leaf.get_raw(id));
     let mut secrets: Vec<String> = values.flatten().map(|value| value.to_string_lossy().into_owned()).collect();
     secrets.extend(words.iter().filter(|it| it.starts_with(TOKEN_START) && it.len() >= TOKEN_SIZE_MIN).cloned());
+    // A URL with a user may have a password.
+    secrets.extend(words.iter().filter(|it| it.split_once("://").is_some_and(|(_, rest)| rest.contains('@'))).cloned());
     secrets.retain(|secret| !matches!(secret.as_str(), "" | "-"));
     Some(Change { words, secrets, ends_cluster: command == "cluster stop" })
 }
@@ -96,6 +98,7 @@ mod tests {
             ("node join secret", "node join (hidden)"),
             ("load-license -p secret", "load-license -p (hidden)"),
             ("alert channel add a webhook --url http://a/secret", "alert channel add a webhook --url (hidden)"),
+            ("backup target add a https://u:secret@h/b", "backup target add a (hidden)"),
             (&token, "token delete (hidden)"),
         ] {
             assert_eq!(recorded(line), Some(format!("cairn {expected}")));

@@ -156,6 +156,9 @@ pub enum Verb {
     /// Manages snapshot policies: schedules and retention.
     #[command(subcommand)]
     Policy(verbs::policy::PolicyCommand),
+    /// Backs volumes up to S3 buckets and directories, and restores them.
+    #[command(subcommand)]
+    Backup(verbs::backups::BackupCommand),
     /// Commands for peers, replication and exports to other clusters.
     #[command(flatten)]
     Clusters(verbs::clusters::ClustersCommand),
@@ -297,6 +300,7 @@ fn dispatch(cli: &Cli) -> anyhow::Result<i32> {
         Verb::Template(verb) => verbs::template::run(&context, verb)?,
         Verb::Key(command) => verbs::key::run(&context, command)?,
         Verb::Policy(command) => verbs::policy::run(&context, command)?,
+        Verb::Backup(command) => verbs::backups::run(&context, command)?,
         Verb::Clusters(command) => return verbs::clusters::run(&context, command),
         Verb::Msm(command) => verbs::msm::run(&context, command)?,
         Verb::Job(verb) => verbs::job::run(&context, verb)?,

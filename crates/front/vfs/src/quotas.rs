@@ -21,6 +21,8 @@ use std::time::Duration;
 /// checked again, so often and after this pause.
 const RETRIES_MAX: u32 = 10;
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
+/// How often a write near the ceiling looks whether the earlier ones have ended.
+const DRAIN_PAUSE: Duration = Duration::from_millis(1);
 
 /// What one mount has been told of quotas.
 #[derive(Default)]
@@ -36,13 +38,41 @@ struct Ceiling {
     allocated_max: u64,
     /// It came in this second, perhaps before the answer that opens the file.
     is_new: bool,
+    admitted: Rc<Admitted>,
+}
+
+/// The writes to one file that have passed the check and are not counted yet. A page cache sends many at once.
+#[derive(Default)]
+struct Admitted {
+    bytes: Cell<u64>,
+    /// A write is being checked against exact figures.
+    is_checking: Cell<bool>,
+}
+
+impl Admitted {
+    /// Counts `bytes` until `done` is called or dropped.
+    fn until<T: 'static>(self: &Rc<Self>, bytes: u64, done: Done<T>) -> Done<T> {
+        struct Share(Rc<Admitted>, u64);
+        impl Drop for Share {
+            fn drop(&mut self) {
+                self.0.bytes.set(self.0.bytes.get().wrapping_sub(self.1));
+            }
+        }
+        self.bytes.set(self.bytes.get().wrapping_add(bytes));
+        let share = Share(Rc::clone(self), bytes);
+        Box::new(move |result| {
+            drop(share);
+            done(result);
+        })
+    }
 }
 
 impl Quotas {
     pub fn hear(&self, news: QuotaNews) {
         self.is_in_use.set(true);
         if let QuotaNews::Ceiling { file, allocated_max } = news {
-            self.ceilings.borrow_mut().insert(file, Ceiling { allocated_max, is_new: true });
+            let admitted = self.admitted(file).unwrap_or_default();
+            self.ceilings.borrow_mut().insert(file, Ceiling { allocated_max, is_new: true, admitted });
         }
     }
 
@@ -51,8 +81,15 @@ impl Quotas {
         self.ceilings.borrow_mut().retain(|file, ceiling| std::mem::take(&mut ceiling.is_new) || is_known(*file));
     }
 
+    fn admitted(&self, file: InodeId) -> Option<Rc<Admitted>> {
+        self.ceilings.borrow().get(&file).map(|ceiling| Rc::clone(&ceiling.admitted))
+    }
+
     fn allows(&self, file: &File, added: u64) -> bool {
-        let fits = |ceiling: &Ceiling| allocated(file).saturating_add(added) <= ceiling.allocated_max;
+        let fits = |Ceiling { allocated_max, admitted, .. }: &Ceiling| {
+            let expected = allocated(file).saturating_add(admitted.bytes.get()).saturating_add(added);
+            expected <= *allocated_max && !admitted.is_checking.get()
+        };
         added == 0 || self.ceilings.borrow().get(&file.inode).is_none_or(fits)
     }
 }
@@ -147,11 +184,20 @@ fn admit_counted<T: 'static>(
     let ((_, inside), beyond) = split(file, range);
     let added_max = beyond + if file.is_sparse() { inside } else { 0 };
     // A write that is forwarded is checked by the holder.
-    if range.1 == 0 || core.quotas.allows(file, added_max) || file.holder.get().is_some() {
+    let Some(admitted) = core.quotas.admitted(file.inode).filter(|_| range.1 > 0 && file.holder.get().is_none()) else {
         return write(core, done);
+    };
+    if core.quotas.allows(file, added_max) {
+        return write(core, admitted.until(added_max, done));
     }
     let (core, file) = (Rc::clone(core), Rc::clone(file));
     cairn_env_real::runtime::spawn(async move {
+        while admitted.is_checking.replace(true) {
+            cairn_env_real::runtime::sleep(DRAIN_PAUSE).await;
+        }
+        while admitted.bytes.get() > 0 {
+            cairn_env_real::runtime::sleep(DRAIN_PAUSE).await;
+        }
         let mut outcome = fits(&core, &file, range).await;
         for _ in 0..retries(&core) {
             if outcome == Ok(false) {
@@ -159,8 +205,9 @@ fn admit_counted<T: 'static>(
                 outcome = fits(&core, &file, range).await;
             }
         }
+        admitted.is_checking.set(false);
         match outcome {
-            Ok(true) => write(&core, done),
+            Ok(true) => write(&core, admitted.until(added_max, done)),
             Ok(false) => done(Err(Errno::EDQUOT)),
             Err(errno) => done(Err(errno)),
         }

@@ -1,9 +1,10 @@
 //! One virtqueue without a runtime, for the fuzz target `vhost_ring`.
 
+use crate::dirty_log::DirtyLog;
 use crate::error::Result;
 use crate::inflight::InflightRegion;
 use crate::request::{Command, Outcome, Response};
-use crate::ring::{Chain, Layout, Ring};
+use crate::ring::{Chain, Layout, Ring, UsedLog};
 use cairn_env::Buf;
 use cairn_env::block::BlockOp;
 use std::fs::File;
@@ -22,6 +23,9 @@ pub fn serve(
         let layout = Layout { size, descriptors, available, used };
         let (mut ring, mut chain) =
             (Ring::new(Rc::clone(memory), layout, base, has_event_index, inflight)?, Chain::default());
+        let log = Rc::new(DirtyLog::default());
+        log.set_enabled(true);
+        ring.set_used_log(Some(UsedLog { log: Rc::clone(&log), address: used }));
         for _ in 0..64 {
             let Some(head) = ring.take()? else { break };
             ring.walk(head, memory, &mut chain)?;
@@ -32,7 +36,7 @@ pub fn serve(
                 Ok(Command::Unsupported) => Outcome::Unsupported,
                 Err(_) => Outcome::Failed,
             };
-            ring.complete(head, response.write(&outcome)?)?;
+            ring.complete(head, response.write(&outcome, &log)?)?;
             ring.needs_interrupt()?;
         }
         Ok(())

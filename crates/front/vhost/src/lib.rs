@@ -8,7 +8,10 @@
 //! - Guest memory is untrusted: every access is checked, and each value is read from it once.
 //! - Nothing is written to guest memory after its queue has stopped or its front end has disconnected.
 //! - The requests of one front end have ended before those of the next begin.
+//! - During a migration, every write to guest memory is followed by its mark in the dirty log.
+//! - A migratable volume is flushed before the front end learns that its last queue has stopped.
 
+mod dirty_log;
 mod disk;
 mod error;
 #[doc(hidden)]
@@ -16,6 +19,7 @@ pub mod fuzzing;
 mod inflight;
 mod memory;
 mod message;
+mod migratable;
 mod queue;
 mod request;
 mod ring;
@@ -25,4 +29,5 @@ mod session;
 mod tests;
 
 pub use disk::Disk;
-pub use server::serve;
+pub use migratable::MigratableVolume;
+pub use server::{serve, serve_migratable};

@@ -4,11 +4,12 @@
 //! ring at once. If it was the last in flight it also interrupts the guest; otherwise it leaves that to the task, so
 //! that the completions of one turn share an interrupt.
 
+use crate::dirty_log::DirtyLog;
 use crate::disk::Disk;
 use crate::error::{Error, Result};
 use crate::memory::Memory;
 use crate::request::{Command, Outcome, Response};
-use crate::ring::{Chain, Ring};
+use crate::ring::{Chain, Ring, UsedLog};
 use cairn_env::block::{BlockOp, BlockReply, BlockResult};
 use std::cell::{Cell, RefCell};
 use std::fs::File;
@@ -31,6 +32,7 @@ const FAILURES_LOGGED_MAX: u32 = 20;
 pub(crate) struct Shared {
     pub disk: Disk,
     pub memory: RefCell<Memory>,
+    pub log: Rc<DirtyLog>,
     /// The guest cannot flush, so each change must be durable when it completes.
     pub is_write_through: Cell<bool>,
     bytes_in_flight: Cell<u64>,
@@ -44,6 +46,7 @@ impl Shared {
         Rc::new(Self {
             disk,
             memory: RefCell::new(memory),
+            log: Rc::default(),
             is_write_through: Cell::new(true),
             bytes_in_flight: Cell::new(0),
             throttled: RefCell::default(),
@@ -127,6 +130,10 @@ impl Queue {
     pub fn set_call(&self, call: Option<Rc<File>>) {
         self.call.replace(call);
         self.interrupt();
+    }
+
+    pub fn set_used_log(&self, used_log: Option<UsedLog>) {
+        self.ring.borrow_mut().set_used_log(used_log);
     }
 
     /// Takes no more requests. [`Queue::ended`] follows when those in flight are completed.
@@ -229,7 +236,8 @@ impl Queue {
     fn complete(&self, head: u16, response: &Response, outcome: &Outcome) {
         self.in_flight.set(self.in_flight.get() - 1);
         if self.phase.get() != Phase::Abandoned {
-            let completed = response.write(outcome).and_then(|written| self.ring.borrow_mut().complete(head, written));
+            let written = response.write(outcome, &self.shared.log);
+            let completed = written.and_then(|written| self.ring.borrow_mut().complete(head, written));
             completed.unwrap_or_else(|error| self.fail(&error));
         }
         if self.in_flight.get() == 0 && self.phase.get() == Phase::Running {

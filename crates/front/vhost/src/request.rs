@@ -2,6 +2,7 @@
 //!
 //! Buffers may be divided anywhere, so fields are read by their offset in the whole request.
 
+use crate::dirty_log::DirtyLog;
 use crate::disk::{SECTOR_SIZE, TRANSFER_MAX, ZERO_SECTORS_MAX};
 use crate::error::{Error, Result, require};
 use crate::memory::Memory;
@@ -133,17 +134,20 @@ impl Response {
     }
 
     /// Writes the data and the status to the guest, and returns how many bytes that were.
-    pub fn write(&self, outcome: &Outcome) -> Result<u32> {
+    pub fn write(&self, outcome: &Outcome, log: &DirtyLog) -> Result<u32> {
         let (status, written) = match outcome {
-            Outcome::Done(pieces) => self.scatter(pieces).map_or((VIRTIO_BLK_S_IOERR, 0), |n| (VIRTIO_BLK_S_OK, n)),
+            Outcome::Done(pieces) => {
+                self.scatter(pieces, log).map_or((VIRTIO_BLK_S_IOERR, 0), |n| (VIRTIO_BLK_S_OK, n))
+            }
             Outcome::Failed => (VIRTIO_BLK_S_IOERR, 0),
             Outcome::Unsupported => (VIRTIO_BLK_S_UNSUPP, 0),
         };
         self.memory.write_obj(status as u8, self.status)?;
+        log.mark(self.status.0, 1)?;
         Ok(written + 1)
     }
 
-    fn scatter(&self, pieces: &[Buf]) -> Result<u32> {
+    fn scatter(&self, pieces: &[Buf], log: &DirtyLog) -> Result<u32> {
         let (mut segments, mut room, mut written) = (self.data.iter(), Segment { address: 0, len: 0 }, 0);
         for piece in pieces {
             let mut rest: &[u8] = piece;
@@ -152,7 +156,9 @@ impl Response {
                     room = *segments.next().ok_or(Error::Protocol("a request has no room for its data"))?;
                 }
                 let (part, after) = rest.split_at(rest.len().min(room.len as usize));
-                self.memory.write_slice(part, GuestAddress(room.address))?;
+                let copied = self.memory.write(part, GuestAddress(room.address))?;
+                log.mark(room.address, copied as u64)?;
+                require(copied == part.len(), "a buffer is outside the shared memory")?;
                 let count = part.len() as u32;
                 room = Segment { address: room.address + u64::from(count), len: room.len - count };
                 (rest, written) = (after, written + count);

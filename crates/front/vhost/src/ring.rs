@@ -2,10 +2,12 @@
 //!
 //! The `virtio-queue` crate cannot walk a chain from a given head, which repeating a request after a restart needs.
 
+use crate::dirty_log::DirtyLog;
 use crate::error::{Error, Result, require};
 use crate::inflight::Inflight;
 use crate::memory::Memory;
 use std::collections::VecDeque;
+use std::rc::Rc;
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release, SeqCst};
 use std::sync::atomic::fence;
 use virtio_bindings::virtio_ring::{
@@ -43,6 +45,13 @@ pub(crate) struct Chain {
     pub writable: Vec<Segment>,
 }
 
+/// Where changes of the used ring are marked.
+pub(crate) struct UsedLog {
+    pub log: Rc<DirtyLog>,
+    /// The address of the used ring in the log. It need not be in guest memory.
+    pub address: u64,
+}
+
 pub(crate) struct Ring {
     /// As it was at the start: the rings stay mapped while the front end replaces regions one by one.
     memory: Memory,
@@ -55,6 +64,7 @@ pub(crate) struct Ring {
     next_used: u16,
     /// `next_used` when the need for an interrupt was last checked.
     checked_used: u16,
+    used_log: Option<UsedLog>,
 }
 
 fn at(start: u64, offset: u64) -> Result<GuestAddress> {
@@ -80,8 +90,26 @@ impl Ring {
             }
             None => (VecDeque::new(), base),
         };
-        let checked_used = next_used;
-        Ok(Self { memory, layout, has_event_index, inflight, repeated, next_available, next_used, checked_used })
+        let (checked_used, used_log) = (next_used, None);
+        Ok(Self {
+            memory,
+            layout,
+            has_event_index,
+            inflight,
+            repeated,
+            next_available,
+            next_used,
+            checked_used,
+            used_log,
+        })
+    }
+
+    pub fn set_used_log(&mut self, used_log: Option<UsedLog>) {
+        self.used_log = used_log;
+    }
+
+    fn mark_used(&self, offset: u64, len: u64) -> Result<()> {
+        self.used_log.as_ref().map_or(Ok(()), |used| used.log.mark(at(used.address, offset)?.0, len))
     }
 
     fn load(&self, ring: u64, offset: u64) -> Result<u16> {
@@ -108,7 +136,9 @@ impl Ring {
         let Layout { size, available, used, .. } = self.layout;
         let mut end = self.load(available, INDEX_AT)?;
         if end == self.next_available && self.has_event_index {
-            self.memory.store(end.to_le(), at(used, ENTRIES_AT + 8 * u64::from(size))?, Relaxed)?;
+            let event_at = ENTRIES_AT + 8 * u64::from(size);
+            self.memory.store(end.to_le(), at(used, event_at)?, Relaxed)?;
+            self.mark_used(event_at, 2)?;
             // A request that was added before the guest saw that store comes without a kick.
             fence(SeqCst);
             end = self.load(available, INDEX_AT)?;
@@ -160,13 +190,15 @@ impl Ring {
     /// Completes a request, of whose buffers `written` bytes were filled.
     pub fn complete(&mut self, head: u16, written: u32) -> Result<()> {
         let used = self.layout.used;
-        let entry = at(used, ENTRIES_AT + 8 * self.slot(self.next_used))?;
-        self.memory.write_obj([u32::from(head).to_le(), written.to_le()], entry)?;
+        let entry_at = ENTRIES_AT + 8 * self.slot(self.next_used);
+        self.memory.write_obj([u32::from(head).to_le(), written.to_le()], at(used, entry_at)?)?;
+        self.mark_used(entry_at, 8)?;
         self.next_used = self.next_used.wrapping_add(1);
         if let Some(inflight) = &self.inflight {
             inflight.completing(head)?;
         }
         self.memory.store(self.next_used.to_le(), at(used, INDEX_AT)?, Release)?;
+        self.mark_used(INDEX_AT, 2)?;
         self.inflight.as_ref().map_or(Ok(()), |inflight| inflight.completed(head, self.next_used))
     }
 

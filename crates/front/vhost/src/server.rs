@@ -1,10 +1,12 @@
 //! The socket of one disk, which serves one front end at a time.
 
 use crate::disk::Disk;
+use crate::migratable::MigratableVolume;
 use crate::session::Session;
 use futures::future::LocalBoxFuture;
 use std::convert::Infallible;
 use std::pin::pin;
+use std::rc::Rc;
 use std::time::Duration;
 use tokio::net::{UnixListener, UnixStream};
 
@@ -15,8 +17,25 @@ const HANDOVER_MAX: Duration = Duration::from_secs(1);
 
 /// Serves `disk` until the future is dropped. Requests in flight at that time are left for the next server to repeat.
 pub fn serve(listener: UnixListener, disk: Disk) -> LocalBoxFuture<'static, Infallible> {
+    run(listener, disk, None)
+}
+
+/// As [`serve`], and the guest can migrate live. `volume` takes the place of the device of `disk`.
+pub fn serve_migratable(
+    listener: UnixListener,
+    disk: Disk,
+    volume: Rc<MigratableVolume>,
+) -> LocalBoxFuture<'static, Infallible> {
+    run(listener, Disk { device: volume.clone(), ..disk }, Some(volume))
+}
+
+fn run(
+    listener: UnixListener,
+    disk: Disk,
+    volume: Option<Rc<MigratableVolume>>,
+) -> LocalBoxFuture<'static, Infallible> {
     Box::pin(async move {
-        let mut next = None;
+        let (mut next, mut dropped) = (None, None);
         loop {
             let stream = match next.take() {
                 Some(stream) => stream,
@@ -24,7 +43,11 @@ pub fn serve(listener: UnixListener, disk: Disk) -> LocalBoxFuture<'static, Infa
             };
             let who = peer(&stream);
             tracing::info!("{}: {who} connected", disk.name);
-            let mut session = Session::new(disk.clone());
+            // A guest that has made us drop its front end must not escape its fence that way.
+            if dropped.take().as_ref() != Some(&who) {
+                volume.iter().for_each(|volume| volume.forget());
+            }
+            let mut session = Session::new(disk.clone(), volume.clone());
             let outcome = {
                 let mut running = pin!(session.run(&stream));
                 loop {
@@ -40,6 +63,7 @@ pub fn serve(listener: UnixListener, disk: Disk) -> LocalBoxFuture<'static, Infa
                     tracing::warn!("{}: {} was refused, because {who} uses the disk", disk.name, peer(&other));
                 }
             };
+            dropped = outcome.is_err().then(|| who.clone());
             match outcome {
                 Ok(()) => tracing::info!("{}: {who} disconnected", disk.name),
                 Err(error) => tracing::warn!("{}: {who} was disconnected: {error}", disk.name),

@@ -1,12 +1,14 @@
 //! One connection of a front end: its control messages, and the queues that they set up.
 
+use crate::dirty_log::DirtyLog;
 use crate::disk::{Disk, QUEUES_MAX};
 use crate::error::{Error, Result, require};
 use crate::inflight::InflightRegion;
 use crate::memory::{DESCRIPTION_SIZE, REGIONS_MAX, Regions};
 use crate::message::{self, Message, Reply};
+use crate::migratable::MigratableVolume;
 use crate::queue::{Queue, Shared};
-use crate::ring::{Layout, Ring};
+use crate::ring::{Layout, Ring, UsedLog};
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -14,14 +16,16 @@ use std::io::Write;
 use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
+use tokio::io::Interest;
 use tokio::net::UnixStream;
-use vhost::vhost_user::message::{BackendReq, FrontendReq};
+use vhost::vhost_user::message::{BackendReq, FrontendReq, VhostUserVringAddrFlags};
 use vhost::vhost_user::{VhostUserProtocolFeatures as Protocol, VhostUserVirtioFeatures};
 use virtio_bindings::virtio_blk::VIRTIO_BLK_F_FLUSH;
 use virtio_bindings::virtio_ring::VIRTIO_RING_F_EVENT_IDX;
 use vm_memory::GuestMemoryMmap;
 
-/// How often the size of the device is compared with the one that the front end knows.
+/// How often the size of the device is compared with the one that the front end knows, or a front end that waits for a
+/// reply is checked for being gone.
 const SIZE_PERIOD: Duration = Duration::from_millis(200);
 const PROTOCOL_FEATURES: Protocol = Protocol::MQ
     .union(Protocol::REPLY_ACK)
@@ -39,6 +43,8 @@ const REGIONS_AT: usize = 8;
 struct Vring {
     /// In addresses of the front end's process.
     layout: Layout,
+    /// The address of the used ring in the dirty log, if its changes are to be marked.
+    log_address: Option<u64>,
     base: u16,
     kick: Option<File>,
     call: Option<Rc<File>>,
@@ -48,6 +54,10 @@ struct Vring {
 }
 
 impl Vring {
+    fn used_log(&self, log: &Rc<DirtyLog>) -> Option<UsedLog> {
+        self.log_address.map(|address| UsedLog { log: Rc::clone(log), address })
+    }
+
     async fn stop(&mut self) {
         if let Some(queue) = &self.queue {
             queue.stop();
@@ -59,6 +69,8 @@ impl Vring {
 
 pub(crate) struct Session {
     shared: Rc<Shared>,
+    /// Without it the dirty log is not offered, so that QEMU refuses a migration that could not end well.
+    migratable: Option<Rc<MigratableVolume>>,
     features: u64,
     regions: Regions,
     vrings: BTreeMap<u16, Vring>,
@@ -80,10 +92,21 @@ fn queue_index(number: u32) -> Result<u16> {
     Ok(number as u16)
 }
 
+/// Ends when the front end has disconnected, and reads nothing.
+async fn hung_up(stream: &UnixStream) {
+    loop {
+        tokio::time::sleep(SIZE_PERIOD).await;
+        if !stream.ready(Interest::READABLE).await.is_ok_and(|ready| !ready.is_read_closed()) {
+            return;
+        }
+    }
+}
+
 impl Session {
-    pub fn new(disk: Disk) -> Self {
+    pub fn new(disk: Disk, migratable: Option<Rc<MigratableVolume>>) -> Self {
         Self {
             shared: Shared::new(disk, Rc::new(GuestMemoryMmap::new())),
+            migratable,
             features: 0,
             regions: Regions::default(),
             vrings: BTreeMap::new(),
@@ -95,6 +118,9 @@ impl Session {
 
     /// Serves the front end until it disconnects or breaks the protocol.
     pub async fn run(&mut self, stream: &UnixStream) -> Result<()> {
+        if let Some(volume) = &self.migratable {
+            require(volume.connected().await, "its volume was deleted or replaced; restart this server")?;
+        }
         loop {
             let mut receiving = pin!(Message::receive(stream));
             let received = loop {
@@ -104,7 +130,12 @@ impl Session {
                 }
             };
             let Some(mut message) = received else { return Ok(()) };
-            let reply = self.handle(&mut message).await?;
+            // A stop can wait for a volume that this server never gets.
+            let reply = tokio::select! {
+                biased;
+                reply = self.handle(&mut message) => reply?,
+                () = hung_up(stream) => return Ok(()),
+            };
             if let Some(reply) = reply.or_else(|| message.needs_reply.then(|| Reply::number(0))) {
                 reply.send(stream, message.request).await?;
             }
@@ -114,6 +145,9 @@ impl Session {
     /// Waits until the device has answered all requests, so that none overtakes a request of the next front end.
     pub async fn end(self) {
         self.queues().for_each(|queue| queue.abandon());
+        if let Some(volume) = &self.migratable {
+            volume.disconnected().await;
+        }
         for queue in self.queues() {
             queue.ended().await;
         }
@@ -137,11 +171,16 @@ impl Session {
     async fn handle(&mut self, message: &mut Message) -> Result<Option<Reply>> {
         let number = |value| Ok(Some(Reply::number(value)));
         let request = FrontendReq::try_from(message.request).map_err(|_| Error::Unsupported(message.request))?;
+        let (log_all, log_shmfd) = match self.migratable {
+            Some(_) => (VhostUserVirtioFeatures::LOG_ALL.bits(), Protocol::LOG_SHMFD.bits()),
+            None => (0, 0),
+        };
         match request {
             FrontendReq::GET_FEATURES => {
-                return number(self.shared.disk.features() | VhostUserVirtioFeatures::PROTOCOL_FEATURES.bits());
+                let own = VhostUserVirtioFeatures::PROTOCOL_FEATURES.bits() | log_all;
+                return number(self.shared.disk.features() | own);
             }
-            FrontendReq::GET_PROTOCOL_FEATURES => return number(PROTOCOL_FEATURES.bits()),
+            FrontendReq::GET_PROTOCOL_FEATURES => return number(PROTOCOL_FEATURES.bits() | log_shmfd),
             FrontendReq::GET_QUEUE_NUM => return number(QUEUES_MAX.into()),
             FrontendReq::GET_MAX_MEM_SLOTS => return number(REGIONS_MAX as u64),
             FrontendReq::GET_CONFIG => return self.config(message).map(Some),
@@ -157,6 +196,12 @@ impl Session {
             FrontendReq::SET_FEATURES => {
                 self.features = message.u64(0)?;
                 self.shared.is_write_through.set(self.features & (1 << VIRTIO_BLK_F_FLUSH) == 0);
+                self.shared.log.set_enabled(self.features & log_all != 0);
+            }
+            FrontendReq::SET_LOG_BASE if self.migratable.is_some() => {
+                let (size, offset) = (message.u64(0)?, message.u64(8)?);
+                self.shared.log.replace(message.file()?, offset, size)?;
+                return number(0);
             }
             FrontendReq::SET_BACKEND_REQ_FD => self.channel = Some(non_blocking(message.file()?)?),
             // No field of the configuration is writable, and errors of queues go to the log.
@@ -219,6 +264,9 @@ impl Session {
             FrontendReq::SET_VRING_ADDR => {
                 let (descriptors, used, available) = (message.u64(8)?, message.u64(16)?, message.u64(24)?);
                 vring.layout = Layout { descriptors, used, available, ..vring.layout };
+                let is_logged = message.u32(4)? & VhostUserVringAddrFlags::VHOST_VRING_F_LOG.bits() != 0;
+                vring.log_address = is_logged.then(|| message.u64(32)).transpose()?;
+                vring.queue.iter().for_each(|queue| queue.set_used_log(vring.used_log(&self.shared.log)));
             }
             FrontendReq::SET_VRING_BASE => vring.base = message.u32(4)? as u16,
             FrontendReq::SET_VRING_CALL => {
@@ -240,7 +288,11 @@ impl Session {
             _ => {
                 vring.stop().await;
                 (vring.kick, vring.is_disabled) = (None, false);
-                return Ok(Some(Reply([index, vring.base].map(|it| u32::from(it).to_ne_bytes()).concat(), None)));
+                let state = [index, vring.base].map(|it| u32::from(it).to_ne_bytes()).concat();
+                if let Some(volume) = self.migratable.as_ref().filter(|_| self.queues().next().is_none()) {
+                    volume.stopped(self.shared.log.is_enabled()).await;
+                }
+                return Ok(Some(Reply(state, None)));
             }
         }
         Ok(None)
@@ -259,7 +311,9 @@ impl Session {
         let inflight = self.inflight.as_ref().map(|region| region.queue(index, layout.size)).transpose()?;
         let has_event_index = self.features & (1 << VIRTIO_RING_F_EVENT_IDX) != 0;
         let memory = Rc::clone(&self.shared.memory.borrow());
-        let ring = Ring::new(memory, layout, vring.base, has_event_index, inflight)?;
+        let mut ring = Ring::new(memory, layout, vring.base, has_event_index, inflight)?;
+        ring.set_used_log(vring.used_log(&self.shared.log));
+        self.migratable.iter().for_each(|volume| volume.started());
         vring.queue = Some(Queue::start(Rc::clone(&self.shared), ring, kick, vring.call.clone())?);
         Ok(())
     }

@@ -1,9 +1,11 @@
+use crate::dirty_log::DirtyLog;
+use crate::dirty_log::tests::{attach, take_pages};
 use crate::disk::Disk;
 use crate::inflight::InflightRegion;
 use crate::memory::Memory;
 use crate::queue::{Queue, Shared};
 use crate::request::{Command, Outcome, Response};
-use crate::ring::{Chain, Layout, Ring};
+use crate::ring::{Chain, Layout, Ring, UsedLog};
 use cairn_env::Buf;
 use cairn_env::block::{BlockDevice, BlockDone, BlockOp, BlockReply};
 use cairn_stdx::Rng;
@@ -180,8 +182,36 @@ fn buffers_may_be_divided_anywhere() {
         matches!(&command, Command::Device(BlockOp::Write { offset: 1536, data, fua: true }) if **data == *payload),
         "{command:?}"
     );
-    assert_eq!(response.write(&Outcome::Done(vec![Buf::copy_from(b"ab"), Buf::copy_from(b"cde")])).unwrap(), 6);
+    let outcome = Outcome::Done(vec![Buf::copy_from(b"ab"), Buf::copy_from(b"cde")]);
+    assert_eq!(response.write(&outcome, &DirtyLog::default()).unwrap(), 6);
     assert_eq!([guest.get(0x8000, 3), guest.get(0x9000, 3)], [b"abc", b"de\0"]);
+}
+
+#[test]
+fn each_change_of_the_used_ring_is_marked_at_its_log_address() {
+    let (guest, log) = (Guest::new(), Rc::new(DirtyLog::default()));
+    log.set_enabled(true);
+    let (file, mut ring) = (attach(&log, 8), guest.ring(None));
+    // The index is in one page, and the entries and the event index are in the next.
+    ring.set_used_log(Some(UsedLog { log, address: 40 * 4096 - 4 }));
+    guest.offer(0);
+    assert_eq!((ring.take().unwrap(), take_pages(&file)), (Some(0), vec![]));
+    assert_eq!((ring.take().unwrap(), take_pages(&file)), (None, vec![40]));
+    ring.complete(0, 1).unwrap();
+    assert_eq!(take_pages(&file), [39, 40]);
+}
+
+#[test]
+fn a_read_that_runs_out_of_guest_memory_fails_and_marks_what_it_has_changed() {
+    let (guest, log, mut chain) = (Guest::new(), DirtyLog::default(), Chain::default());
+    log.set_enabled(true);
+    let file = attach(&log, 8);
+    guest.describe(LAYOUT.descriptors, 0, (MEMORY_SIZE as u64 - 100, 512, NEXT | WRITE));
+    guest.describe(LAYOUT.descriptors, 1, (STATUS, 1, WRITE));
+    guest.ring(None).walk(0, &guest.0, &mut chain).unwrap();
+    let response = Response::new(Rc::clone(&guest.0), &mut chain).unwrap();
+    assert_eq!(response.write(&Outcome::Done(vec![Buf::zeroed(512)]), &log).unwrap(), 1);
+    assert_eq!((guest.get(STATUS, 1), take_pages(&file)), (vec![1], vec![5, 15]));
 }
 
 #[test]
@@ -202,7 +232,7 @@ fn damaged_requests_end_in_an_error_and_never_in_a_panic() {
             ring.walk(head.unwrap_or(0), &guest.0, &mut chain)?;
             let response = Response::new(Rc::clone(&guest.0), &mut chain)?;
             response.command(&chain.readable, false)?;
-            response.write(&Outcome::Done(vec![Buf::zeroed(512)]))
+            response.write(&Outcome::Done(vec![Buf::zeroed(512)]), &DirtyLog::default())
         });
         *(if outcome.is_ok() { &mut served } else { &mut refused }) += 1;
     }

@@ -1,6 +1,7 @@
 //! Configuration parameters of the cluster: one table with defaults, ranges and explanations.
 
 use crate::command::Answer;
+use crate::safeguards;
 use crate::state::{Meta, short};
 use crate::storage::kv::Kv;
 use cairn_stdx::planted;
@@ -60,6 +61,20 @@ pub const PARAMETERS: &[Parameter] = &[
         min: 0,
         max: 1,
         doc: "1: new files of up to 64 KiB are stored in packs; 0: each gets a chunk of its own.",
+    },
+    Parameter {
+        key: safeguards::TRASH_DEFAULT,
+        default: 0,
+        min: 0,
+        max: 1,
+        doc: "1: a deleted volume goes to the trash unless the request says otherwise; 0: only on request.",
+    },
+    Parameter {
+        key: safeguards::TRASH_RETENTION,
+        default: 7 * 86_400,
+        min: 1,
+        max: safeguards::RETENTION_SECONDS_MAX,
+        doc: "Seconds that a volume stays in the trash; a change does not affect the volumes that are there.",
     },
     Parameter {
         key: "mds.alloc.fill_margin",
@@ -156,6 +171,7 @@ fn known(level: Level) -> impl Iterator<Item = &'static Parameter> {
     let since = |key: &str| match key {
         _ if key.starts_with("gen.forward_port") => Level::FORWARD_PORTS,
         crate::packs::ENABLED => Level::PACKS,
+        safeguards::TRASH_DEFAULT | safeguards::TRASH_RETENTION => safeguards::LEVEL,
         _ if key.starts_with("gen.") => Level::SERVICES,
         _ => Level(0),
     };

@@ -27,6 +27,11 @@ fn row_key(key: &str) -> Vec<u8> {
     keys::bytes(keys::SERVICE, key.as_bytes())
 }
 
+/// The key that a row of the metadata holds, if it is a row of the services' table.
+pub fn service_key(row: &[u8]) -> Option<&str> {
+    std::str::from_utf8(row.strip_prefix(&[keys::SERVICE])?).ok()
+}
+
 fn owner_key(owner: ClientId, key: &str) -> Vec<u8> {
     [&keys::one(keys::EPHEMERAL, owner.0), key.as_bytes()].concat()
 }

@@ -25,12 +25,14 @@ pub(crate) const GROUP_TAG: &str = "vm";
 pub(crate) const DIRECTORY_PREFIX: &str = "dir:";
 /// The start of the name of the snapshot through which a volume is cloned.
 pub(crate) const CLONE_PREFIX: &str = "csi-clone-";
-/// How the names of snapshots start that Cairn takes by itself: for policies, replication and moves.
-const AUTOMATIC_PREFIXES: [&str; 3] = ["auto-", "rp-", "move-"];
+/// How the names of snapshots start that Cairn takes by itself: for policies, replication, moves and exports.
+const AUTOMATIC_PREFIXES: [&str; 4] = ["auto-", "rp-", "move-", cairn_admin::images::SNAPSHOT_PREFIX];
 
 /// True for a snapshot that no user took, and that is therefore deleted with its volume.
 pub(crate) fn is_automatic(snapshot: &str) -> bool {
-    snapshot.starts_with(CLONE_PREFIX) || AUTOMATIC_PREFIXES.iter().any(|prefix| snapshot.starts_with(prefix))
+    snapshot.starts_with(CLONE_PREFIX)
+        || cairn_admin::backup_jobs::target_of_snapshot(snapshot).is_some()
+        || AUTOMATIC_PREFIXES.iter().any(|prefix| snapshot.starts_with(prefix))
 }
 
 /// The path in the id of a file volume; none for a block volume.

@@ -16,6 +16,7 @@ use tokio::task::JoinSet;
 /// How long requests and background tasks may take to finish at shutdown.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(3);
 const RECOVER_AUDIT_PERIOD: Duration = Duration::from_secs(10);
+const SWEEP_IMAGES_PERIOD: Duration = Duration::from_secs(60);
 const DELETE_EXPIRED_PERIOD: Duration = Duration::from_secs(600);
 
 /// Why an instance did not start or has stopped.
@@ -163,6 +164,7 @@ pub async fn serve_behind(
     tasks.spawn(metrics::run(app.clone()));
     tasks.spawn(alerts::run(app.clone()));
     tasks.spawn(routes::policies::run(app.clone()));
+    tasks.spawn(routes::trash::run(app.clone()));
     tasks.spawn(iscsi::run(app.clone()));
     tasks.spawn(nvme::run(app.clone()));
     let outcome = tokio::select! {
@@ -195,5 +197,13 @@ async fn clean_up(core: &Core) {
             tokio::time::sleep(DELETE_EXPIRED_PERIOD).await;
         }
     };
-    tokio::join!(recover, expire);
+    let sweep = async {
+        loop {
+            if let Err(error) = core.run(async |local| cairn_admin::images::sweep(&local).await).await {
+                tracing::debug!("could not remove what an interrupted import or export has left: {error}");
+            }
+            tokio::time::sleep(SWEEP_IMAGES_PERIOD).await;
+        }
+    };
+    tokio::join!(recover, expire, sweep);
 }

@@ -1,4 +1,5 @@
-//! The metrics of alerts, buckets, quotas, policies, peers and replication, and the catalogue of all metrics.
+//! The metrics of alerts, buckets, quotas, trash, policies, backups, peers and replication, and the catalogue of all
+//! metrics.
 
 use crate::App;
 use cairn_admin::quotas::Quota;
@@ -23,6 +24,8 @@ pub fn metric_catalogue() -> Families {
     peers(&mut out, &[]);
     replications(&mut out, &[]);
     quotas(&mut out, None);
+    backups(&mut out, Vec::new());
+    trash(&mut out, None);
     out
 }
 
@@ -39,6 +42,7 @@ pub(crate) async fn render(app: &App, deadline: Duration) -> String {
         within(deadline, cairn_bridge::peers::last_seen(&app.store)),
         within(deadline, replication::list(&app.store)),
         within(deadline, app.run(async |local| cairn_admin::quotas::list(&local).await)),
+        within(deadline, cairn_backup::health::outcomes(&app.store)),
     );
     alerts(&mut out, found.0.as_ref().map(|list| &list.alerts[..]));
     buckets(&mut out, found.1);
@@ -46,6 +50,10 @@ pub(crate) async fn render(app: &App, deadline: Duration) -> String {
     peers(&mut out, &found.3.unwrap_or_default());
     replications(&mut out, &found.4.unwrap_or_default());
     quotas(&mut out, found.5);
+    backups(&mut out, found.6.unwrap_or_default());
+    let volumes = app.cache.volumes();
+    let trashed = volumes.iter().map(|it| &it.info).filter(|it| cairn_admin::trash::contains(it));
+    trash(&mut out, Some(trashed.map(|it| it.chunks.saturating_mul(it.chunk_size)).collect()));
     out.into_text()
 }
 
@@ -107,6 +115,14 @@ fn quotas(out: &mut Families, all: Option<Vec<Quota>>) {
     add("quota_files", "Most files, if the directory has that limit.", |it| it.quota_files);
 }
 
+/// `allocated` has the bytes of each volume in the trash.
+fn trash(out: &mut Families, allocated: Option<Vec<u64>>) {
+    let family = out.gauge("trash_volumes", &[], "Volumes in the trash.");
+    allocated.iter().for_each(|all| family.set(Vec::new(), all.len() as f64));
+    let family = out.gauge("trash_allocated_bytes", &[], "Bytes in their allocated chunks, before replication.");
+    allocated.iter().for_each(|all| family.set(Vec::new(), all.iter().fold(0.0, |sum, size| sum + *size as f64)));
+}
+
 fn policies(out: &mut Families, policies: &[cairn_policy::PolicyInfo]) {
     let runs = || policies.iter().filter_map(|it| Some((vec![it.policy.name.clone()], it.status.as_ref()?)));
     let family = out.gauge("policy_volumes", &["policy"], "Volumes to which the policy applied in its last run.");
@@ -115,6 +131,21 @@ fn policies(out: &mut Families, policies: &[cairn_policy::PolicyInfo]) {
     runs().for_each(|(labels, run)| family.set(labels, run.run_ns as f64 / 1e9));
     let family = out.gauge("policy_failing", &["policy"], "1 if its last run failed for a volume.");
     runs().for_each(|(labels, run)| family.set(labels, flag(run.error.is_some())));
+}
+
+fn backups(out: &mut Families, mut all: Vec<cairn_backup::health::Outcome>) {
+    all.retain(|it| it.kind == cairn_admin::backup_jobs::Kind::Backup);
+    // A renamed volume may have left its name to another, and a repeated series would spoil the page.
+    all.sort_by_key(|it| it.success_ns);
+    let all =
+        std::collections::BTreeMap::from_iter(all.iter().map(|it| (vec![it.target.clone(), it.volume.clone()], it)));
+    let labels = ["target", "volume"];
+    let family = out.gauge("backup_last_success_timestamp_seconds", &labels, "The moment of the last complete backup.");
+    for (labels, time_ns) in all.iter().filter_map(|(labels, it)| Some((labels, it.success_ns?))) {
+        family.set(labels.clone(), time_ns as f64 / 1e9);
+    }
+    let family = out.gauge("backup_failing", &labels, "1 if the last backup failed.");
+    all.iter().for_each(|(labels, it)| family.set(labels.clone(), flag(it.failure.is_some())));
 }
 
 fn peers(out: &mut Families, peers: &[cairn_bridge::peers::PeerInfo]) {

@@ -27,7 +27,8 @@ pub(crate) async fn to_tier(run: &Run<'_>, source: &VolumeInfo) -> Result<()> {
     };
     let copy = destination(run, source, tier).await?;
     send_missing(run, source.volume, copy).await?;
-    run.delete(keep.expired(run.snapshots(copy).await?, |it| it.label.created_ns)).await
+    let expired = keep.expired(run.snapshots(copy).await?, |it| it.label.created_ns);
+    run.delete(run.unprotected(copy, expired).await?).await
 }
 
 /// The number of existing copies of a volume on a tier that the policy does not keep.
@@ -36,9 +37,10 @@ pub(crate) async fn count_expired(run: &Run<'_>, source: VolumeId) -> Result<usi
         return Ok(0);
     };
     let Some(copy) = run.store.get::<TierCopy>(&key(source, tier)).await? else { return Ok(0) };
-    match run.snapshots(VolumeId(copy.value.volume)).await {
+    let copy = VolumeId(copy.value.volume);
+    match run.snapshots(copy).await {
         Err(error) if error.is_not_found() => Ok(0),
-        copies => Ok(keep.expired(copies?, |it| it.label.created_ns).len()),
+        copies => Ok(run.unprotected(copy, keep.expired(copies?, |it| it.label.created_ns)).await?.len()),
     }
 }
 

@@ -113,7 +113,13 @@ impl Policy {
         self.period().seconds()
     }
 
-    pub(crate) fn check(&self) -> Result<(), String> {
+    /// The number of the period that holds a time. A run is due once in each.
+    pub fn period_of(&self, time_ns: u64) -> u64 {
+        self.period().of(time_ns)
+    }
+
+    /// Says why it cannot work, if so.
+    pub fn check(&self) -> Result<(), String> {
         let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
         let name = &self.name;
         if name.len() > NAME_SIZE_MAX

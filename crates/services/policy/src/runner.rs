@@ -2,6 +2,7 @@
 
 use crate::policy::{self, Policy, PolicyInfo, PolicyStatus, choose};
 use crate::{copy, stamp};
+use cairn_admin::snapshot_protection::Protected;
 use cairn_admin::{Local, Result, locks, volumes};
 use cairn_env_real::clock::wall_ns;
 use cairn_service::{Batch, Handle, Record, Store};
@@ -115,6 +116,12 @@ async fn groups(local: &Local, store: &Store, policies: &[PolicyInfo], name: &st
     Ok(groups.into_values().collect())
 }
 
+/// The volumes that a policy selects if no other competes with it, in the groups that are cut at one instant.
+pub async fn select(local: &Local, policy: &Policy) -> Result<Vec<Vec<VolumeInfo>>> {
+    let store = Handle::attach(&local.client, &local.cluster).store();
+    groups(local, &store, &[PolicyInfo::new(policy.clone(), None)], &policy.name).await
+}
+
 /// Counts the existing snapshots that a policy would delete if it had these settings: those of its volumes, and their
 /// copies on a tier. Copies in a peer are not counted.
 pub async fn count_expired(local: &Local, policy: &Policy) -> Result<u64> {
@@ -177,7 +184,16 @@ impl Run<'_> {
             let holds = self.store.list::<Hold>(&hold_key(volume, "")).await?;
             expired.retain(|it| holds.iter().all(|hold| hold.value.snapshot != it.label.id.to_string()));
         }
-        Ok(expired)
+        self.unprotected(volume, expired).await
+    }
+
+    /// Those of these snapshots of a volume that may be deleted.
+    pub async fn unprotected(&self, volume: VolumeId, mut snapshots: Vec<SnapshotInfo>) -> Result<Vec<SnapshotInfo>> {
+        if !snapshots.is_empty() {
+            let protected = Protected::read(&self.local.cluster, Some(volume)).await?;
+            snapshots.retain(|it| !protected.contains(it));
+        }
+        Ok(snapshots)
     }
 
     pub async fn delete(&self, snapshots: Vec<SnapshotInfo>) -> Result<()> {
@@ -196,8 +212,8 @@ fn full_name(snapshot: &SnapshotInfo) -> String {
     format!("{}@{}", snapshot.volume_name, snapshot.label.name)
 }
 
-/// The time in the name of a policy's snapshot.
-fn time_of(name: &str) -> Option<u64> {
+/// The time at the end of a name: the inverse of [`stamp`].
+pub fn time_of(name: &str) -> Option<u64> {
     let time = name.rsplit('-').next()?;
     let part = |range: std::ops::Range<usize>| time.get(range);
     let text = format!("{}-{}-{}:{}:{}", part(0..4)?, part(4..6)?, part(6..11)?, part(11..13)?, time.get(13..)?);

@@ -132,6 +132,12 @@ pub async fn open_target(site: &Site, target: &Target, options: Options) -> Resu
     open(site, target.chain_of(), options).await
 }
 
+/// As [`open`], but it returns at once. Operations wait for as long as another client has the volume or a cluster does
+/// not answer. If the volume cannot be opened at all, they fail, and [`Attachment::failed`] says why.
+pub fn open_when_free(site: &Site, of: ChainOf, options: Options) -> Attachment {
+    Attachment::new(site, of, options).start()
+}
+
 impl Attachment {
     fn new(site: &Site, of: ChainOf, options: Options) -> Self {
         let read_only = options.read_only || matches!(of, ChainOf::Layer(_));
@@ -208,8 +214,22 @@ impl Attachment {
         })
     }
 
+    /// Goes on after [`Attachment::close`], as [`open_when_free`] does. With [`OnLoss::Resume`], operations fail if
+    /// anybody else has written in between.
+    pub fn take_back(&self) -> Self {
+        assert!(self.inner().is_finished.get(), "A1: a volume is taken back before it is closed");
+        let next = self.heir();
+        next.inner().closed_count.set(self.inner().closed_count.get());
+        next.start()
+    }
+
     async fn next(&self) -> Self {
-        let (old, _) = (self.inner(), self.finished().await);
+        let _ = self.finished().await;
+        self.heir()
+    }
+
+    fn heir(&self) -> Self {
+        let old = self.inner();
         let next = Self::new(&old.site, old.of, old.options.clone());
         next.inner().baseline.set(old.baseline.get());
         next.inner().unflushed.replace(old.unflushed.borrow().clone());

@@ -44,6 +44,8 @@ pub enum Obstacle {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Cause {
     First,
+    /// A first open whose operations are waiting already, so it has no time limit.
+    Arrival,
     Switch,
     Loss,
 }
@@ -64,11 +66,11 @@ fn may_pass(error: &Error, cause: Cause) -> bool {
         Error::Service(cairn_service::Error::Cluster(error @ (Failed(_) | Open(_) | Stale))) => match error {
             Failed(_) => true,
             // The lock of a switch that has just begun. A first open is refused at once, as that of a replica is.
-            Open(OpenError::Mds(MdsError::Refused(_))) => cause == Cause::Switch,
+            Open(OpenError::Mds(MdsError::Refused(_))) => matches!(cause, Cause::Switch | Cause::Arrival),
             _ => cause != Cause::First && !error.is_not_found(),
         },
         Error::Service(error) => error.is_unavailable(),
-        Error::InUse { .. } => cause == Cause::Loss,
+        Error::InUse { .. } => matches!(cause, Cause::Loss | Cause::Arrival),
         _ => false,
     }
 }
@@ -94,11 +96,12 @@ impl Inner {
 
     /// The task of an attachment.
     pub(crate) async fn keep(self: Rc<Self>) {
-        let mut mark = None;
+        let (mut mark, mut is_new) = (None, true);
         let outcome = loop {
-            let phase = self.phase.borrow().clone();
+            let (phase, is_first_step) = (self.phase.borrow().clone(), std::mem::take(&mut is_new));
             let step = match phase {
                 Phase::Serving => self.serve(&mut mark).await,
+                Phase::Paused if is_first_step => self.arrive().await,
                 Phase::Paused => unreachable!("only a switch pauses, and it does not end so"),
                 Phase::Lost => self.resume().await,
                 Phase::Ended(BlockError::Closed) => break self.close_route().await,
@@ -116,6 +119,15 @@ impl Inner {
         self.outcome.replace(Some(outcome));
         self.is_finished.set(true);
         self.finished.notify_waiters();
+    }
+
+    /// Opens a volume whose attachment was handed out beforehand.
+    async fn arrive(self: &Rc<Self>) -> Result<()> {
+        let cause = if self.closed_count.get() == 0 { Cause::Arrival } else { Cause::Loss };
+        match self.reopen(cause, &|_| ()).await {
+            Err(_) if self.is(Phase::Ended(BlockError::Closed)) => Ok(()),
+            outcome => outcome.map(drop),
+        }
     }
 
     /// Returns when the phase has changed, or the volume has switched to another route.
@@ -246,7 +258,7 @@ impl Inner {
             // Only a user that reconnects can go on after a foreign write.
             let is_strict = cause == Cause::Switch || self.options.on_loss == OnLoss::Resume;
             loop {
-                let holder = if is_strict || cause == Cause::First { None } else { self.other_holder().await };
+                let holder = if is_strict || cause != Cause::Loss { None } else { self.other_holder().await };
                 let obstacle = match holder {
                     Some(obstacle) => obstacle,
                     None => match self.attempt(cause, is_strict).await {
@@ -254,7 +266,7 @@ impl Inner {
                         Err(Error::Forbidden(_)) if !is_strict && self.baseline.take().is_some() => continue,
                         Err(error) if cause != Cause::Loss => {
                             let limit = if cause == Cause::First { OPEN_WAIT } else { FOLLOW_WAIT };
-                            if !may_pass(&error, cause) || since(begun) > limit {
+                            if !may_pass(&error, cause) || (cause != Cause::Arrival && since(begun) > limit) {
                                 return Err(error);
                             }
                             Obstacle::Passing(error.to_string())
@@ -273,7 +285,8 @@ impl Inner {
                     return Err(cairn_layers::Error::Block(why).into());
                 }
                 let (Obstacle::Passing(why) | Obstacle::Lasting(why)) = &obstacle;
-                if cause == Cause::Loss && std::mem::replace(&mut logged, why.clone()) != *why {
+                if matches!(cause, Cause::Loss | Cause::Arrival) && std::mem::replace(&mut logged, why.clone()) != *why
+                {
                     waiting(&obstacle);
                     is_strict.then(|| tracing::warn!("{}: the volume cannot be opened yet: {why}", self.options.name));
                 }
@@ -304,7 +317,7 @@ impl Inner {
     }
 
     async fn ask_guard(&self, cause: Cause, stage: Stage) -> Result<()> {
-        match self.options.guard.as_ref().filter(|_| cause != Cause::First) {
+        match self.options.guard.as_ref().filter(|_| matches!(cause, Cause::Switch | Cause::Loss)) {
             Some(guard) => guard(stage).await,
             None => Ok(()),
         }

@@ -1,7 +1,7 @@
 //! Jobs: the merges, flattens, seals and repairs that agents run, and the moves of replicas that the metadata servers
 //! run.
 
-use crate::Result;
+use crate::{Local, Result, backup_jobs, keys};
 use cairn_export::Cluster;
 use cairn_wire::mds::MdsError;
 use cairn_wire::mds::jobs::{JobInfo, JobRequest, JobState, MoveInfo, MoveKind};
@@ -13,7 +13,8 @@ use utoipa::ToSchema;
 pub struct Job {
     /// Its id.
     pub id: u64,
-    /// `merge`, `flatten`, `seal`, `repair`, `compact`, `index`, `drain`, `rebalance` or `relocate`.
+    /// `merge`, `flatten`, `seal`, `repair`, `compact`, `index`, `drain`, `rebalance`, `relocate`, `backup`,
+    /// `restore`, `verify` or `prune`.
     pub kind: &'static str,
     /// The volume, snapshot or server that it works on.
     pub subject: String,
@@ -82,12 +83,22 @@ impl From<&JobInfo> for Job {
 pub async fn list(cluster: &Cluster, unfinished: bool) -> Result<Vec<Job>> {
     let (jobs, moves) = futures::try_join!(cluster.jobs(unfinished), cluster.moves(unfinished))?;
     let mut all: Vec<Job> = jobs.iter().map(Job::from).chain(moves.iter().map(Job::from)).collect();
+    all.extend(backup_jobs::list(cluster, unfinished).await?);
     all.sort_by_key(|job| job.id);
     Ok(all)
 }
 
+/// The ids of the unfinished jobs that need an agent.
+pub async fn for_agents(cluster: &Cluster) -> Result<Vec<u64>> {
+    let (jobs, backups) = (cluster.jobs(true).await?, backup_jobs::list(cluster, true).await?);
+    Ok(jobs.iter().map(|job| job.id).chain(backups.iter().map(|job| job.id)).collect())
+}
+
 /// One job of any kind.
 pub async fn get(cluster: &Cluster, id: u64) -> Result<Job> {
+    if let Some(job) = backup_jobs::get(cluster, id).await? {
+        return Ok(job);
+    }
     match cluster.job(id).await {
         Err(error) if error.is_not_found() => Ok(Job::from(&find_move(cluster, id).await?.ok_or(error)?)),
         found => Ok(Job::from(&found?)),
@@ -126,4 +137,21 @@ pub async fn cancel(cluster: &Cluster, id: u64) -> Result<JobInfo> {
 /// Queues the work of a failed or cancelled job again. Returns the new jobs; none if the work is no longer needed.
 pub async fn retry(cluster: &Cluster, id: u64) -> Result<Vec<JobInfo>> {
     control(cluster, id, JobRequest::Retry { id }).await
+}
+
+/// As [`cancel`], also for the jobs of backups.
+pub async fn cancel_any(local: &Local, id: u64) -> Result<Job> {
+    if backup_jobs::get(&local.cluster, id).await?.is_none() {
+        return Ok(Job::from(&cancel(&local.cluster, id).await?));
+    }
+    backup_jobs::cancel(&keys::store(local), id).await?;
+    get(&local.cluster, id).await
+}
+
+/// As [`retry`], also for the jobs of backups.
+pub async fn retry_any(local: &Local, id: u64) -> Result<Vec<Job>> {
+    if backup_jobs::get(&local.cluster, id).await?.is_none() {
+        return Ok(retry(&local.cluster, id).await?.iter().map(Job::from).collect());
+    }
+    backup_jobs::retry(&keys::store(local), id).await
 }

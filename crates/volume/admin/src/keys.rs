@@ -69,7 +69,7 @@ pub async fn list(store: &Store, count: impl Fn(&str) -> usize) -> Result<Vec<En
 
 /// As [`list`], for a caller that has no list of the volumes.
 pub async fn list_counted(local: &Local) -> Result<Vec<EncryptionKey>> {
-    let (_, details) = crate::volumes::list(&local.cluster).await?;
+    let (_, details) = crate::volumes::list_with_trash(&local.cluster).await?;
     let count = |id: &str| details.iter().filter(|it| it.tags.get(KEY_TAG).is_some_and(|key| key == id)).count();
     list(&store(local), count).await
 }

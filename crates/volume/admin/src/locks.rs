@@ -16,6 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The tag that shows the global id of a volume that came from another cluster. Nothing is decided by it.
 pub const GLOBAL_ID_TAG: &str = "cairn.global-id";
 const LOCKS: &str = "volume-lock/";
+const RELEASE_ATTEMPTS_MAX: usize = 8;
 const FORWARDERS: &str = "volume-forwarder/";
 
 /// The value of a key that says everything by existing.
@@ -50,6 +51,39 @@ pub fn leave(batch: Batch, volume: VolumeId) -> Batch {
     batch.delete(unlock_key(volume))
 }
 
+/// A lock that only its owner passes, and that ends with the owner's session at the latest.
+pub(crate) struct Reservation {
+    volume: VolumeId,
+    revision: u64,
+}
+
+/// Keeps other clients from opening a volume during a rollback.
+pub(crate) async fn reserve(store: &Store, info: &VolumeInfo) -> Result<Reservation> {
+    let volume = info.volume;
+    let batch = Batch::new().expect(lock_key(volume), 0).put_ephemeral(lock_key(volume), &Mark {});
+    match store.commit(batch.put_ephemeral(unlock_key(volume), &Mark {})).await {
+        Err(cairn_service::Error::Conflict { .. }) => Err(Error::Refused(format!(
+            "volume {} is locked: it is a replica, a copy or a stand-in, or is being rolled back",
+            info.name
+        ))),
+        committed => Ok(Reservation { volume, revision: committed? }),
+    }
+}
+
+impl Reservation {
+    /// Unlocks the volume, unless a service has changed the lock meanwhile.
+    pub(crate) async fn release(self, store: &Store) {
+        for key in [lock_key(self.volume), unlock_key(self.volume)] {
+            let batch = Batch::new().expect(&key, self.revision).delete(&key);
+            for _ in 0..RELEASE_ATTEMPTS_MAX {
+                if !store.commit(batch.clone()).await.is_err_and(|error| error.is_unavailable()) {
+                    break;
+                }
+            }
+        }
+    }
+}
+
 /// The locked volumes.
 pub async fn locked(store: &Store) -> Result<BTreeSet<VolumeId>> {
     let keys = store.list::<Mark>(LOCKS).await?;
@@ -61,8 +95,18 @@ pub async fn is_locked(cluster: &Cluster, volume: VolumeId) -> Result<bool, cair
     Ok(!entries(cluster, ServiceRequest::Get { key: lock_key(volume) }).await?.0.is_empty())
 }
 
+/// As [`is_locked`], but false for an original that is locked for a moment, by a rollback or a planned failover.
+pub(crate) async fn is_copy(cluster: &Cluster, volume: VolumeId) -> Result<bool> {
+    let (locks, _) = entries(cluster, ServiceRequest::Get { key: lock_key(volume) }).await?;
+    if locks.iter().all(|lock| lock.owner.is_some()) {
+        return Ok(false);
+    }
+    let tracked = table::get::<serde_json::Value>(cluster, format!("bridge/volume/{}", volume.0)).await?;
+    Ok(tracked.is_none_or(|it| it["role"].get("switching").is_none()))
+}
+
 /// The primary of a mirror is locked too, but it is the original, and its secondary grows with it.
-async fn is_mirror_primary(cluster: &Cluster, volume: VolumeId) -> Result<bool, cairn_export::Error> {
+pub(crate) async fn is_mirror_primary(cluster: &Cluster, volume: VolumeId) -> Result<bool, cairn_export::Error> {
     let (sides, _) = entries(cluster, ServiceRequest::Get { key: format!("volume-mirror/{}", volume.0) }).await?;
     let side = sides.first().and_then(|entry| serde_json::from_slice::<serde_json::Value>(&entry.value).ok());
     Ok(side.is_some_and(|side| side["data"]["is_primary"] == true))
@@ -70,6 +114,7 @@ async fn is_mirror_primary(cluster: &Cluster, volume: VolumeId) -> Result<bool, 
 
 /// Refuses to resize a locked volume for a user. It takes the size of its original.
 pub async fn check_resizable(cluster: &Cluster, info: &VolumeInfo) -> Result<(), cairn_export::Error> {
+    crate::trash::check_outside(&info.name)?;
     if is_locked(cluster, info.volume).await? && !is_mirror_primary(cluster, info.volume).await? {
         let why = format!("volume {} is a replica, a copy or a stand-in; resize its original", info.name);
         return Err(MdsError::Refused(why).into());

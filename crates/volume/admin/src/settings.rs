@@ -52,7 +52,8 @@ macro_rules! with_settings {
 }
 pub(crate) use with_settings;
 
-pub(crate) fn parse<T: std::str::FromStr<Err: std::fmt::Display>>(key: &str, text: Option<&str>) -> Result<Option<T>> {
+/// Parses a setting that may be absent. `key` names it in the error.
+pub fn parse<T: std::str::FromStr<Err: std::fmt::Display>>(key: &str, text: Option<&str>) -> Result<Option<T>> {
     text.map(|text| text.parse().map_err(|error| Error::Invalid(format!("{key}: {error}")))).transpose()
 }
 

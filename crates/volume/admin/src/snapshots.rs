@@ -1,6 +1,7 @@
 //! Snapshots of block volumes.
 
 use crate::access::Scope;
+use crate::snapshot_protection::{self, Protected};
 use crate::{Error, Result, volumes};
 use cairn_export::Cluster;
 use cairn_types::{LayerId, VolumeId};
@@ -30,8 +31,12 @@ pub struct Snapshot {
     pub parent_id: Option<u64>,
     /// `ready`, or `creating` while its last writes are flushed.
     pub state: &'static str,
+    /// Whether it is protected from deletion.
+    #[schema(required = false)]
+    pub protected: bool,
 }
 
+/// For a new snapshot. [`Protected::describe`] also knows whether it is protected.
 impl From<&SnapshotInfo> for Snapshot {
     fn from(snapshot: &SnapshotInfo) -> Self {
         Self {
@@ -44,6 +49,7 @@ impl From<&SnapshotInfo> for Snapshot {
             created_ns: snapshot.label.created_ns,
             parent_id: snapshot.parent.map(|parent| parent.0),
             state: if snapshot.frozen { "ready" } else { "creating" },
+            protected: false,
         }
     }
 }
@@ -88,6 +94,9 @@ pub async fn create(cluster: &Cluster, scope: &Scope, volumes: &[String], name: 
 /// Renames a snapshot. The new name may be written as `VOLUME@NAME`.
 pub async fn rename(cluster: &Cluster, snapshot: &SnapshotInfo, name: &str) -> Result<SnapshotInfo> {
     let name = name.strip_prefix(&format!("{}@", snapshot.volume_name)).unwrap_or(name);
+    if Protected::read(cluster, Some(snapshot.volume)).await?.contains(snapshot) {
+        snapshot_protection::check_name(name)?;
+    }
     cluster.rename_snapshot(snapshot.layer, name).await?;
     Ok(cluster.snapshot_of(snapshot.volume, name).await?)
 }

@@ -37,7 +37,7 @@ pub async fn all(cluster: &Cluster, prefix: &str) -> Result<Vec<Entry>> {
     }
 }
 
-fn decode<T: DeserializeOwned>(Entry { key, value, .. }: Entry) -> Result<(String, T)> {
+pub fn decode<T: DeserializeOwned>(Entry { key, value, .. }: Entry) -> Result<(String, T)> {
     match serde_json::from_slice::<Envelope<T>>(&value) {
         Ok(envelope) => Ok((key, envelope.data)),
         Err(error) => Err(cairn_service::Error::Record { key, reason: error.to_string() }.into()),

@@ -4,10 +4,11 @@ use crate::access::Scope;
 use crate::dependents::{self, Operation};
 use crate::protection::Protection;
 use crate::settings::{is_placement_only, with_settings};
-use crate::{Error, Local, Result, clients, inheritance, keys, sectors, snapshots};
+use crate::{Error, Local, Result, clients, inheritance, keys, sectors, snapshot_protection, snapshots, trash};
 use cairn_client::{LocalClient, OpenError};
 use cairn_env::block::{BlockDevice, BlockOp};
 use cairn_export::Cluster;
+use cairn_meta::safeguards::{TRASH_PREFIX, in_trash_text};
 use cairn_service::{Batch, Handle};
 use cairn_types::{BLOCK_SIZE_U64, ClusterId, GlobalId, InodeId, VolumeId, format_size};
 use cairn_wire::mds::catalog::{CatalogRequest, Settings, VolumeChange, VolumeDetails, VolumeSource};
@@ -140,6 +141,12 @@ with_settings! {
 
 /// The volume with this name, id or global id. One outside `scope` is reported exactly as one that does not exist.
 pub async fn find(cluster: &Cluster, scope: &Scope, name: &str) -> Result<VolumeInfo> {
+    let info = find_with_trash(cluster, scope, name).await?;
+    if trash::contains(&info) { Err(Error::NotFound(in_trash_text(info.volume))) } else { Ok(info) }
+}
+
+/// As [`find`], also in the trash.
+pub(crate) async fn find_with_trash(cluster: &Cluster, scope: &Scope, name: &str) -> Result<VolumeInfo> {
     if !scope.is_limited() {
         return Ok(cluster.volume(name).await?);
     }
@@ -150,8 +157,14 @@ pub async fn find(cluster: &Cluster, scope: &Scope, name: &str) -> Result<Volume
     if scope.allows(|key| details.tags.get(key).map(String::as_str)) { Ok(info) } else { Err(hidden()) }
 }
 
-/// All volumes by name, and their details in the same order. The volume of the metrics history is left out.
+/// All volumes by name, and their details in the same order. The metrics history and the trash are left out.
 pub async fn list(cluster: &Cluster) -> Result<(Vec<VolumeInfo>, Vec<VolumeDetails>)> {
+    let (volumes, details) = list_with_trash(cluster).await?;
+    Ok(volumes.into_iter().zip(details).filter(|(info, _)| !trash::contains(info)).unzip())
+}
+
+/// As [`list`], with the volumes in the trash, which still use space and keys.
+pub async fn list_with_trash(cluster: &Cluster) -> Result<(Vec<VolumeInfo>, Vec<VolumeDetails>)> {
     let mut volumes = cluster.volumes().await?;
     volumes.retain(|info| info.name != cairn_metrics::HISTORY_VOLUME);
     let details = cluster.details(&volumes.iter().map(|info| info.volume).collect::<Vec<_>>()).await?;
@@ -194,8 +207,9 @@ pub fn is_internal(name: &str) -> bool {
     name.starts_with(S3_PREFIX) || name == cairn_metrics::HISTORY_VOLUME
 }
 
-/// Refuses an [internal](is_internal) volume. `action` says what was asked for, as in `exported`.
+/// Refuses an [internal](is_internal) volume, and one in the trash. `action` says what was asked for, as in `exported`.
 pub fn check_not_internal(name: &str, action: &str) -> Result<(), MdsError> {
+    trash::check_outside(name)?;
     let (content, way_out) = match is_of_s3(name) {
         true => ("S3 objects", "only the S3 gateways change it"),
         false => ("the metrics history", "see `cairn metrics retention`"),
@@ -207,13 +221,16 @@ pub fn check_not_internal(name: &str, action: &str) -> Result<(), MdsError> {
 }
 
 /// Whoever owned a volume of this name would own the metrics history.
-fn check_not_reserved(name: Option<&str>) -> Result<()> {
+pub(crate) fn check_not_reserved(name: Option<&str>) -> Result<()> {
     match name {
         Some(name @ cairn_metrics::HISTORY_VOLUME) => {
             Err(Error::Invalid(format!("the name `{name}` is reserved for the metrics history")))
         }
         Some(name) if name.starts_with(S3_PREFIX) => {
             Err(Error::Invalid(format!("names that start with `{S3_PREFIX}` are reserved for S3 object storage")))
+        }
+        Some(name) if name.starts_with(TRASH_PREFIX) => {
+            Err(Error::Invalid(format!("names that start with `{TRASH_PREFIX}` are reserved for the trash")))
         }
         _ => Ok(()),
     }
@@ -326,6 +343,7 @@ pub async fn set(cluster: &Cluster, volume: VolumeId, change: VolumeChange) -> R
 
 /// As [`set`], for a user. Returns warnings: that the redundancy is lower now, or that some data keeps its placement.
 pub async fn set_and_warn(cluster: &Cluster, old: &VolumeInfo, change: VolumeChange) -> Result<Vec<String>> {
+    trash::check_outside(&old.name)?;
     let before = Protection::of_volume(cluster, old).await?;
     set(cluster, old.volume, change).await?;
     let compare = async {
@@ -345,7 +363,9 @@ pub async fn set_and_warn(cluster: &Cluster, old: &VolumeInfo, change: VolumeCha
 /// Renames a volume.
 pub async fn rename(cluster: &Cluster, volume: VolumeId, name: String) -> Result<()> {
     check_not_reserved(Some(&name))?;
-    check_not_of_s3(&cluster.volume(&volume.0.to_string()).await?)?;
+    let info = info(cluster, volume).await?;
+    check_not_of_s3(&info)?;
+    trash::check_outside(&info.name)?;
     cluster.call(MdsRequest::VolumeRename { volume, name }).await?;
     Ok(())
 }
@@ -423,8 +443,10 @@ pub async fn plan_delete(
 ) -> Result<Vec<SnapshotInfo>> {
     check_not_of_s3(info)?;
     let snapshots = cluster.snapshots(Some(info.volume)).await?;
-    if !snapshots.is_empty() && !with_snapshots {
-        let (name, count) = (&info.name, snapshots.len());
+    // The base of the next backup is not the user's.
+    let count = snapshots.iter().filter(|it| crate::backup_jobs::target_of_snapshot(&it.label.name).is_none()).count();
+    if count > 0 && !with_snapshots {
+        let name = &info.name;
         return Err(Error::Refused(format!(
             "volume {name} has {count} snapshot(s); delete them first, or add {option}"
         )));
@@ -440,10 +462,12 @@ pub async fn delete(local: &Local, volume: &VolumeInfo, snapshots: &[SnapshotInf
     remove(local, &info, snapshots).await
 }
 
-/// As [`delete`], but only a lease stops it. It is for a volume whose data has moved away or was withdrawn.
+/// As [`delete`], but only a lease or a protected snapshot stops it. It is for a volume whose data has moved away or
+/// was withdrawn.
 pub async fn remove(local: &Local, info: &VolumeInfo, snapshots: &[SnapshotInfo]) -> Result<()> {
     let cluster = &local.cluster;
     // The snapshots must not be deleted if the volume then cannot be.
+    snapshot_protection::check_none(cluster, info, "deleted").await?;
     if !snapshots.is_empty()
         && cluster.chain(ChainOf::Volume(info.volume)).await.is_ok_and(|chain| chain.layers[0].held)
     {
@@ -470,9 +494,14 @@ pub async fn remove(local: &Local, info: &VolumeInfo, snapshots: &[SnapshotInfo]
 }
 
 /// Deletes what gateways and policies have recorded about a volume that is gone.
-async fn delete_records(local: &Local, VolumeId(id): VolumeId) -> Result<()> {
+pub(crate) async fn delete_records(local: &Local, VolumeId(id): VolumeId) -> Result<()> {
     let mut batch = Batch::new().delete(format!("reservations/{id}")).delete(format!("volume-identity/{id}"));
-    for prefix in [format!("snapshot-hold/{id}/"), format!("policy/copy/{id}/")] {
+    for prefix in [
+        format!("snapshot-hold/{id}/"),
+        format!("policy/copy/{id}/"),
+        format!("backup/outcomes/{id}/"),
+        format!("backup-log/damage/{id}/"),
+    ] {
         batch = crate::table::all(&local.cluster, &prefix).await?.into_iter().fold(batch, |all, it| all.delete(it.key));
     }
     Handle::attach(&local.client, &local.cluster).store().commit(batch).await?;

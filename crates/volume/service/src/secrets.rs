@@ -10,8 +10,15 @@ use cairn_wire::mds::services::{Entry, Transaction, Write};
 use serde::{Deserialize, Serialize};
 
 /// The prefixes of the records that hold secrets.
-pub const PREFIXES: [&str; 6] =
-    ["alerts/channels/", "bridge/identity", "iscsi/accounts/", "s3/keys/", "s3/secrets/", "s3/users/"];
+pub const PREFIXES: [&str; 7] = [
+    "alerts/channels/",
+    "backup/credentials/",
+    "bridge/identity",
+    "iscsi/accounts/",
+    "s3/keys/",
+    "s3/secrets/",
+    "s3/users/",
+];
 /// The key of the [`Wrapping`].
 pub const WRAPPING: &str = "encryption/secrets";
 const VERSION: u32 = 1;

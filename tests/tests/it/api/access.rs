@@ -42,7 +42,8 @@ fn every_operation_needs_a_login_and_its_role() {
         send(&forged).expect_problem(401, "unauthenticated");
         let is_admins = match path[3] {
             "users" | "tokens" => true,
-            "servers" | "clients" | "config" | "channels" => method != "GET",
+            "servers" | "clients" | "config" | "channels" | "backup-policies" => method != "GET",
+            "backup-targets" => method != "GET" && (path.len() <= 5 || method == "DELETE"),
             _ => false,
         };
         if is_admins || method != "GET" {

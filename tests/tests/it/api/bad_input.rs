@@ -108,6 +108,8 @@ fn schemathesis_finds_no_server_error() {
     command.args(["--request-timeout", "120"]);
     // Streams do not end, a channel would connect to the generated host, and an attachment would change this one.
     command.args(["--exclude-path-regex", "/stream$|/channels|/attachments"]);
+    // It would download whole volumes.
+    command.args(["--exclude-operation-id", "export_volume"]);
     // These would connect to a generated address, or have a generated program run.
     for operation in ["add_peer", "register_with_manager", "add_ha_resource"] {
         command.args(["--exclude-operation-id", operation]);

@@ -147,10 +147,11 @@ fn a_tag_limited_token_neither_sees_nor_touches_other_volumes() {
         }
         let reply = blue.send(&method, &path, (method != "GET").then(|| body.to_string()).as_deref());
         let expected = match (method.as_str(), &route["/api/v1/".len()..]) {
-            ("GET", "volumes" | "snapshots" | "jobs" | "templates") => 200,
+            ("GET", "volumes" | "snapshots" | "jobs" | "templates" | "trash") => 200,
             ("POST", "volumes" | "snapshots") => 400,
             ("GET", "templates/{name}") => 404,
-            (_, route) if route.starts_with("volumes/") || route.starts_with("jobs/") => 404,
+            ("POST", "volume-imports") => 400,
+            (_, route) if ["volumes/", "jobs/", "trash/"].iter().any(|area| route.starts_with(area)) => 404,
             _ => 403,
         };
         assert!(reply.status == expected && !reply.text.contains("red-"), "{method} {route}: {reply:?}");

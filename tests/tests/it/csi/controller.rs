@@ -298,3 +298,26 @@ fn a_call_during_an_outage_is_unavailable_and_its_repetition_leaves_one_volume()
     refused.must_fail("a wrong key", 4, "authentication failed");
     assert!(!refused.text().contains("1212"));
 }
+
+#[test]
+fn the_driver_heeds_protected_snapshots_and_deletes_past_the_trash() {
+    let cluster = Cluster::start(HANGS);
+    run(&cluster, "set-config gen.trash_default=1");
+    let controller = start(&cluster, "controller");
+    let id = controller.create(&create_request("pvc-kept", 8 * MIB)).volume_id;
+    let snapshot_id = controller.snapshot(&id, "golden").snapshot_id;
+    run(&cluster, "snapshot protect pvc-kept@golden");
+    let (method, request) = ("Controller/DeleteSnapshot", DeleteSnapshotRequest { snapshot_id });
+    controller.must_fail(method, &request, Code::FailedPrecondition, "`cairn snapshot unprotect pvc-kept@golden`");
+    run(&cluster, "snapshot unprotect pvc-kept@golden");
+    controller.twice::<()>(method, &request);
+    run(&cluster, "job wait");
+    controller.delete(&id);
+    assert_eq!(run(&cluster, "volume trash -o json").trim(), "[]");
+
+    let id = controller.create(&create_request("pvc-kept", 8 * MIB)).volume_id;
+    run(&cluster, "volume delete pvc-kept -y");
+    controller.must_fail(PUBLISH, &publish_request(&id, "worker", SINGLE_NODE_WRITER), Code::NotFound, "in the trash");
+    controller.delete(&id);
+    run(&cluster, "volume restore pvc-kept");
+}

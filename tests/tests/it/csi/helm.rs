@@ -41,7 +41,8 @@ impl ApiServer {
             "--etcd-servers {store} --bind-address {address} --advertise-address {address} --secure-port {port} \
              --endpoint-reconciler-type none --cert-dir certs --token-auth-file tokens --authorization-mode RBAC \
              --allow-privileged --service-cluster-ip-range 10.96.0.0/24 --service-account-issuer https://127.0.0.1 \
-             --service-account-key-file accounts.key --service-account-signing-key-file accounts.key"
+             --service-account-key-file accounts.key --service-account-signing-key-file accounts.key \
+             --kubelet-preferred-address-types InternalIP"
         );
         let mut server = Daemon::start(&mut words("kube-apiserver", dir, &server), dir.join("apiserver.log"));
         let cluster =
@@ -67,15 +68,15 @@ impl ApiServer {
     }
 
     /// A stand-in for a definition of the snapshot controller.
-    fn define_snapshot_classes(&self) {
+    pub(super) fn define(&self, kind: &str, plural: &str, scope: &str) {
         let schema = json!({"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": true}});
-        let name = "volumesnapshotclasses.snapshot.storage.k8s.io";
+        let name = format!("{plural}.snapshot.storage.k8s.io");
         let definition = json!({
             "apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
             "metadata": {"name": name, "annotations": {"api-approved.kubernetes.io": "unapproved, for a test"}},
             "spec": {
-                "group": "snapshot.storage.k8s.io", "scope": "Cluster",
-                "names": {"plural": "volumesnapshotclasses", "kind": "VolumeSnapshotClass"},
+                "group": "snapshot.storage.k8s.io", "scope": scope,
+                "names": {"plural": plural, "kind": kind},
                 "versions": [{"name": "v1", "served": true, "storage": true, "schema": schema}],
             },
         });
@@ -146,7 +147,7 @@ fn helm_installs_upgrades_and_removes_the_chart() {
     );
     assert!(!may("get secrets"));
 
-    server.define_snapshot_classes();
+    server.define("VolumeSnapshotClass", "volumesnapshotclasses", "Cluster");
     helm("upgrade cairn ./chart --reuse-values --set snapshots=true").must_succeed("upgrade");
     assert_eq!(server.get("volumesnapshotclass cairn")["driver"], cairn_csi::DRIVER_NAME);
     check_update_strategy(&server, || drop(helm("upgrade cairn ./chart --reuse-values").must_succeed("upgrade")));

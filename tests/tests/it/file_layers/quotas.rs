@@ -90,6 +90,20 @@ fn a_writer_meets_the_quota_of_bytes_and_df_shows_it() {
 }
 
 #[test]
+fn the_write_back_of_one_file_stops_at_the_quota_and_says_that_space_is_lacking() {
+    needs_fuse!();
+    let mut cluster = Cluster::shared();
+    let path = inside(&cluster, "q");
+    done(&cluster, &format!("directory create {path} --quota-bytes 2M"));
+    let mount = Mount::new(&mut cluster, "quota-writeback", "writeback");
+    let mut file = File::create(mount.dir.join("q/f")).expect("create");
+    assert_eq!(errno(file.write_all(&vec![7; 6 * MIB]).and_then(|()| file.sync_all())), Some(libc::ENOSPC));
+    drop(file);
+    let stored = fs::metadata(cluster.work_dir().join("q/f")).expect("stat").blocks() * 512;
+    assert!(stored <= 2 << 20, "{stored} bytes are stored");
+}
+
+#[test]
 fn an_asynchronous_mount_meets_the_quota_of_files_and_loses_none() {
     needs_fuse!();
     let mut cluster = Cluster::shared();

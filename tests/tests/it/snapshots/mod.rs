@@ -1,11 +1,13 @@
 //! Snapshots, clones, streams, jobs and limits, with real processes. Every read is compared with a copy in memory.
 
+mod backups;
 mod catalog;
 mod commands;
 mod encoding;
 mod encryption;
 mod faults;
 mod streams;
+mod trash;
 
 use cairn_stdx::Rng;
 use cairn_tests::cluster::Cluster;

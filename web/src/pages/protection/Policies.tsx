@@ -15,13 +15,13 @@ type Policy = Schemas["Policy"];
 type Retention = Schemas["Retention"];
 
 const COUNTS = ["last", "hourly", "daily", "weekly", "monthly"] as const;
-const KEEP_HINT = "Counts for last, hourly, daily, weekly and monthly, such as hourly=24,daily=7.";
+export const KEEP_HINT = "Counts for last, hourly, daily, weekly and monthly, such as hourly=24,daily=7.";
 
-function describeKeep(keep: Retention): string {
+export function describeKeep(keep: Retention): string {
   return COUNTS.flatMap((name) => (keep[name] ? [`${name}=${keep[name]}`] : [])).join(",");
 }
 
-function parseKeep(text: string): Retention | undefined {
+export function parseKeep(text: string): Retention | undefined {
   const keep: Retention = {};
   for (const word of text.split(",")) {
     const [, name, count] = /^\s*(\w+)=(\d+)\s*$/.exec(word) ?? [];

@@ -15,6 +15,7 @@ const UNITS: Record<string, number> = { s: 1, m: 60, h: 3600, d: 86_400 };
 export function ProtectionTabs() {
   const tabs = {
     "/policies": "Snapshot policies",
+    "/backups": "Backups",
     "/replication": "Replication",
     "/peers": "Peers",
     "/manager": "Manager and witness",

@@ -7,7 +7,7 @@ import { cairn } from "../../lib/command";
 import { bytes, dateTime, plural } from "../../lib/format";
 import { Action, ActionDialog } from "../../ui/dialogs";
 import { Badge, None } from "../../ui/display";
-import { TextField, useField } from "../../ui/fields";
+import { Checkbox, TextField, useField } from "../../ui/fields";
 import { Empty } from "../../ui/layout";
 import { type Columns, Table } from "../../ui/Table";
 import { CreateVolume, type Volume, at } from "./dialogs";
@@ -47,7 +47,7 @@ export function SnapshotTree({ volume, snapshots, space, inUse }: TreeProps) {
     {
       title: "Actions",
       kind: "actions",
-      width: 230,
+      width: 320,
       cell: (row) => {
         if (row.thing.kind !== "snapshot") return null;
         const { snapshot } = row.thing;
@@ -70,7 +70,15 @@ export function SnapshotTree({ volume, snapshots, space, inUse }: TreeProps) {
             </Action>
             <Action
               needs="operator"
+              label={`${snapshot.protected ? "Unprotect" : "Protect"} ${snapshot.name}`}
+              dialog={<SetProtection snapshot={snapshot} />}
+            >
+              {snapshot.protected ? "Unprotect" : "Protect"}
+            </Action>
+            <Action
+              needs="operator"
               danger
+              blocked={snapshot.protected && "The snapshot is protected. Unprotect it first."}
               label={`Delete ${snapshot.name}`}
               dialog={<DeleteSnapshot snapshot={snapshot} exclusive={spaceOf(row)?.exclusive} />}
             >
@@ -111,6 +119,7 @@ function Name({ row: { thing, lane, above, below, passing } }: { row: Row }) {
       {thing.kind === "snapshot" ? (
         <>
           {thing.snapshot.name} {thing.snapshot.state !== "ready" && <Badge>Being created</Badge>}
+          {thing.snapshot.protected && <Badge>Protected</Badge>}
         </>
       ) : thing.kind === "clone" ? (
         <>
@@ -123,12 +132,15 @@ function Name({ row: { thing, lane, above, below, passing } }: { row: Row }) {
   );
 }
 
+/** The present time as a part of a snapshot's name. */
+function timeStamp(): string {
+  return dateTime(Date.now() / 1000)
+    .replace(" ", "-")
+    .replaceAll(":", "");
+}
+
 export function CreateSnapshot({ volume }: { volume: Volume }) {
-  const name = useField(
-    dateTime(Date.now() / 1000)
-      .replace(" ", "-")
-      .replaceAll(":", ""),
-  );
+  const name = useField(timeStamp());
   return (
     <ActionDialog
       title={`Take a snapshot of ${volume.name}`}
@@ -150,20 +162,49 @@ export function CreateSnapshot({ volume }: { volume: Volume }) {
 
 function RollBack({ volume, snapshot, head }: { volume: Volume; snapshot: Snapshot; head?: Snapshot }) {
   const since = head ? `snapshot ${head.name} (${dateTime(head.created_ns / 1e9)})` : "its last snapshot";
+  const [keep, name] = [useField(true), useField(`before-rollback-${timeStamp()}`)];
+  const kept = keep.value ? name.value : undefined;
   return (
     <ActionDialog
       title={`Roll ${volume.name} back to ${snapshot.name}`}
       submit="Roll back"
-      loses={`Everything that was written to the volume since ${since} is lost for good. To keep it, take a snapshot first.`}
-      command={cairn("volume rollback", [fullName(snapshot)])}
+      blocked={kept === "" && "Enter a name."}
+      loses={!keep.value && `Everything that was written to the volume since ${since} is lost for good.`}
+      command={cairn("volume rollback", [fullName(snapshot)], { "keep-as": kept === "" ? "NAME" : kept })}
       run={async () => {
-        await call(api.POST("/volumes/{volume}/rollback", { ...at(volume), body: { snapshot: snapshot.name } }));
+        const body = { snapshot: snapshot.name, keep_as: kept };
+        await call(api.POST("/volumes/{volume}/rollback", { ...at(volume), body }));
         return `Rolled ${volume.name} back to ${snapshot.name}.`;
       }}
     >
       <p>
         The volume gets the content and the size ({bytes(snapshot.size)}) that it had at{" "}
         {dateTime(snapshot.created_ns / 1e9)}. All snapshots are kept.
+      </p>
+      <Checkbox label="Keep the current content as a snapshot" {...keep} />
+      {keep.value && <TextField label="Name of that snapshot" {...name} />}
+    </ActionDialog>
+  );
+}
+
+function SetProtection({ snapshot }: { snapshot: Snapshot }) {
+  const params = { path: { volume: String(snapshot.volume_id), name: snapshot.name } };
+  const action = snapshot.protected ? "Unprotect" : "Protect";
+  return (
+    <ActionDialog
+      title={`${action} ${fullName(snapshot)}`}
+      submit={action}
+      command={cairn(`snapshot ${action.toLowerCase()}`, [fullName(snapshot)])}
+      run={async () => {
+        const route = "/volumes/{volume}/snapshots/{name}/protection";
+        await call(snapshot.protected ? api.DELETE(route, { params }) : api.PUT(route, { params }));
+        return `${action}ed snapshot ${snapshot.name}.`;
+      }}
+    >
+      <p>
+        {snapshot.protected
+          ? "The snapshot can be deleted again. If a policy took it and no longer keeps it, its next run deletes it."
+          : "No user or policy can delete the snapshot or its volume until the protection is lifted."}
       </p>
     </ActionDialog>
   );

@@ -20,6 +20,7 @@ import {
   type Volume,
   at,
 } from "./dialogs";
+import { ExportAction } from "./images";
 import { describeLimits } from "./settings";
 import { CreateSnapshot, SnapshotTree } from "./Snapshots";
 import { Tags } from "./Volumes";
@@ -56,6 +57,7 @@ function Details({ volume }: { volume: Volume }) {
   const origin = volume.parent?.slice(0, volume.parent.lastIndexOf("@"));
   const isClone = origin !== undefined && origin !== volume.name;
   const names = snapshots.data?.map(({ name }) => name);
+  const kept = snapshots.data?.find((snapshot) => snapshot.protected);
 
   const actions = (
     <>
@@ -71,6 +73,7 @@ function Details({ volume }: { volume: Volume }) {
       <Action needs="operator" dialog={<FlattenVolume volume={volume} />}>
         Flatten
       </Action>
+      <ExportAction volume={volume} snapshots={names ?? []} />
       {volume.encoding && (
         <Action needs="operator" dialog={<SealVolume volume={volume} />}>
           Seal
@@ -79,7 +82,11 @@ function Details({ volume }: { volume: Volume }) {
       <Action
         needs="operator"
         danger
-        blocked={inUse || (snapshots.isPending && "The snapshots are still loading.")}
+        blocked={
+          inUse ||
+          (snapshots.isPending && "The snapshots are still loading.") ||
+          (kept !== undefined && `Snapshot ${kept.name} is protected. Unprotect it first.`)
+        }
         dialog={<DeleteVolume volume={volume} snapshots={names ?? []} />}
       >
         Delete
@@ -113,7 +120,13 @@ function Details({ volume }: { volume: Volume }) {
             ),
             Limits: describeLimits(volume) || <None>None</None>,
             Tags: Object.keys(volume.tags).length > 0 ? <Tags tags={volume.tags} /> : <None>None</None>,
-            "Clone of": isClone && <Link href={`/volumes/${encodeURIComponent(origin)}`}>{volume.parent}</Link>,
+            "Clone of":
+              isClone &&
+              (origin.startsWith(".cairn-trash-") ? (
+                <Link href="/trash">A volume in the trash</Link>
+              ) : (
+                <Link href={`/volumes/${encodeURIComponent(origin)}`}>{volume.parent}</Link>
+              )),
           }}
         </Facts>
         <Facts>

@@ -16,22 +16,13 @@ import { Search } from "../../ui/fields";
 import { Empty, Loaded, Page, Panel, Tabs } from "../../ui/layout";
 import { type Columns, VirtualTable } from "../../ui/Table";
 import { CreateVolume, type Volume } from "./dialogs";
+import { ImportAction } from "./images";
 import { tagText } from "./settings";
 
 export function VolumeTabs() {
-  return (
-    useSeesCluster() && (
-      <Tabs
-        label="Volumes and templates"
-        tabs={{
-          "/volumes": "Volumes",
-          "/templates": "Templates",
-          "/attachments": "Attachments",
-          "/quotas": "Directory quotas",
-        }}
-      />
-    )
-  );
+  const ofCluster = { "/templates": "Templates", "/attachments": "Attachments", "/quotas": "Directory quotas" };
+  const tabs = { "/volumes": "Volumes", ...(useSeesCluster() && ofCluster), "/trash": "Trash" };
+  return <Tabs label="Volumes and templates" tabs={tabs} />;
 }
 
 const PAGE_SIZE = 200;
@@ -67,7 +58,15 @@ export function Volumes() {
   );
   const isFiltered = search !== undefined || tag.length > 0;
   return (
-    <Page title="Volumes" actions={create}>
+    <Page
+      title="Volumes"
+      actions={
+        <>
+          <ImportAction />
+          {create}
+        </>
+      }
+    >
       <VolumeTabs />
       <div className="row">
         <Search name="search" label="Search by name" />

@@ -1,13 +1,13 @@
 // The dialogs that create, change and delete a volume.
 
 import { type Schemas, api, call } from "../../api/client";
-import { useKeys, useTemplates, volumeUrl } from "../../api/queries";
+import { useKeys, useParameters, useTemplates, volumeUrl } from "../../api/queries";
 import { cairn } from "../../lib/command";
-import { bytes, exactSize, plural, withWarnings } from "../../lib/format";
+import { bytes, duration, exactSize, plural, withWarnings } from "../../lib/format";
 import { navigate } from "../../lib/root";
 import { Button } from "../../ui/Button";
 import { ActionDialog } from "../../ui/dialogs";
-import { Fields, SelectField, TextField, useField } from "../../ui/fields";
+import { Checkbox, Fields, SelectField, TextField, useField } from "../../ui/fields";
 import { SIZE_FORM, parseTags, parseVolumeSize, tagText, useSettings } from "./settings";
 
 export type Volume = Schemas["Volume"];
@@ -242,25 +242,39 @@ export function SealVolume({ volume }: { volume: Volume }) {
 export function DeleteVolume({ volume, snapshots }: { volume: Volume; snapshots: string[] }) {
   const withSnapshots = snapshots.length > 0;
   const names = snapshots.slice(0, 8).join(", ") + (snapshots.length > 8 ? ", …" : "");
+  const toTrash = useField(true);
+  const trash = toTrash.value;
+  const retention = useParameters().data?.find(({ key }) => key === "gen.trash_retention")?.value;
   return (
     <ActionDialog
       title={`Delete ${volume.name}`}
-      submit="Delete"
+      submit={trash ? "Move to trash" : "Delete"}
       loses={
-        <>
-          All data on this volume of {bytes(volume.size)} is lost for good.
-          {withSnapshots &&
-            ` Its ${plural(snapshots.length, "snapshot")} will be deleted too: ${names}. Clones keep working.`}
-        </>
+        !trash && (
+          <>
+            All data on this volume of {bytes(volume.size)} is lost for good.
+            {withSnapshots &&
+              ` Its ${plural(snapshots.length, "snapshot")} will be deleted too: ${names}. Clones keep working.`}
+          </>
+        )
       }
-      confirmWord={volume.name}
-      command={cairn("volume delete", [volume.name], { snapshots: withSnapshots })}
+      confirmWord={trash ? undefined : volume.name}
+      command={cairn("volume delete", [volume.name], { trash, "no-trash": !trash, snapshots: !trash && withSnapshots })}
       run={async () => {
-        const params = { ...at(volume).params, query: { snapshots: withSnapshots } };
+        const params = { ...at(volume).params, query: { trash, snapshots: withSnapshots } };
         await call(api.DELETE("/volumes/{volume}", { params }));
         navigate("/volumes", { replace: true });
-        return `Deleted volume ${volume.name}.`;
+        return trash ? `Moved volume ${volume.name} to the trash.` : `Deleted volume ${volume.name}.`;
       }}
-    />
+    >
+      <Checkbox label="Keep it in the trash" {...toTrash} />
+      {trash && (
+        <p>
+          The volume{withSnapshots && ` and its ${plural(snapshots.length, "snapshot")}`} can be restored{" "}
+          {retention ? `for ${duration(retention)}` : "until its time in the trash is up"}. Its name is free at once,
+          but its space is not.
+        </p>
+      )}
+    </ActionDialog>
   );
 }

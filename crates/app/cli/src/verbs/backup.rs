@@ -1,22 +1,19 @@
 //! `backup-metadata`: the state of a running cluster at one moment, in a file.
 
-use crate::context::{Context, unexpected};
+use crate::context::Context;
 use crate::exit::usage;
 use anyhow::{Context as _, Result, bail};
+use cairn_backup::metadata::StatePages;
 use cairn_client::LocalClient;
 use cairn_mds::backup_file::{self, BackupHeader, BackupWriter};
 use cairn_types::ClusterId;
-use cairn_wire::mds::{MdsError, MdsReply, MdsRequest};
+use cairn_wire::mds::MdsError;
 use clap::Args;
 use std::fs::File;
 use std::io::{BufWriter, ErrorKind};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
-/// How often to ask whether the state is written down, and how many times.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
-const LOOKS_MAX: u32 = 3000;
 /// A change of leadership in the middle begins the backup anew, so many times.
 const TRIES: u32 = 3;
 
@@ -90,25 +87,12 @@ fn refuse_other_cluster(file: &Path, cluster: ClusterId) -> Result<()> {
 
 /// Writes the state, page by page. The file is made before anything is asked: who cannot write it begins nothing.
 async fn write(client: &LocalClient, cluster: ClusterId, name: &str, path: &Path) -> Result<(u64, u64)> {
-    let token = u64::from_le_bytes(cairn_env_real::random_bytes());
     // It holds names and attributes of everybody's files.
     let how = File::options().write(true).create(true).truncate(true).mode(0o600).to_owned();
     let mut file = Some(how.open(path).with_context(|| format!("create {}", path.display()))?);
-    let mut writer = None;
-    let (mut page, mut looks) = (0, 0);
+    let (mut writer, mut pages) = (None, StatePages::new(client));
     loop {
-        let (index, term, pairs, ready) = match client.call(MdsRequest::StatePage { token, page }).await? {
-            MdsReply::StatePage { index, term, pairs, ready } => (index, term, pairs, ready),
-            other => return Err(unexpected(&other)),
-        };
-        if !ready {
-            looks += 1;
-            if looks > LOOKS_MAX {
-                bail!("the metadata servers did not finish writing their state; see their logs");
-            }
-            tokio::time::sleep(LOOK_EVERY).await;
-            continue;
-        }
+        let (index, term, pairs) = pages.read().await?;
         if let Some(file) = file.take() {
             let header =
                 BackupHeader { cluster, name: name.to_owned(), index, term, wall_ns: cairn_env_real::clock::wall_ns() };
@@ -122,7 +106,6 @@ async fn write(client: &LocalClient, cluster: ClusterId, name: &str, path: &Path
             return Ok((index, count));
         }
         writer.as_mut().expect("made above").pairs(&pairs).context("write the backup")?;
-        page += 1;
     }
 }
 

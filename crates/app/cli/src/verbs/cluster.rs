@@ -135,6 +135,8 @@ pub fn set_config(context: &Context, args: &SetConfigArgs) -> Result<()> {
 fn parameter_value(key: &str, value: &str) -> String {
     match key {
         "mds.wd.offline_tout" => crate::units::seconds(value).map_or_else(|_| value.to_owned(), |s| s.to_string()),
+        cairn_admin::trash::TRASH_RETENTION => crate::units::period(value, cairn_admin::trash::RETENTION_SECONDS_MAX)
+            .map_or_else(|_| value.to_owned(), |seconds| seconds.to_string()),
         cairn_admin::license::QUOTA => {
             crate::units::quota(value).map_or_else(|_| value.to_owned(), |size| size.to_string())
         }

@@ -4,6 +4,7 @@ use crate::context::{Context, block_on_config};
 use crate::quote::escape;
 use crate::units::format_time;
 use anyhow::{Result, anyhow, bail};
+use cairn_admin::Local;
 use cairn_admin::jobs::{self, Job};
 use cairn_client::cluster::host_name;
 use cairn_client::{LocalClient, PATIENCE_MAX};
@@ -17,9 +18,10 @@ use serde_json::json;
 use std::time::Duration;
 
 const LOOK_EVERY: Duration = Duration::from_millis(100);
+const LOOKS_BEFORE_NOTE: u32 = 5;
 
-/// Commands for jobs: the merges, flattens, seals and repairs that agents run, and drains, rebalancing and
-/// relocations.
+/// Commands for jobs: the merges, flattens, seals and repairs that agents run, backups and restores, and drains,
+/// rebalancing and relocations.
 #[derive(Subcommand, Debug)]
 pub enum JobVerb {
     /// Lists the unfinished jobs and the last 1,000 finished ones.
@@ -55,7 +57,7 @@ pub enum JobVerb {
 
 /// Runs a `job` command.
 pub fn run(context: &Context, verb: &JobVerb) -> Result<()> {
-    context.with_cluster(async |client, cluster| match verb {
+    context.with_local(async |local @ Local { client, cluster }: &Local| match verb {
         JobVerb::List { unfinished } => {
             print_many(context, &jobs::list(cluster, *unfinished).await?);
             warn_without_agent(client, cluster).await
@@ -65,11 +67,11 @@ pub fn run(context: &Context, verb: &JobVerb) -> Result<()> {
             Ok(())
         }
         JobVerb::Cancel { id } => {
-            print_one(context, &Job::from(&jobs::cancel(cluster, *id).await?));
+            print_one(context, &jobs::cancel_any(local, *id).await?);
             Ok(())
         }
         JobVerb::Retry { id } => {
-            let jobs: Vec<Job> = jobs::retry(cluster, *id).await?.iter().map(Job::from).collect();
+            let jobs = jobs::retry_any(local, *id).await?;
             if jobs.is_empty() {
                 eprintln!("the work of job {id} is no longer needed");
             }
@@ -107,14 +109,28 @@ pub(super) async fn report(
     conclude(context, &jobs)
 }
 
+/// As [`report`], for jobs of any kind.
+pub(super) async fn follow(context: &Context, local: &Local, jobs: Vec<Job>, wait: bool) -> Result<()> {
+    warn_without_agent(&local.client, &local.cluster).await?;
+    let ids = Vec::from_iter(jobs.iter().map(|job| job.id));
+    conclude(context, &if wait { self::wait(&local.cluster, &ids).await? } else { jobs })
+}
+
 async fn wait(cluster: &Cluster, ids: &[u64]) -> Result<Vec<Job>> {
     let mut finished = Vec::new();
     for id in ids {
         let bar = super::snapshot::stream::progress_bar();
+        let (mut said, mut looks) = (None, 0);
         finished.push(loop {
             let job = jobs::get(cluster, *id).await?;
             if job.is_final() {
                 break job;
+            }
+            // Another agent may take the job at once.
+            looks = if job.state == "queued" && job.error.is_some() { looks + 1 } else { 0 };
+            if let Some(error) = job.error.filter(|error| looks == LOOKS_BEFORE_NOTE && said.as_ref() != Some(error)) {
+                bar.suspend(|| eprintln!("job {id} waits: {}", escape(&error)));
+                said = Some(error);
             }
             bar.set_length(job.total_bytes.max(1));
             bar.set_position(job.done_bytes);
@@ -129,7 +145,7 @@ async fn wait(cluster: &Cluster, ids: &[u64]) -> Result<Vec<Job>> {
 async fn wait_for_all(cluster: &Cluster) -> Result<Vec<Job>> {
     let mut finished = Vec::new();
     loop {
-        let ids: Vec<u64> = cluster.jobs(true).await?.iter().map(|job| job.id).collect();
+        let ids = jobs::for_agents(cluster).await?;
         if ids.is_empty() {
             return Ok(finished);
         }
@@ -142,6 +158,9 @@ fn conclude(context: &Context, jobs: &[Job]) -> Result<()> {
         print_many(context, jobs);
     }
     match jobs.iter().find(|job| matches!(job.state, "failed" | "cancelled")) {
+        Some(Job { id, error: Some(error), state: "failed", kind: "backup" | "prune", .. }) => {
+            bail!("job {id} failed: {error}")
+        }
         Some(Job { id, error: Some(error), state: "failed", .. }) => {
             bail!("job {id} failed: {error}; `cairn job retry {id}` runs it again")
         }
@@ -155,7 +174,7 @@ pub(super) async fn missing_agent(cluster: &Cluster, stat: &ClusterStat) -> Resu
     if stat.clients.iter().any(|client| client.purpose == AGENT_PURPOSE) {
         return Ok(None);
     }
-    let count = cluster.jobs(true).await?.len();
+    let count = jobs::for_agents(cluster).await?.len();
     Ok((count > 0)
         .then(|| format!("No agent is running, and {count} job(s) wait for one. Start `cairn agent` on any host")))
 }
@@ -203,10 +222,11 @@ fn print_many(context: &Context, jobs: &[Job]) {
     if context.json() {
         return println!("{:#}", json!(jobs));
     }
-    println!("{:>6}  {:<9} {:<10} {:<22} {:<7} SUBJECT", "JOB", "KIND", "STATE", "PROGRESS", "LEFT");
+    let width = jobs.iter().map(|job| job.id.to_string().len()).fold(6, usize::max);
+    println!("{:>width$}  {:<9} {:<10} {:<22} {:<7} SUBJECT", "JOB", "KIND", "STATE", "PROGRESS", "LEFT");
     for job in jobs {
         println!(
-            "{:>6}  {:<9} {:<10} {:<22} {:<7} {}",
+            "{:>width$}  {:<9} {:<10} {:<22} {:<7} {}",
             job.id,
             job.kind,
             job.state,
@@ -214,6 +234,11 @@ fn print_many(context: &Context, jobs: &[Job]) {
             time_left(job).as_deref().unwrap_or("-"),
             escape(&job.subject)
         );
+    }
+    for (id, error) in
+        jobs.iter().filter(|job| job.state == "queued").filter_map(|it| Some((it.id, it.error.as_ref()?)))
+    {
+        eprintln!("job {id} waits: {}", escape(error));
     }
 }
 
@@ -236,8 +261,8 @@ pub fn agent(context: &Context) -> Result<()> {
             }
         };
         let local = cairn_admin::Local { client: client.clone(), cluster: cairn_export::attach(&client) };
-        let surveys =
-            cairn_hardware::survey::answer(cairn_service::Handle::attach(&client, &local.cluster), context.host()?);
+        let handle = cairn_service::Handle::attach(&client, &local.cluster);
+        let surveys = cairn_hardware::survey::answer(handle.clone(), context.host()?);
         let alerts = cairn_alerts::Alerts::new(&cairn_service::Handle::attach(&client, &local.cluster));
         let forget = async |kind: Kind| alerts.forget_stopped(&host_name(), Some(kind.template())).await;
         // Its jobs go back to the queue when the session closes.
@@ -246,9 +271,11 @@ pub fn agent(context: &Context) -> Result<()> {
             stop = ha.run(&local, super::nbd::stop_signal()) => stop,
             error = revoked => Err(error.into()),
             () = surveys => Ok(()),
+            () = cairn_admin::trash::run_expiry(handle) => Ok(()),
             () = host.run(&local, || context.own_ip().ok(), forget) => Ok(()),
             never = super::volume::attach::agent::run(context, &local) => match never {},
             never = cairn_bridge::manager::attest(cairn_bridge::Site::new(&local)) => match never {},
+            never = cairn_backup::run(local.clone()) => match never {},
             () = cairn_layers::jobs::run_agent(local.cluster.clone()) => Ok(()),
             () = cairn_layers::jobs::run_sealer(local.cluster.clone(), Default::default()) => Ok(()),
         }

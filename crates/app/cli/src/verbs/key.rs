@@ -109,6 +109,10 @@ pub fn run(context: &Context, command: &KeyCommand) -> Result<()> {
             KeyCommand::Rotate { name, secret } => {
                 keys::rotate(local, name, &secret.source()?).await?;
                 eprintln!("key {name} has a new secret; load it on the other hosts, and export the key again");
+                for failure in cairn_backup::targets::refresh_key(local, name).await? {
+                    let advice = "its backups need the old secret until one of them is made or verified with this key";
+                    eprintln!("warning: {}; {advice}", crate::quote::escape(&failure));
+                }
             }
             KeyCommand::List => list(context, local).await?,
             KeyCommand::Export { name } => {

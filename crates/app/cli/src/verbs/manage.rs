@@ -119,7 +119,7 @@ fn listen(addr: SocketAddr) -> std::io::Result<tokio::net::TcpListener> {
 
 fn print_usage(context: &Context, key: &str) -> Result<()> {
     let sums = context.with_cluster(async |_, cluster| {
-        let (volumes, details) = cairn_admin::volumes::list(cluster).await?;
+        let (volumes, details) = cairn_admin::volumes::list_with_trash(cluster).await?;
         let values = details.iter().map(|details| details.tags.get(key).map(String::as_str));
         Ok(cairn_admin::usage::by_tag(volumes.iter().zip(values)))
     })?;

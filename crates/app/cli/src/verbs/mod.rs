@@ -4,6 +4,7 @@ mod alerts;
 pub mod attr;
 pub mod auth;
 pub mod backup;
+pub mod backups;
 pub mod clone;
 pub mod cluster;
 pub mod clusters;

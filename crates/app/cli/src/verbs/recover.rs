@@ -229,7 +229,16 @@ fn read_backup(args: &RecoverArgs, name: &str) -> Result<(u64, Option<MemKv>)> {
     if of != name {
         bail!("the backup belongs to cluster {of}, not {name}");
     }
-    Ok((term + TERM_MARGIN, Some(pairs.into_iter().collect())))
+    Ok((term + TERM_MARGIN, Some(pairs.into_iter().filter(|(row, _)| !is_unfinished_work(row)).collect())))
+}
+
+/// True for the record of a backup job or of an import. It may have ended since, and to resume it or to clean up after
+/// it would then destroy its result.
+fn is_unfinished_work(row: &[u8]) -> bool {
+    use cairn_admin::backup_jobs::{PROGRESS, QUEUE};
+    let is_work =
+        |key: &str| key.starts_with(QUEUE) || key.starts_with(PROGRESS) || cairn_admin::images::is_record(key);
+    cairn_meta::service_key(row).is_some_and(is_work)
 }
 
 fn block_volumes(words: &[String]) -> Result<std::collections::BTreeSet<VolumeId>> {

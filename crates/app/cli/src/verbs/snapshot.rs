@@ -10,6 +10,7 @@ use crate::exit::usage;
 use crate::quote::shell;
 use anyhow::{Result, bail};
 use cairn_admin::access::Scope;
+use cairn_admin::snapshot_protection::{self, Protected};
 use cairn_admin::snapshots;
 use cairn_export::Cluster;
 use cairn_layers::admin::Diff;
@@ -70,6 +71,18 @@ pub enum SnapshotVerb {
         #[arg(short = 'y', long)]
         yes: bool,
     },
+    /// Protects snapshots from deletion, by a user or a policy. Their volumes cannot be deleted either.
+    Protect {
+        /// The snapshots.
+        #[arg(required = true, value_name = "VOLUME@NAME")]
+        snapshots: Vec<String>,
+    },
+    /// Lifts the protection of snapshots.
+    Unprotect {
+        /// The snapshots.
+        #[arg(required = true, value_name = "VOLUME@NAME")]
+        snapshots: Vec<String>,
+    },
     /// Lists the extents in which two snapshots may differ.
     Diff {
         /// A snapshot or a volume.
@@ -109,9 +122,13 @@ pub fn run(context: &Context, verb: &SnapshotVerb) -> Result<()> {
         SnapshotVerb::List { volume, tree } => list::run(context, volume.as_deref(), *tree),
         SnapshotVerb::Info { snapshot, wait } => list::info(context, snapshot, *wait),
         SnapshotVerb::Rename { snapshot, new_name } => context.with_cluster(async |_, cluster| {
-            list::print_one(context, &snapshots::rename(cluster, &cluster.snapshot(snapshot).await?, new_name).await?)
+            let old = cluster.snapshot(snapshot).await?;
+            let protected = Protected::read(cluster, Some(old.volume)).await?;
+            list::print_one(context, &snapshots::rename(cluster, &old, new_name).await?, &protected)
         }),
         SnapshotVerb::Delete { snapshots, yes } => delete(context, snapshots, *yes),
+        SnapshotVerb::Protect { snapshots } => set_protection(context, snapshots, true),
+        SnapshotVerb::Unprotect { snapshots } => set_protection(context, snapshots, false),
         SnapshotVerb::Diff { from, to } => {
             context.with_cluster(async |_, cluster| diff(context, cluster, from, to).await)
         }
@@ -155,9 +172,9 @@ fn create(context: &Context, words: &[String], group: bool, named: Option<&str>)
         }
         let snapshots = snapshots::create(cluster, &Scope::ALL, &volumes, name).await?;
         if group && context.json() {
-            return list::print_many(context, &snapshots);
+            return list::print_many(context, &snapshots, &Protected::default());
         }
-        snapshots.iter().try_for_each(|snapshot| list::print_one(context, snapshot))
+        snapshots.iter().try_for_each(|snapshot| list::print_one(context, snapshot, &Protected::default()))
     })
 }
 
@@ -179,7 +196,10 @@ async fn check_name_is_no_volume(cluster: &Cluster, volumes: &[&str], name: &str
 
 fn delete(context: &Context, names: &[String], yes: bool) -> Result<()> {
     let mut snapshots = context.with_cluster(async |_, cluster| {
-        Ok(futures::future::try_join_all(names.iter().map(|name| cluster.snapshot(name))).await?)
+        let snapshots = futures::future::try_join_all(names.iter().map(|name| cluster.snapshot(name))).await?;
+        let protected = Protected::read(cluster, None).await?;
+        snapshots.iter().try_for_each(|snapshot| protected.check(snapshot))?;
+        Ok(snapshots)
     })?;
     snapshots.sort_by_key(|snapshot| snapshot.layer);
     snapshots.dedup_by_key(|snapshot| snapshot.layer);
@@ -191,6 +211,23 @@ fn delete(context: &Context, names: &[String], yes: bool) -> Result<()> {
             cluster.delete_snapshot(snapshot.layer).await?;
         }
         job::warn_without_agent(client, cluster).await
+    })
+}
+
+fn set_protection(context: &Context, names: &[String], is_protected: bool) -> Result<()> {
+    let malformed = |name: &str| usage(format!("`{name}` does not name a snapshot; write VOLUME@NAME"));
+    let parts = names.iter().map(|name| name.rsplit_once('@').ok_or_else(|| malformed(name)));
+    let parts: Vec<(&str, &str)> = parts.collect::<Result<_>>()?;
+    context.with_local(async |local| {
+        let found =
+            parts.iter().map(|(volume, name)| snapshot_protection::find(&local.cluster, &Scope::ALL, volume, name));
+        for snapshot in futures::future::try_join_all(found).await? {
+            match is_protected {
+                true => snapshot_protection::protect(local, &snapshot).await?,
+                false => snapshot_protection::unprotect(local, &snapshot).await?,
+            }
+        }
+        Ok(())
     })
 }
 

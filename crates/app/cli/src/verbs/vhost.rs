@@ -6,15 +6,18 @@ use crate::exit::usage;
 use anyhow::{Context as _, Result};
 use cairn_access::{Attachment, OnLoss, Options, Site};
 use cairn_client::{LocalClient, PATIENCE_MAX};
+use cairn_env::block::BlockDevice;
 use cairn_layers::admin::Target;
 use cairn_nbd::SocketAccess;
 use cairn_service::Local;
-use cairn_wire::mds::SessionKind;
+use cairn_vhost::MigratableVolume;
 use cairn_wire::mds::layers::ChainOf;
+use cairn_wire::mds::{MdsError, SessionKind};
 use clap::{ArgGroup, Args, Subcommand};
 use std::collections::BTreeSet;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::rc::Rc;
+use tokio::net::UnixListener;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
@@ -47,6 +50,9 @@ pub struct ServeArgs {
     /// Serves the volumes read-only.
     #[arg(long)]
     read_only: bool,
+    /// Lets guests migrate live. A volume is then held only while its guest is on this host. Use it on both hosts.
+    #[arg(long)]
+    migratable: bool,
     /// Spreads the volumes over this many threads. Each volume is served by one.
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..))]
     threads: u8,
@@ -110,6 +116,7 @@ pub fn run(context: &Context, verb: &VhostVerb) -> Result<()> {
 struct Served {
     chains: Vec<ChainOf>,
     devices: Vec<Attachment>,
+    migratable: Vec<Rc<MigratableVolume>>,
     sockets: Vec<PathBuf>,
     tasks: JoinSet<anyhow::Error>,
 }
@@ -117,6 +124,7 @@ struct Served {
 impl Drop for Served {
     fn drop(&mut self) {
         self.devices.iter().for_each(Attachment::suspend);
+        self.migratable.iter().for_each(|volume| volume.suspend());
         for path in self.sockets.iter().filter(|path| is_socket(path)) {
             let _ = std::fs::remove_file(path);
         }
@@ -145,6 +153,13 @@ async fn serve(
     }
 }
 
+fn listen(args: &ServeArgs, name: &str, path: &Path, served: &mut Served) -> Result<UnixListener> {
+    let listener = bind_unix(path, SocketAccess { mode: args.unix_mode, group: args.unix_group })?;
+    served.sockets.push(path.to_owned());
+    eprintln!("serving {name} on {}", path.display());
+    Ok(listener)
+}
+
 async fn start(site: &Site, args: &ServeArgs, (name, path): &Export<'_>, served: &mut Served) -> Result<()> {
     let opening = || format!("open volume {name}");
     let target = site.cluster.resolve(name).await.with_context(opening)?;
@@ -154,19 +169,30 @@ async fn start(site: &Site, args: &ServeArgs, (name, path): &Export<'_>, served:
     }
     served.chains.push(target.chain_of());
     let sector_size = super::volume::logical_sector_size(&site.cluster, &target).await.with_context(opening)?;
-    let options =
-        Options { name: name.to_string(), read_only: args.read_only, on_loss: OnLoss::Resume, ..Options::default() };
-    let device = cairn_access::open_target(site, &target, options).await.with_context(opening)?;
-    let listener = bind_unix(path, SocketAccess { mode: args.unix_mode, group: args.unix_group })?;
-    served.sockets.push(path.clone());
-    served.devices.push(device.clone());
-    eprintln!("serving {name} on {}", path.display());
     let serial = match &target {
         Target::Volume(info) => format!("cairn-{}", info.volume.0),
         Target::Snapshot(snapshot) => format!("cairn-s{}", snapshot.layer.0),
     };
-    let (client, name) = (site.local.client.clone(), name.to_string());
-    let disk = cairn_vhost::Disk { name: name.clone(), serial, sector_size, device: Rc::new(device.clone()) };
+    let disk = |device: Rc<dyn BlockDevice>| cairn_vhost::Disk { name: name.to_string(), serial, sector_size, device };
+    let client = site.local.client.clone();
+    if args.migratable {
+        let volume = Rc::new(MigratableVolume::new(site, &target, name, args.read_only).await.with_context(opening)?);
+        let (listener, disk) = (listen(args, name, path, served)?, disk(volume.clone()));
+        served.migratable.push(Rc::clone(&volume));
+        served.tasks.spawn_local(async move {
+            tokio::select! {
+                session = cairn_access::revoked(&client) => MdsError::SessionRevoked(session).into(),
+                never = cairn_vhost::serve_migratable(listener, disk, volume) => match never {},
+            }
+        });
+        return Ok(());
+    }
+    let options =
+        Options { name: name.to_string(), read_only: args.read_only, on_loss: OnLoss::Resume, ..Options::default() };
+    let device = cairn_access::open_target(site, &target, options).await.with_context(opening)?;
+    let listener = listen(args, name, path, served)?;
+    served.devices.push(device.clone());
+    let (disk, name) = (disk(Rc::new(device.clone())), name.to_string());
     served.tasks.spawn_local(async move {
         let keep = async {
             let error = anyhow::Error::from(device.failed().await);

@@ -1,9 +1,11 @@
 //! `cairn volume …`: block volumes.
 
 pub(crate) mod attach;
+mod images;
 mod libvirt;
 pub(crate) mod settings;
 pub(crate) mod show;
+mod trash;
 
 use super::{job, placement};
 use crate::confirm;
@@ -12,6 +14,7 @@ use crate::exit::usage;
 use crate::units::VolumeSize;
 use anyhow::{Context as _, Result, bail};
 use cairn_admin::dependents::{self, Operation};
+use cairn_admin::trash::Plan;
 use cairn_admin::{Local, inheritance, sectors, volumes};
 use cairn_client::LocalClient;
 use cairn_command::lists;
@@ -86,13 +89,37 @@ pub enum VolumeVerb {
         #[arg(required = true)]
         pairs: Vec<String>,
     },
-    /// Deletes a volume and its data.
+    /// Deletes a volume and its data, or moves it to the trash.
     Delete {
         /// Name or id of the volume.
         name: String,
         /// Deletes its snapshots too. Their clones are not affected.
         #[arg(long)]
         snapshots: bool,
+        /// Whether it goes to the trash.
+        #[command(flatten)]
+        trash: trash::TrashArgs,
+        /// Does not ask for confirmation.
+        #[arg(short = 'y', long)]
+        yes: bool,
+    },
+    /// Lists the volumes in the trash, with the time that each has left.
+    Trash,
+    /// Brings a volume back from the trash, with its snapshots, tags and settings.
+    Restore {
+        /// The name that the volume had, or its id.
+        name: String,
+        /// A name in place of the one that it had.
+        new_name: Option<String>,
+    },
+    /// Deletes volumes of the trash and their snapshots for good, before their time is up.
+    Purge {
+        /// The names that the volumes had, or their ids.
+        #[arg(required_unless_present = "all", value_name = "NAME")]
+        names: Vec<String>,
+        /// Empties the trash.
+        #[arg(long, conflicts_with = "names")]
+        all: bool,
         /// Does not ask for confirmation.
         #[arg(short = 'y', long)]
         yes: bool,
@@ -120,6 +147,12 @@ pub enum VolumeVerb {
         /// The snapshot.
         #[arg(value_name = "VOLUME@NAME")]
         snapshot: String,
+        /// Keeps the present content as the snapshot `before-rollback-TIME`. Nothing is lost, so it does not ask.
+        #[arg(long)]
+        keep: bool,
+        /// As --keep, with this name for the snapshot.
+        #[arg(long, value_name = "NAME")]
+        keep_as: Option<String>,
         /// Does not ask for confirmation.
         #[arg(short = 'y', long)]
         yes: bool,
@@ -140,6 +173,10 @@ pub enum VolumeVerb {
         #[arg(long)]
         wait: bool,
     },
+    /// Creates a volume from a raw or qcow2 image. Zeros take no space.
+    Import(images::ImportArgs),
+    /// Writes a volume or a snapshot to a raw or qcow2 image. Zeros become holes.
+    Export(images::ExportArgs),
     /// Commands for local block devices.
     #[command(flatten)]
     Device(attach::AttachCommand),
@@ -162,11 +199,21 @@ pub fn run(context: &Context, verb: &VolumeVerb) -> Result<()> {
     };
     match verb {
         VolumeVerb::Resize { name, size, shrink, yes } => return resize(context, name, *size, *shrink, *yes),
-        VolumeVerb::Delete { name, snapshots, yes } => return delete(context, name, *snapshots, *yes),
-        VolumeVerb::Rollback { snapshot, yes } => return rollback(context, snapshot, *yes),
+        VolumeVerb::Delete { name, snapshots, trash, yes } => return delete(context, name, *snapshots, trash, *yes),
+        VolumeVerb::Trash => return trash::list(context),
+        VolumeVerb::Restore { name, new_name } => return trash::restore(context, name, new_name.clone()),
+        VolumeVerb::Purge { names, yes, .. } => return trash::purge(context, names, *yes),
+        VolumeVerb::Rollback { snapshot, keep, keep_as, yes } => {
+            return match keep_as.clone().or_else(|| keep.then(cairn_admin::rollback::default_name)) {
+                Some(kept) => rollback_keeping(context, snapshot, &kept),
+                None => rollback(context, snapshot, *yes),
+            };
+        }
         VolumeVerb::Device(command) => {
             return attach::run(context, command).map(|()| warn_of_sectors(context, command));
         }
+        VolumeVerb::Import(args) => return images::import(context, args),
+        VolumeVerb::Export(args) => return images::export(context, args),
         VolumeVerb::LibvirtXml(args) => return libvirt::run(context, args),
         VolumeVerb::Move(args) => return super::clusters::moves::run(context, args),
         VolumeVerb::Moves => return super::clusters::moves::list(context),
@@ -323,13 +370,19 @@ fn confirm_shrink(info: &VolumeInfo, size: u64, shrink: bool, yes: bool) -> Resu
     Ok(())
 }
 
-fn delete(context: &Context, name: &str, with_snapshots: bool, yes: bool) -> Result<()> {
-    let (info, snapshots) = context.with_local(async |local| {
+fn delete(context: &Context, name: &str, with_snapshots: bool, args: &trash::TrashArgs, yes: bool) -> Result<()> {
+    let (info, plan, snapshots) = context.with_local(async |local| {
         let info = local.cluster.volume(name).await?;
-        dependents::check(local, &info, Operation::Delete).await?;
+        let plan = cairn_admin::trash::plan(local, &info, args.choice()).await?;
+        let with_snapshots = with_snapshots || matches!(plan, Plan::Trash(_));
         let snapshots = volumes::plan_delete(&local.cluster, &info, with_snapshots, "--snapshots").await?;
-        Ok((info, snapshots))
+        Ok((info, plan, snapshots))
     })?;
+    match plan {
+        Plan::Trash(seconds) => return trash::put(context, &info, seconds, args, yes),
+        Plan::DeleteCopy => eprintln!("note: a replica, a copy or a stand-in does not go to the trash"),
+        Plan::Delete => {}
+    }
     if !yes {
         let what = if snapshots.is_empty() {
             "all its data".to_owned()
@@ -360,12 +413,24 @@ fn rollback(context: &Context, name: &str, yes: bool) -> Result<()> {
             Some(true) => {}
             Some(false) => bail!("the volume was not changed"),
             None => bail!(
-                "a rollback loses what was written to volume {volume} since its last snapshot; confirm with --yes"
+                "a rollback loses what was written to volume {volume} since its last snapshot; confirm with --yes, or \
+                 add --keep"
             ),
         }
     }
     context.with_local(async |local| {
         volumes::rollback(local, &snapshot).await?;
+        show::one(context, (&local.cluster, local.client.cluster().unwrap_or_default()), snapshot.volume, None).await
+    })
+}
+
+fn rollback_keeping(context: &Context, name: &str, kept: &str) -> Result<()> {
+    context.with_local(async |local| {
+        let snapshot = super::snapshot::finished(&local.cluster, name).await?;
+        let prefix = format!("{}@", snapshot.volume_name);
+        let kept = kept.strip_prefix(&prefix).unwrap_or(kept);
+        cairn_admin::rollback::keeping(local, &cairn_admin::access::Scope::ALL, &snapshot, kept).await?;
+        eprintln!("the former content is kept as snapshot {}", crate::quote::escape(&format!("{prefix}{kept}")));
         show::one(context, (&local.cluster, local.client.cluster().unwrap_or_default()), snapshot.volume, None).await
     })
 }

@@ -223,6 +223,13 @@ impl Core {
         let appends = write.flags & libc::O_APPEND != 0 && !write.from_cache;
         let range = (if appends { handle.file.coming_end() } else { write.offset }, write.data.len() as u64);
         let is_direct = handle.direct && !write.from_cache;
+        // Linux reports every error of a write-back as EIO, except for ENOSPC.
+        let done: Done<u32> = match write.from_cache {
+            true => {
+                Box::new(move |result| done(result.map_err(|it| if it == Errno::EDQUOT { Errno::ENOSPC } else { it })))
+            }
+            false => done,
+        };
         quotas::admit(self, &handle.file, range, done, move |core, done| {
             core.write_admitted(number, write, is_direct, done);
         });

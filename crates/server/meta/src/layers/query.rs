@@ -27,6 +27,7 @@ impl<K: Kv> Meta<K> {
             }
             LayerRequest::Map { data, epoch, index, limit } => self.frozen_map(*data, *epoch, *index, *limit),
             LayerRequest::SnapshotGet { volume, name } => {
+                crate::safeguards::refuse_if_trashed(self, *volume)?;
                 let missing = || MdsError::NotFound(format!("snapshot `{}`", self.full_name(*volume, name)));
                 let id: LayerId = self.row(&keys::snapshot(*volume, name)).ok_or_else(missing)?;
                 reply(LayerReply::Snapshots(vec![self.snapshot_info(id)], true))

@@ -1,6 +1,7 @@
 //! Changes to the tree that copy no data: renaming and deleting snapshots, rollback, and layered volumes.
 
 use crate::command::Answer;
+use crate::safeguards;
 use crate::state::Meta;
 use crate::storage::keys;
 use crate::storage::kv::Kv;
@@ -68,6 +69,9 @@ impl<K: Kv> Meta<K> {
 
     pub(super) fn snapshot_delete(&mut self, id: LayerId) -> Answer {
         let layer = self.snapshot(id)?;
+        if safeguards::is_protected(self, layer.volume, id) {
+            return Err(MdsError::Refused(safeguards::protected_text(&self.layer_name(&layer))));
+        }
         self.event(Severity::Info, "MDS-6002", format!("snapshot {} was deleted", self.layer_name(&layer)));
         self.set_layer(id, Some(&Layer { snapshot: None, ..layer }));
         self.reconsider(Some(id), true);
@@ -83,6 +87,7 @@ impl<K: Kv> Meta<K> {
     }
 
     pub(super) fn check_head_may_go(&mut self, volume: VolumeId) -> Result<(), MdsError> {
+        safeguards::refuse_if_trashed(self, volume)?;
         if self.is_mirrored(volume) {
             return Err(MdsError::Refused(format!("{volume} is mirrored; clone the snapshot, or end the mirror")));
         }

@@ -358,6 +358,7 @@ impl<K: Kv> Meta<K> {
         if self.kv.get(&key).is_some() {
             return Err(MdsError::Exists(format!("volume `{name}`")));
         }
+        crate::safeguards::check_rename(self, volume, &name)?;
         self.delete(&keys::bytes(keys::NAME, &inode.text));
         self.put_record(&key, &volume);
         inode.text = name.into_bytes();

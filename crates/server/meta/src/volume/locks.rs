@@ -14,21 +14,25 @@ use cairn_wire::mds::{LeaseMode, MdsError, MdsReply};
 const ALIASES_MAX: u32 = 64;
 
 impl<K: Kv> Meta<K> {
-    fn service_entries(&self, request: ServiceRequest) -> Vec<Entry> {
+    pub(crate) fn service_entries(&self, request: ServiceRequest) -> Vec<Entry> {
         match self.service_query(&request) {
             Ok(MdsReply::Service(ServiceReply::Entries { entries, .. })) => entries,
             _ => Vec::new(),
         }
     }
 
-    /// Refuses a locked volume to all but the client that maintains it and agents that run a job.
+    /// Refuses a locked volume to all but the client that maintains it and agents that run a job. Only the latter get
+    /// one in the trash.
     pub(crate) fn refuse_if_locked(&self, client: ClientId, volume: VolumeId) -> Result<(), MdsError> {
         let get = |prefix: &str| self.service_entries(ServiceRequest::Get { key: format!("{prefix}/{}", volume.0) });
-        if get("volume-lock").is_empty()
-            || get("volume-unlock").iter().any(|entry| entry.owner == Some(client))
-            || self.unfinished_jobs().any(|job| job.info.owner == Some(client))
-        {
+        let runs_job = || self.unfinished_jobs().any(|job| job.info.owner == Some(client));
+        crate::safeguards::refuse_if_trashed(self, volume).or_else(|error| runs_job().then_some(()).ok_or(error))?;
+        let lock = get("volume-lock");
+        if lock.is_empty() || get("volume-unlock").iter().any(|entry| entry.owner == Some(client)) || runs_job() {
             return Ok(());
+        }
+        if self.level() >= crate::safeguards::LEVEL && lock.iter().any(|entry| entry.owner.is_some()) {
+            return Err(MdsError::Refused(format!("{volume} is being rolled back; try again")));
         }
         Err(MdsError::Refused(format!(
             "{volume} is locked: it is a replica, a side of a mirror or a policy's copy, or stands for a volume of \

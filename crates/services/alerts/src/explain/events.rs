@@ -20,6 +20,7 @@ const REPLICATIONS: Command = ("cairn replication list", "List the replications"
 const SERVICES: Command = ("cairn list-services", "List the servers");
 const SNAPSHOTS: Command = ("cairn snapshot list", "List the snapshots");
 const STAT: Command = ("cairn stat", "Show the current state");
+const TRASH: Command = ("cairn volume trash", "List the trash");
 const HA: Command = ("cairn ha status", "Show the HA nodes and resources");
 
 #[rustfmt::skip]
@@ -178,6 +179,14 @@ static EVENTS: &[Entry] = &[
         "It can be the base of the next incremental stream.", &[SNAPSHOTS]),
     ("MDS-6010", Critical, "A job failed for the fifth time.",
         "It is not retried automatically. No data is lost.", &[("cairn explain job-failed", NOW)]),
+    ("VOL-1001", Ok, "A volume was moved to the trash.",
+        "It keeps its space, and can be restored until its time is up.", &[TRASH]),
+    ("VOL-1002", Ok, "A volume was restored from the trash.",
+        "It has its data, snapshots, tags and settings again.", &[("cairn volume list", "List the volumes")]),
+    ("VOL-1003", Ok, "A volume was purged from the trash, on request or because its time was up.",
+        "It is deleted with its snapshots, and its space is freed.", &[TRASH]),
+    ("VOL-2001", Ok, "A snapshot was protected, or its protection was lifted.",
+        "While it is protected, neither it nor its volume can be deleted.", &[SNAPSHOTS]),
     ("BRG-1001", Ok, "Another cluster became a peer.",
         "It can send replicas here, and use what is exported to it.", &[("cairn peer list", "List the peers")]),
     ("BRG-1002", Ok, "A peer was removed, by this cluster or by itself.",

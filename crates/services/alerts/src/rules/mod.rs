@@ -1,5 +1,6 @@
 //! The catalogue of alert rules. Each rule is a pure function of a [`View`].
 
+mod backups;
 mod data;
 mod drives;
 mod gateways;
@@ -257,6 +258,10 @@ pub static RULES: &[Rule] = &[
         "The bridge cannot reach a peer."),
     rule("policy-failing", &[Warning], 5 * MINUTE, Check::State(protection::policies),
         "The last run of a snapshot policy failed for a volume."),
+    rule("backup-overdue", &[Warning], 5, Check::State(backups::overdue),
+        "A scheduled backup is one period late, or another has waited for its target for an hour."),
+    rule("backup-failed", &[Warning], 5, Check::State(backups::failed),
+        "The last backup of a volume, its verification or the deletion of its old backups failed."),
     rule("drain-stalled", &[Warning], 5 * MINUTE, Check::State(upkeep::drain),
         "A chunk server is being removed, but no replica is being copied."),
     rule("agent-missing", &[Warning], MINUTE, Check::State(upkeep::agent),

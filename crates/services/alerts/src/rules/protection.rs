@@ -25,11 +25,13 @@ pub struct Protection {
     pub unreachable_peers: Vec<(String, String)>,
     /// The name of each policy whose last run failed, and why.
     pub failing_policies: Vec<(String, String)>,
+    /// The deadlines and the failures of backups.
+    pub backups: cairn_backup::health::Health,
 }
 
 impl Protection {
     pub(crate) fn is_touched(changes: &Changes) -> bool {
-        changes.touches(cairn_bridge::PREFIX) || changes.touches(cairn_policy::PREFIX)
+        [cairn_bridge::PREFIX, cairn_policy::PREFIX, cairn_backup::PREFIX].iter().any(|prefix| changes.touches(prefix))
     }
 
     pub(crate) async fn read(store: &Store) -> Result<Self, cairn_service::Error> {
@@ -43,6 +45,7 @@ impl Protection {
             tokio::try_join!(replications, mirrors, peers, cairn_policy::list(store)).map_err(convert)?;
         Ok(Self {
             split_machines: split_machines(store, &replications, &mirrors).await.map_err(convert)?,
+            backups: cairn_backup::health::read(store).await.map_err(convert)?,
             replications,
             mirrors,
             unreachable_peers: peers.into_iter().filter_map(|peer| Some((peer.name, peer.error?))).collect(),

@@ -85,6 +85,8 @@ const CASES: &[Case] = &[
     (split_machine, "machine-split WARNING"),
     (|v| v.protection.unreachable_peers.push(("b".into(), "why".into())), "peer-unreachable WARNING"),
     (|v| v.protection.failing_policies.push(("gold".into(), "why".into())), "policy-failing WARNING"),
+    (|v| v.protection.backups.deadlines.extend([(0, "vm1".into()), (u64::MAX, "vm2".into())]), "backup-overdue WARNING"),
+    (|v| v.protection.backups.failures.push((u64::MAX, "vm1".into())), "backup-failed WARNING"),
     (|v| v.unserved.s3 = true, "s3-gateway-missing CRITICAL"),
     (|v| v.unserved.iscsi_targets.push("db".into()), "iscsi-gateway-missing CRITICAL"),
     (|v| v.unserved.nvme_subsystems.push("db".into()), "nvme-gateway-missing CRITICAL"),

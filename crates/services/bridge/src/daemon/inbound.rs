@@ -13,6 +13,7 @@ use crate::site::{optional, unavailable};
 use crate::tracked::{self, Role, Tracked};
 use cairn_admin::locks::{self, GLOBAL_ID_TAG, Mark};
 use cairn_admin::placement::{Layout, Placement};
+use cairn_admin::snapshot_protection::Protected;
 use cairn_admin::transfer::{Intake, Piece, progress_key};
 use cairn_admin::{Error, Result, config, keys, license, sectors, volumes};
 use cairn_env::block::{BlockDevice, BlockOp};
@@ -319,7 +320,10 @@ impl Bridge {
         let _claim = self.claims.wait([self.filled_by(peer, global_id).await?.id()]).await;
         let tracked = self.filled_by(peer, global_id).await?;
         let is_all_theirs = tracked.home.is_some() || tracked.is_arriving_from(&peer.fingerprint);
-        for snapshot in self.site.snapshots(tracked.id()).await?.iter().filter(|it| names.contains(&it.label.name)) {
+        let protected = Protected::read(&self.site.cluster, Some(tracked.id())).await?;
+        let is_named =
+            |it: &&cairn_wire::mds::layers::SnapshotInfo| names.contains(&it.label.name) && !protected.contains(it);
+        for snapshot in self.site.snapshots(tracked.id()).await?.iter().filter(is_named) {
             // A volume that has failed over keeps the snapshots that its own cluster took.
             if is_all_theirs || is_point_of_any_pair(&snapshot.label.name) {
                 optional(self.site.cluster.delete_snapshot(snapshot.layer).await)?;

@@ -7,7 +7,7 @@ use crate::peers;
 use crate::replication::{Outgoing, RULES, outgoing};
 use crate::site::{SECOND_NS, optional};
 use crate::tracked::{self, Role, Tracked};
-use cairn_admin::{Result, volumes};
+use cairn_admin::{Result, trash, volumes};
 use cairn_env_real::clock::monotonic;
 use cairn_env_real::runtime::{Tasks, sleep, until};
 use cairn_service::{Batch, Change};
@@ -252,6 +252,8 @@ impl Bridge {
             let is_gone = async |id: u64| -> Result<bool> {
                 Ok(!listed.contains_key(&id) && optional(site.info(VolumeId(id)).await)?.is_none())
             };
+            // The trash ends exports and replications as a deletion does.
+            let is_trashed = |id: u64| listed.get(&id).is_some_and(|name| trash::holds(VolumeId(id), name));
             for it in &tracked {
                 if is_gone(it.volume).await? {
                     self.forget(it).await?;
@@ -260,12 +262,12 @@ impl Bridge {
                 }
             }
             for export in &exports {
-                if is_gone(export.volume).await? {
+                if is_trashed(export.volume) || is_gone(export.volume).await? {
                     site.store.commit(Batch::new().delete(export.key())).await?;
                 }
             }
             for out in &outgoing {
-                if is_gone(out.volume).await? {
+                if is_trashed(out.volume) || is_gone(out.volume).await? {
                     let key = super::inbound::deleted_key(&out.peer, &out.global_id);
                     site.store.commit(Batch::new().put(key, &cairn_admin::locks::Mark {})).await?;
                     site.stop_replicating(out, true).await?;

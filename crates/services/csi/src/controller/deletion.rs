@@ -8,7 +8,7 @@ use super::Controller;
 use crate::error::if_found;
 use crate::{Error, Result, names, publication};
 use cairn_admin::dependents::{self, Operation};
-use cairn_admin::volumes;
+use cairn_admin::{snapshot_protection, trash, volumes};
 use cairn_wire::mds::VolumeInfo;
 use cairn_wire::mds::catalog::VolumeChange;
 use cairn_wire::mds::jobs::AGENT_PURPOSE;
@@ -23,6 +23,9 @@ impl Controller {
     pub(super) async fn delete_block_volume(&self, id: &str) -> Result<()> {
         let cluster = &self.local.cluster;
         let Some(info) = if_found(cluster.volume(id).await)? else { return Ok(()) };
+        if trash::contains(&info) {
+            return Ok(());
+        }
         let name = &info.name;
         if !volumes::get(&self.local, info.volume).await?.tags.contains_key(names::REQUEST_TAG) {
             return Err(Error::refused(format!("volume {name} was not created by this driver, so it is not deleted")));
@@ -39,7 +42,9 @@ impl Controller {
     /// Deletes a retired volume once it has no snapshot left.
     pub(super) async fn delete_if_retired(&self, id: &str) -> Result<()> {
         match if_found(self.local.cluster.volume(id).await)? {
-            Some(info) if self.is_retired(&info).await? => self.delete_unless_needed(id).await,
+            Some(info) if !trash::contains(&info) && self.is_retired(&info).await? => {
+                self.delete_unless_needed(id).await
+            }
             _ => Ok(()),
         }
     }
@@ -73,6 +78,7 @@ impl Controller {
             let changed = || Error::new(Code::Aborted, format!("volume {} has just got a snapshot", info.name));
             return self.is_retired(&info).await?.then_some(()).ok_or_else(changed);
         }
+        snapshot_protection::check_none(&self.local.cluster, &info, "deleted").await?;
         match if_found(volumes::delete(&self.local, &info, &snapshots).await) {
             // The merge of a deleted snapshot holds or freezes the volume for a moment.
             Err(error) if error.code() == Code::FailedPrecondition && !self.has_user(id).await? => {

@@ -109,6 +109,7 @@ impl Controller {
     /// The block volume with this id, unless its claim was deleted.
     async fn volume(&self, id: &str) -> Result<VolumeInfo> {
         let info = self.local.cluster.volume(required("the volume id", id)?).await?;
+        cairn_admin::trash::check_outside(&info.name).map_err(|error| Error::new(Code::NotFound, error.to_string()))?;
         if self.is_retired(&info).await? {
             return Err(Error::new(Code::NotFound, format!("volume {id} does not exist; only its snapshots are left")));
         }

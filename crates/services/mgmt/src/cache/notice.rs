@@ -1,7 +1,7 @@
 //! Notices: what streams are told about a change. A notice names the thing, and the subscriber reads its state.
 
 use super::{CachedVolume, Volumes};
-use cairn_admin::Local;
+use cairn_admin::{Local, snapshot_protection, trash};
 use cairn_service::Change;
 use cairn_types::VolumeId;
 use cairn_wire::mds::jobs::JobKind;
@@ -86,17 +86,25 @@ pub fn notices(
     jobs: &BTreeMap<u64, VolumeId>,
 ) -> Vec<Notice> {
     let states = |id: VolumeId| [volumes.get(id).cloned(), before.get(&id).cloned()];
-    let name = |id: VolumeId| states(id).into_iter().flatten().next().map(|it| it.info.name.clone());
+    // A volume that has just entered the trash is announced under the name that it had.
+    let name = |id: VolumeId| {
+        states(id).into_iter().flatten().min_by_key(|it| trash::contains(&it.info)).map(|it| it.info.name.clone())
+    };
     let notice = |(change, index): (&Change, &u64)| {
         let (topic, volume, data) = match change {
             Change::Volume(id) if volumes.internal == Some(*id) => return None,
             Change::Volume(id) => {
-                ("volumes", Some(*id), json!({"id": id.0, "name": name(*id), "deleted": volumes.get(*id).is_none()}))
+                let is_deleted = volumes.get(*id).is_none_or(|it| trash::contains(&it.info));
+                ("volumes", Some(*id), json!({"id": id.0, "name": name(*id), "deleted": is_deleted}))
             }
             Change::Snapshots(id) => ("snapshots", Some(*id), json!({"volume_id": id.0, "volume": name(*id)})),
             Change::Job(id) => ("jobs", jobs.get(id).copied(), json!({"id": id})),
             Change::Templates => ("templates", None, json!({})),
             Change::Event(number) => ("events", None, json!({"number": number})),
+            Change::Key(key) if snapshot_protection::volume_of(key).is_some() => {
+                let id = snapshot_protection::volume_of(key)?;
+                ("snapshots", Some(id), json!({"volume_id": id.0, "volume": name(id)}))
+            }
             Change::Key(key) => (KEY_TOPICS.iter().find(|(prefix, _)| key.starts_with(prefix))?.1, None, json!({})),
             Change::Servers => ("servers", None, json!({})),
             Change::Clients => ("clients", None, json!({})),

@@ -3,6 +3,7 @@
 use super::idempotency::{Claim, Idempotency};
 use super::members::FromMember;
 use super::problem::{ApiResult, Problem};
+use super::upload::Upload;
 use super::{audit, auth, streams};
 use crate::App;
 use crate::routes::BASE;
@@ -25,9 +26,10 @@ const BODY_TIME_MAX: Duration = Duration::from_secs(30);
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 pub async fn guard(app: App, request: Request, next: Next) -> ApiResult<Response> {
-    let (parts, body) = request.into_parts();
+    let (mut parts, mut body) = request.into_parts();
     let matched = parts.extensions.get::<MatchedPath>().map_or("", MatchedPath::as_str);
     let route = matched.strip_prefix(BASE).unwrap_or(matched).to_owned();
+    let upload = Upload::divert(&route, &mut parts, &mut body);
     // Read before any refusal: closing a socket with unread data resets it, and the client may lose the response.
     let body = read(body).await?;
     // Serde would read a struct from an array too, and the audit event could not name its fields.
@@ -40,6 +42,9 @@ pub async fn guard(app: App, request: Request, next: Next) -> ApiResult<Response
     let denial = attempt.as_ref().and_then(|attempt| attempt.denial(&response));
     if let Some((attempt, how)) = attempt.zip(denial) {
         attempt.record(&app, how).await;
+    }
+    if let Some(upload) = upload {
+        tokio::spawn(upload.linger());
     }
     Ok(response)
 }
@@ -70,7 +75,11 @@ async fn admit(
     if parts.method.is_safe() || route == "/session" {
         return streams::supervise(&app, caller, revocations, handle(parts, body, next).await);
     }
-    drop((revocations, attempt.take()));
+    match parts.extensions.get::<Upload>() {
+        Some(upload) => upload.limit(streams::end_of(app.clone(), caller.clone(), revocations)).await,
+        None => drop(revocations),
+    }
+    *attempt = None;
     // In a task of its own, so that a client that disconnects cannot separate a change from its audit event.
     let task = tokio::spawn(change(app, caller, secret, parts, body, next));
     task.await.map_err(|_| Problem::internal("the request was aborted"))?
@@ -140,7 +149,7 @@ async fn commit(app: &App, batch: Batch) -> bool {
     true
 }
 
-async fn commit_eventually(app: App, batch: Batch) {
+pub(crate) async fn commit_eventually(app: App, batch: Batch) {
     while !commit(&app, batch.clone()).await {
         tokio::time::sleep(RETRY_PAUSE).await;
     }

@@ -20,8 +20,20 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The header that names the cluster which has answered.
 const ANSWERED_BY: &str = "cairn-cluster";
 /// The first segments of the routes that a member may use. They match the commands that it may run.
-const AREAS: [&str; 9] =
-    ["volumes", "snapshots", "usage", "templates", "policies", "replications", "peer-exports", "moves", "jobs"];
+const AREAS: [&str; 10] = [
+    "volumes",
+    "snapshots",
+    "trash",
+    "usage",
+    "templates",
+    "policies",
+    "replications",
+    "peer-exports",
+    "moves",
+    "jobs",
+];
+/// The route in those areas that answers with an image.
+const IMAGE_ROUTE: &str = "/volumes/{volume}/export";
 /// Further routes that it may read.
 const READABLE: [&str; 3] = ["/cluster", "/config", "/peers"];
 
@@ -57,7 +69,9 @@ enum Subject {
 }
 
 fn is_open_to_members(method: &Method, route: &str) -> bool {
-    route.split('/').nth(1).is_some_and(|area| AREAS.contains(&area)) || (method.is_safe() && READABLE.contains(&route))
+    // The bridge carries only short texts.
+    let is_in_area = route.split('/').nth(1).is_some_and(|area| AREAS.contains(&area)) && route != IMAGE_ROUTE;
+    is_in_area || (method.is_safe() && READABLE.contains(&route))
 }
 
 fn subject(method: &Method, route: &str) -> Option<Subject> {
@@ -218,5 +232,6 @@ mod tests {
             assert!(member.caller(&Method::POST, route).is_err(), "{route}");
         }
         assert!(member.caller(&Method::GET, "/events/stream").is_err());
+        assert!(member.caller(&Method::GET, IMAGE_ROUTE).is_err());
     }
 }

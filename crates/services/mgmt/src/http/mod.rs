@@ -16,3 +16,4 @@ pub mod server;
 mod stall;
 pub(crate) mod streams;
 pub(crate) mod throttle;
+pub(crate) mod upload;

@@ -1,4 +1,4 @@
-//! Supervises server-sent event streams: their number is limited, and each ends with its credential.
+//! Supervises event streams and downloads: their number is limited, and each ends with its credential.
 
 use super::problem::{ApiResult, Problem};
 use crate::App;
@@ -57,29 +57,37 @@ impl Streams {
 pub fn supervise(
     app: &App,
     caller: Caller,
-    mut revocations: broadcast::Receiver<Revocation>,
+    revocations: broadcast::Receiver<Revocation>,
     response: Response,
 ) -> ApiResult<Response> {
-    if !response.headers().get(header::CONTENT_TYPE).is_some_and(|it| it.as_bytes().starts_with(b"text/event-stream")) {
+    let headers = response.headers();
+    let has_events =
+        headers.get(header::CONTENT_TYPE).is_some_and(|it| it.as_bytes().starts_with(b"text/event-stream"));
+    if !has_events && !headers.contains_key(header::CONTENT_DISPOSITION) {
         return Ok(response);
     }
     let full = |_| Problem::unavailable(format!("this instance has its maximum of {STREAMS_MAX} open streams"));
     let (permit, app) = (Arc::clone(&app.streams.permits).try_acquire_owned().map_err(full)?, app.clone());
     let end = async move {
         let _permit = permit;
-        let revoked = async {
-            while let Ok(Some((key, index))) = revocations.recv().await {
-                if caller.records.iter().any(|(own, revision)| **own == *key && index > *revision) {
-                    break;
-                }
-            }
-        };
-        let left_ns = caller.expires_ns.unwrap_or(u64::MAX).saturating_sub(cairn_env_real::clock::wall_ns());
-        tokio::select! {
-            () = revoked => {}
-            () = tokio::time::sleep(Duration::from_nanos(left_ns)) => {}
-            () = app.stopping() => {}
-        }
+        end_of(app, caller, revocations).await;
     };
     Ok(response.map(|body| Body::from_stream(body.into_data_stream().take_until(end))))
+}
+
+/// Waits until the credential of `caller` changes or expires, or the instance stops.
+pub async fn end_of(app: App, caller: Caller, mut revocations: broadcast::Receiver<Revocation>) {
+    let revoked = async {
+        while let Ok(Some((key, index))) = revocations.recv().await {
+            if caller.records.iter().any(|(own, revision)| **own == *key && index > *revision) {
+                break;
+            }
+        }
+    };
+    let left_ns = caller.expires_ns.unwrap_or(u64::MAX).saturating_sub(cairn_env_real::clock::wall_ns());
+    tokio::select! {
+        () = revoked => {}
+        () = tokio::time::sleep(Duration::from_nanos(left_ns)) => {}
+        () = app.stopping() => {}
+    }
 }

@@ -30,6 +30,11 @@ pub(super) struct QueuedJobs {
 }
 
 impl QueuedJobs {
+    /// For jobs that the caller may see.
+    pub(super) fn of(jobs: Vec<Job>) -> (StatusCode, Json<Self>) {
+        (StatusCode::ACCEPTED, Json(Self { jobs }))
+    }
+
     pub(super) fn accepted(core: &Core, scope: &Scope, jobs: &[JobInfo]) -> (StatusCode, Json<Self>) {
         (StatusCode::ACCEPTED, Json(Self { jobs: visible(core, scope, jobs.iter().map(Job::from).collect()) }))
     }
@@ -78,10 +83,9 @@ async fn get_job(Viewer(caller): Viewer, app: App, Path(id): Path<u64>) -> ApiRe
 #[utoipa::path(post, path = "/jobs/{id}/cancel", tag = "jobs", params(("id" = u64, Path)),
     responses((status = 200, body = Job)))]
 async fn cancel_job(Operator(caller): Operator, app: App, Path(id): Path<u64>) -> ApiResult<Json<Job>> {
-    let job = app
-        .run(async move |local| jobs::cancel(&local.cluster, find(&local, &caller.scope, id).await?.id).await)
-        .await?;
-    Ok(Json(Job::from(&job)))
+    let job =
+        app.run(async move |local| jobs::cancel_any(&local, find(&local, &caller.scope, id).await?.id).await).await?;
+    Ok(Json(job))
 }
 
 /// Queues the work of a failed or cancelled job again.
@@ -94,7 +98,6 @@ async fn retry_job(
 ) -> ApiResult<(StatusCode, Json<QueuedJobs>)> {
     app.cache.catch_up().await?;
     let scope = caller.scope.clone();
-    let queued =
-        app.run(async move |local| jobs::retry(&local.cluster, find(&local, &scope, id).await?.id).await).await?;
-    Ok(QueuedJobs::accepted(&app, &caller.scope, &queued))
+    let queued = app.run(async move |local| jobs::retry_any(&local, find(&local, &scope, id).await?.id).await).await?;
+    Ok(QueuedJobs::of(visible(&app, &caller.scope, queued)))
 }

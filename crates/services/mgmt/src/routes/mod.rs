@@ -2,6 +2,7 @@
 
 pub(crate) mod alerts;
 mod attachments;
+mod backups;
 mod cluster;
 mod config;
 mod directories;
@@ -9,6 +10,7 @@ mod drives;
 mod events;
 mod ha;
 mod health;
+mod images;
 pub(crate) mod iscsi;
 mod jobs;
 mod keys;
@@ -27,6 +29,7 @@ mod session;
 mod snapshots;
 mod stream;
 mod templates;
+pub(crate) mod trash;
 mod users;
 mod volume_list;
 mod volumes;
@@ -52,13 +55,16 @@ fn api() -> OpenApiRouter<App> {
         services::routes(),
         volume_list::routes(),
         volumes::routes(),
+        images::routes(),
         snapshots::routes(),
+        trash::routes(),
         templates::routes(),
         directories::routes(),
         keys::routes(),
         nodes::routes(),
         attachments::routes(),
         policies::routes(),
+        backups::routes(),
         peers::routes(),
         replication::routes(),
         mirrors::routes(),

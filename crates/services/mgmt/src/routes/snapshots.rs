@@ -4,7 +4,9 @@ use super::volumes::{VolumePath, with_volume};
 use crate::http::page::cursor;
 use crate::prelude::*;
 use cairn_admin::access::Scope;
+use cairn_admin::snapshot_protection::{self, Protected};
 use cairn_admin::snapshots::{self, Snapshot};
+use cairn_admin::trash;
 use cairn_types::VolumeId;
 use cairn_wire::mds::LIST_MAX;
 use cairn_wire::mds::layers::{CUT_MEMBERS_MAX, SnapshotInfo};
@@ -18,6 +20,7 @@ pub fn routes() -> OpenApiRouter<App> {
         .routes(routes!(list_snapshots, create_group_snapshot))
         .routes(routes!(list_volume_snapshots, create_snapshot))
         .routes(routes!(get_snapshot, rename_snapshot, delete_snapshot))
+        .routes(routes!(protect_snapshot, unprotect_snapshot))
 }
 
 #[derive(Deserialize, IntoParams)]
@@ -66,19 +69,25 @@ struct VolumeRef {
     name: String,
 }
 
+/// `found` are snapshots of one volume.
 async fn with_clones(app: &App, scope: &Scope, found: Vec<SnapshotInfo>) -> ApiResult<Vec<SnapshotNode>> {
     let looked_up = app.run(async move |local| {
         let lookups = futures::stream::iter(&found).map(|snapshot| snapshots::clones(&local.cluster, snapshot));
         let clones: Vec<Vec<VolumeId>> = lookups.buffered(LOOKUPS_MAX).try_collect().await?;
-        Ok((found, clones))
+        let protected = match found.first() {
+            Some(first) => Protected::read(&local.cluster, Some(first.volume)).await?,
+            None => Protected::default(),
+        };
+        Ok((found, clones, protected))
     });
-    let (found, clones) = looked_up.await?;
+    let (found, clones, protected) = looked_up.await?;
     app.cache.catch_up().await?;
     let volumes = app.cache.volumes();
     let node = |(snapshot, clones): (&SnapshotInfo, Vec<VolumeId>)| {
         let visible = clones.into_iter().filter_map(|id| volumes.get(id)).filter(|it| it.is_in(scope));
+        let visible = visible.filter(|it| !trash::contains(&it.info));
         let clones = visible.map(|it| VolumeRef { id: it.info.volume.0, name: it.info.name.clone() }).collect();
-        SnapshotNode { snapshot: snapshot.into(), clones }
+        SnapshotNode { snapshot: protected.describe(snapshot), clones }
     };
     Ok(found.iter().zip(clones).map(node).collect())
 }
@@ -94,6 +103,7 @@ async fn list_snapshots(
     let mut after = page.after::<(u64, String)>()?.map(|(volume, name)| (VolumeId(volume), name));
     let step = if scope.is_limited() { LIST_MAX } else { limit + 1 } as u32;
     app.cache.catch_up().await?;
+    let protected = app.run(async |local| Protected::read(&local.cluster, None).await).await?;
     while items.len() <= limit {
         let from = after.take();
         let (found, end) = app.run(async move |local| snapshots::page(&local.cluster, from, step).await).await?;
@@ -101,7 +111,7 @@ async fn list_snapshots(
         let volumes = app.cache.volumes();
         let is_visible =
             |it: &&SnapshotInfo| !scope.is_limited() || volumes.get(it.volume).is_some_and(|it| it.is_in(&scope));
-        items.extend(found.iter().filter(is_visible).map(Snapshot::from));
+        items.extend(found.iter().filter(is_visible).filter(|it| !trash::hides(it)).map(|it| protected.describe(it)));
         if end || after.is_none() {
             break;
         }
@@ -185,12 +195,13 @@ async fn rename_snapshot(
         caller
             .scope
             .check_snapshot_name(new.name.strip_prefix(&format!("{}@", old.volume_name)).unwrap_or(&new.name))?;
-        Ok(Json(Snapshot::from(&snapshots::rename(&local.cluster, &old, &new.name).await?)))
+        let protected = Protected::read(&local.cluster, Some(old.volume)).await?;
+        Ok(Json(protected.describe(&snapshots::rename(&local.cluster, &old, &new.name).await?)))
     })
     .await
 }
 
-/// Deletes a snapshot. Its clones are not affected. An agent frees the space.
+/// Deletes a snapshot that is not protected. Its clones are not affected. An agent frees the space.
 #[utoipa::path(delete, path = "/volumes/{volume}/snapshots/{name}", tag = "snapshots", params(SnapshotPath),
     responses((status = 204)))]
 async fn delete_snapshot(
@@ -202,6 +213,36 @@ async fn delete_snapshot(
         let snapshot = snapshots::find(&local.cluster, &caller.scope, &path.volume, &path.name).await?;
         local.cluster.delete_snapshot(snapshot.layer).await?;
         Ok(StatusCode::NO_CONTENT)
+    })
+    .await
+}
+
+/// Protects a snapshot from deletion, and so also its volume.
+#[utoipa::path(put, path = "/volumes/{volume}/snapshots/{name}/protection", tag = "snapshots", params(SnapshotPath),
+    responses((status = 204)))]
+async fn protect_snapshot(
+    Operator(caller): Operator,
+    app: App,
+    Path(path): Path<SnapshotPath>,
+) -> ApiResult<StatusCode> {
+    app.run(async move |local| {
+        let snapshot = snapshot_protection::find(&local.cluster, &caller.scope, &path.volume, &path.name).await?;
+        snapshot_protection::protect(&local, &snapshot).await.map(|()| StatusCode::NO_CONTENT)
+    })
+    .await
+}
+
+/// Lifts the protection of a snapshot, if it has one.
+#[utoipa::path(delete, path = "/volumes/{volume}/snapshots/{name}/protection", tag = "snapshots", params(SnapshotPath),
+    responses((status = 204)))]
+async fn unprotect_snapshot(
+    Operator(caller): Operator,
+    app: App,
+    Path(path): Path<SnapshotPath>,
+) -> ApiResult<StatusCode> {
+    app.run(async move |local| {
+        let snapshot = snapshot_protection::find(&local.cluster, &caller.scope, &path.volume, &path.name).await?;
+        snapshot_protection::unprotect(&local, &snapshot).await.map(|()| StatusCode::NO_CONTENT)
     })
     .await
 }

@@ -118,6 +118,7 @@ async fn list_volumes(
     let search = query.search.as_deref().unwrap_or_default().to_lowercase();
     let found = scan(&app, &caller.scope, move |mut volumes| {
         let with_s3 = query.all != Some(false) || !tags.is_empty() || query.holder.is_some() || search.starts_with('.');
+        volumes.retain(|it| !cairn_admin::trash::contains(&it.info));
         volumes.retain(|it| with_s3 || !is_of_s3(&it.info.name));
         volumes.retain(|it| has_tags(&tags, |key| it.tag(key)));
         volumes.retain(|it| query.holder.is_none_or(|id| it.info.holder.is_some_and(|(client, _)| client.0 == id)));

@@ -6,8 +6,9 @@ use crate::prelude::*;
 use cairn_admin::access::{Scope, tokens};
 use cairn_admin::dependents::{self, Operation, VM_TAG};
 use cairn_admin::placement::{Layout, Placement};
+use cairn_admin::trash::{self, Choice, Plan};
 use cairn_admin::volumes::{self, NewVolume, Volume, VolumeUpdate};
-use cairn_admin::{Error, Local, inheritance, jobs, snapshots};
+use cairn_admin::{Error, Local, inheritance, jobs, rollback, snapshots};
 use cairn_types::{InodeId, VolumeId};
 use cairn_wire::mds::VolumeInfo;
 use cairn_wire::mds::catalog::{Settings, VolumeChange};
@@ -42,6 +43,12 @@ pub(super) struct VolumePath {
 struct DeleteQuery {
     /// Deletes its snapshots too. Their clones are not affected.
     snapshots: Option<bool>,
+    /// With true it goes to the trash with its snapshots, and with false it is deleted at once. Default: the parameter
+    /// `gen.trash_default`.
+    trash: Option<bool>,
+    /// Moves it to the trash for this time. Default: the parameter `gen.trash_retention`.
+    #[param(minimum = 1, maximum = 315360000)]
+    keep_seconds: Option<u64>,
 }
 
 #[derive(Deserialize, ToSchema)]
@@ -59,6 +66,8 @@ struct Resize {
 struct Rollback {
     /// Name of a snapshot of this volume.
     snapshot: String,
+    /// Keeps the present content of the volume as a new snapshot with this name.
+    keep_as: Option<String>,
 }
 
 /// Bytes that a volume or snapshot reads from, before replication.
@@ -124,13 +133,13 @@ where
     })
 }
 
-fn shown(core: &Core, scope: &Scope, volume: Volume) -> Json<Volume> {
+pub(super) fn shown(core: &Core, scope: &Scope, volume: Volume) -> Json<Volume> {
     Json(core.cache.volumes().hide_origin(scope, volume))
 }
 
 /// Refuses a limited caller the tags that would put its volume among those of others: the tag of another token, and the
 /// virtual machine of a volume outside its scope, whose snapshots and failovers the volume would join.
-async fn check_foreign_tags(core: &Core, scope: &Scope, change: &VolumeChange) -> ApiResult<()> {
+pub(super) async fn check_foreign_tags(core: &Core, scope: &Scope, change: &VolumeChange) -> ApiResult<()> {
     let tags = || change.tags.iter().filter_map(|(key, value)| Some((key, value.as_deref()?)));
     if !scope.is_limited() || tags().next().is_none() {
         return Ok(());
@@ -147,12 +156,12 @@ async fn check_foreign_tags(core: &Core, scope: &Scope, change: &VolumeChange) -
 }
 
 /// The state of a volume after a change.
-async fn changed(local: &Local, volume: VolumeId) -> cairn_admin::Result<Volume> {
+pub(super) async fn changed(local: &Local, volume: VolumeId) -> cairn_admin::Result<Volume> {
     volumes::get(local, volume).await.map_err(|error| Error::Partial(error.into()))
 }
 
 /// The same with `warnings`, and with `check_placement` one more if the chunk servers cannot meet its placement.
-async fn warned(
+pub(super) async fn warned(
     local: &Local,
     volume: VolumeId,
     mut warnings: Vec<String>,
@@ -168,7 +177,7 @@ async fn warned(
 }
 
 /// True when a change chooses a placement, for a caller who may know about the chunk servers.
-fn is_placing(scope: &Scope, change: &VolumeChange) -> bool {
+pub(super) fn is_placing(scope: &Scope, change: &VolumeChange) -> bool {
     !scope.is_limited() && (change.template.is_some() || change.settings != Settings::default())
 }
 
@@ -250,7 +259,7 @@ async fn update_volume(
     Ok(shown(&app, &caller.scope, volume.await?))
 }
 
-/// Deletes a volume that is not in use, and its data.
+/// Deletes a volume that is not in use and its data, or moves it to the trash.
 #[utoipa::path(delete, path = "/volumes/{volume}", tag = "volumes", params(VolumePath, DeleteQuery), responses((status = 204)))]
 async fn delete_volume(
     Operator(caller): Operator,
@@ -259,7 +268,10 @@ async fn delete_volume(
     Query(query): Query<DeleteQuery>,
 ) -> ApiResult<StatusCode> {
     change_volume(&app, &caller.scope, path.volume, async move |local, info| {
-        dependents::check(&local, &info, Operation::Delete).await?;
+        let choice = Choice { trash: query.trash, retention_seconds: query.keep_seconds };
+        if let Plan::Trash(seconds) = trash::plan(&local, &info, choice).await? {
+            return trash::put(&local, info.volume, seconds).await.map(|()| StatusCode::NO_CONTENT);
+        }
         let snapshots =
             volumes::plan_delete(&local.cluster, &info, query.snapshots == Some(true), "?snapshots=true").await?;
         volumes::delete(&local, &info, &snapshots).await.map(|()| StatusCode::NO_CONTENT)
@@ -294,7 +306,8 @@ async fn resize_volume(
     Ok(shown(&app, &caller.scope, volume.await?))
 }
 
-/// Returns a volume that is not in use to one of its snapshots. What was written since its last snapshot is lost.
+/// Returns a volume that is not in use to one of its snapshots. What was written since its last snapshot is lost,
+/// unless `keep_as` is given.
 #[utoipa::path(post, path = "/volumes/{volume}/rollback", tag = "volumes", params(VolumePath), request_body = Rollback,
     responses((status = 200, body = Volume)))]
 async fn roll_back_volume(
@@ -303,8 +316,13 @@ async fn roll_back_volume(
     Path(path): Path<VolumePath>,
     Json(to): Json<Rollback>,
 ) -> ApiResult<Json<Volume>> {
+    let scope = caller.scope.clone();
     let volume = change_volume(&app, &caller.scope, path.volume, async move |local, info| {
-        volumes::rollback(&local, &local.cluster.snapshot_of(info.volume, &to.snapshot).await?).await?;
+        let target = local.cluster.snapshot_of(info.volume, &to.snapshot).await?;
+        match &to.keep_as {
+            Some(name) => rollback::keeping(&local, &scope, &target, name).await?,
+            None => volumes::rollback(&local, &target).await?,
+        }
         changed(&local, info.volume).await
     });
     Ok(shown(&app, &caller.scope, volume.await?))

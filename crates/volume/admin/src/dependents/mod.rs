@@ -9,7 +9,7 @@ mod records;
 pub use records::of;
 pub(crate) use records::targets;
 
-use crate::{Error, Local, Result, clients, sectors};
+use crate::{Error, Local, Result, clients, sectors, snapshot_protection, trash};
 use cairn_export::Cluster;
 use cairn_types::ClientId;
 use cairn_types::text::shell_quote;
@@ -166,6 +166,17 @@ impl Dependent {
 /// Refuses an operation that something which depends on the volume would not survive. The refusal names each such
 /// dependent and the way out.
 pub async fn check(local: &Local, info: &VolumeInfo, operation: Operation) -> Result<()> {
+    trash::check_outside(&info.name)?;
+    check_obstacles(local, info, operation).await?;
+    if operation == Operation::Move {
+        // A move deletes the snapshots here, and their protection does not follow them.
+        snapshot_protection::check_none(&local.cluster, info, operation.participle()).await?;
+    }
+    Ok(())
+}
+
+/// The part of [`check`] that also applies to a volume in the trash.
+pub(crate) async fn check_obstacles(local: &Local, info: &VolumeInfo, operation: Operation) -> Result<()> {
     let mut obstacles = of(&local.cluster, info).await?;
     obstacles.retain(|it| it.forbids(operation, info.holder.is_some()));
     let (mut sentences, mut holder) = (Vec::new(), info.holder.map(|(client, _)| client));

@@ -42,7 +42,7 @@ pub fn progress_key(volume: VolumeId) -> String {
 
 /// True for a snapshot that exists only during a transfer.
 pub fn is_staging(snapshot: &SnapshotInfo) -> bool {
-    snapshot.label.name.starts_with(STAGING_PREFIX)
+    [STAGING_PREFIX, crate::images::SNAPSHOT_PREFIX].iter().any(|prefix| snapshot.label.name.starts_with(prefix))
 }
 
 /// One snapshot on its way into a volume.

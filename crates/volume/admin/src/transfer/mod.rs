@@ -7,3 +7,4 @@ mod reader;
 pub use cairn_layers::stream::format::Record as Piece;
 pub use intake::{Intake, is_staging, progress_key};
 pub use reader::{changed_size, differs, read_changes};
+pub(crate) use reader::{read, runs, split};

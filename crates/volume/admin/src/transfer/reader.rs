@@ -52,13 +52,13 @@ pub async fn read_changes(
 }
 
 /// The part of an extent from `start` to `end`, with data cut into reads.
-fn split(extent: Extent, start: u64, end: u64) -> impl Iterator<Item = Extent> {
+pub(crate) fn split(extent: Extent, start: u64, end: u64) -> impl Iterator<Item = Extent> {
     let (start, end) = (start.max(extent.offset), end.min(extent.offset + extent.len));
     let step = if extent.data { READ_SIZE_MAX } else { 1 << 62 };
     (start..end).step_by(step as usize).map(move |offset| Extent { offset, len: step.min(end - offset), ..extent })
 }
 
-async fn read(source: &Volume, Extent { offset, len, data }: Extent) -> Result<Vec<Piece>> {
+pub(crate) async fn read(source: &Volume, Extent { offset, len, data }: Extent) -> Result<Vec<Piece>> {
     if !data {
         return Ok(vec![Piece::Zero(offset, len)]);
     }
@@ -73,7 +73,7 @@ async fn read(source: &Volume, Extent { offset, len, data }: Extent) -> Result<V
 }
 
 /// Splits whole blocks into runs of data and runs of zeros.
-fn runs(offset: u64, content: &Buf) -> Vec<Piece> {
+pub(crate) fn runs(offset: u64, content: &Buf) -> Vec<Piece> {
     let is_zero: Vec<bool> = content.chunks(BLOCK_SIZE).map(|block| block == [0; BLOCK_SIZE]).collect();
     let mut at = 0;
     let piece = |run: &[bool]| {

@@ -94,6 +94,7 @@ pub(super) fn run(context: &Context, args: &BridgeArgs) -> Result<()> {
 /// A member administers volumes. It gets neither the files, sockets and other clusters of the bridge's host, nor the
 /// servers, users and peers of this cluster.
 fn check(words: &[String]) -> Result<Cli, Error> {
+    use crate::verbs::volume::VolumeVerb as V;
     let cli = Cli::try_parse_from(["cairn"].into_iter().chain(words.iter().map(String::as_str)));
     let cli = cli.map_err(|error| Error::Invalid(error.to_string()))?;
     let is_allowed = match &cli.verb {
@@ -102,7 +103,7 @@ fn check(words: &[String]) -> Result<Cli, Error> {
         Verb::Snapshot(verb) => !matches!(verb, SnapshotVerb::Send { .. } | SnapshotVerb::Receive { .. }),
         Verb::Clusters(ClustersCommand::Peer(command)) => matches!(command, super::PeerCommand::List),
         Verb::Clusters(command) => matches!(command, ClustersCommand::Replication(_) | ClustersCommand::Export(_)),
-        Verb::Volume(crate::verbs::volume::VolumeVerb::Device(_)) => false,
+        Verb::Volume(V::Device(_) | V::Import(_) | V::Export(_)) => false,
         verb => matches!(
             verb,
             Verb::Volume(_) | Verb::Template(_) | Verb::Policy(_) | Verb::Job(_) | Verb::Stat { .. } | Verb::GetConfig
@@ -112,7 +113,7 @@ fn check(words: &[String]) -> Result<Cli, Error> {
         return Err(Error::Forbidden(
             "a manager's user or a member may run volume, snapshot (but not send or receive), template, policy, \
              replication, export, job, stat, get-config, peer list and witness status, without -c, -M, --msm and \
-             --mds-addr"
+             --mds-addr, and nothing that uses the files or devices of the host"
                 .to_owned(),
         ));
     }
@@ -159,7 +160,9 @@ fn only_reads(verb: &Verb) -> bool {
     use super::{ExportCommand, replication::ReplicationCommand as R};
     use crate::verbs::{job::JobVerb, policy::PolicyCommand, template::TemplateVerb, volume::VolumeVerb};
     match verb {
-        Verb::Volume(verb) => matches!(verb, VolumeVerb::List { .. } | VolumeVerb::Info { .. } | VolumeVerb::Moves),
+        Verb::Volume(verb) => {
+            matches!(verb, VolumeVerb::List { .. } | VolumeVerb::Info { .. } | VolumeVerb::Moves | VolumeVerb::Trash)
+        }
         Verb::Snapshot(verb) => matches!(verb, SnapshotVerb::List { .. } | SnapshotVerb::Info { .. }),
         Verb::Template(verb) => matches!(verb, TemplateVerb::List | TemplateVerb::Info { .. }),
         Verb::Policy(command) => matches!(command, PolicyCommand::List | PolicyCommand::Info { .. }),
@@ -222,5 +225,6 @@ mod tests {
             assert!(!check(line), "{line}");
         }
         assert!(!check("volume attach a") && !check("volume detach a --force") && !check("volume serve-device a"));
+        assert!(!check("volume import disk.raw a") && !check("volume export a disk.raw"));
     }
 }

@@ -66,7 +66,7 @@ fn subjects(verb: &Verb) -> Option<(Vec<&String>, bool)> {
             | V::Seal { name, .. },
         ) => (vec![name], false),
         Verb::Volume(V::Resize { name, shrink, yes, .. }) => (vec![name], *shrink && !yes),
-        Verb::Volume(V::Delete { name, yes, .. } | V::Rollback { snapshot: name, yes }) => (vec![name], !yes),
+        Verb::Volume(V::Delete { name, yes, .. } | V::Rollback { snapshot: name, yes, .. }) => (vec![name], !yes),
         Verb::Volume(V::Clone { snapshot, .. }) => (vec![snapshot], false),
         Verb::Volume(V::Move(args)) => (vec![&args.name], false),
         Verb::Snapshot(S::Create { words, name: Some(_), .. }) => (words.iter().collect(), false),
@@ -76,6 +76,7 @@ fn subjects(verb: &Verb) -> Option<(Vec<&String>, bool)> {
             (vec![snapshot], false)
         }
         Verb::Snapshot(S::Delete { snapshots, yes }) => (snapshots.iter().collect(), !yes),
+        Verb::Snapshot(S::Protect { snapshots } | S::Unprotect { snapshots }) => (snapshots.iter().collect(), false),
         Verb::Snapshot(S::Diff { from, to }) => (vec![from, to], false),
         _ => return None,
     })

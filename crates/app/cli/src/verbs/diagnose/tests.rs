@@ -77,6 +77,10 @@ fn troubled() -> View {
             }],
             unreachable_peers: vec![("b".into(), "why".into())],
             failing_policies: vec![("gold".into(), "why".into())],
+            backups: cairn_backup::health::Health {
+                deadlines: vec![(0, "vm 1".into())],
+                failures: vec![(u64::MAX, "vm 1".into())],
+            },
         },
         unserved: cairn_alerts::Unserved {
             s3: true,

@@ -5,7 +5,9 @@ use crate::quote::escape;
 use crate::units::format_time;
 use crate::verbs::volume::show;
 use anyhow::Result;
+use cairn_admin::snapshot_protection::Protected;
 use cairn_admin::snapshots::Snapshot;
+use cairn_admin::trash;
 use cairn_export::Cluster;
 use cairn_types::{LayerId, VolumeId, format_size};
 use cairn_wire::mds::layers::{ChainOf, SnapshotInfo};
@@ -15,9 +17,9 @@ fn full_name(snapshot: &SnapshotInfo) -> String {
     escape(&format!("{}@{}", snapshot.volume_name, snapshot.label.name)).into_owned()
 }
 
-pub(super) fn print_one(context: &Context, snapshot: &SnapshotInfo) -> Result<()> {
+pub(super) fn print_one(context: &Context, snapshot: &SnapshotInfo, protected: &Protected) -> Result<()> {
     if context.json() {
-        println!("{}", serde_json::to_string_pretty(&Snapshot::from(snapshot))?);
+        println!("{}", serde_json::to_string_pretty(&protected.describe(snapshot))?);
         return Ok(());
     }
     println!("snapshot        {}", full_name(snapshot));
@@ -25,25 +27,31 @@ pub(super) fn print_one(context: &Context, snapshot: &SnapshotInfo) -> Result<()
     println!("size            {} ({} bytes)", format_size(snapshot.size), snapshot.size);
     println!("created         {}", format_time(snapshot.label.created_ns));
     println!("state           {}", Snapshot::from(snapshot).state);
+    if protected.contains(snapshot) {
+        println!("protected       yes");
+    }
     Ok(())
 }
 
-pub(super) fn print_many(context: &Context, snapshots: &[SnapshotInfo]) -> Result<()> {
+pub(super) fn print_many(context: &Context, snapshots: &[SnapshotInfo], protected: &Protected) -> Result<()> {
     if context.json() {
-        println!("{}", serde_json::to_string_pretty(&snapshots.iter().map(Snapshot::from).collect::<Vec<_>>())?);
+        println!(
+            "{}",
+            serde_json::to_string_pretty(&snapshots.iter().map(|it| protected.describe(it)).collect::<Vec<_>>())?
+        );
         return Ok(());
     }
     let names: BTreeMap<LayerId, String> =
         snapshots.iter().map(|snapshot| (snapshot.layer, full_name(snapshot))).collect();
-    let mut lines = vec![format!("{:<32} {:>10}  {:<20}  {:<8}  PARENT", "SNAPSHOT", "SIZE", "CREATED", "STATE")];
+    let mut lines = vec![format!("{:<32} {:>10}  {:<20}  {:<9}  PARENT", "SNAPSHOT", "SIZE", "CREATED", "STATE")];
     for snapshot in snapshots {
         let parent =
             snapshot.parent.map_or("-", |parent| names.get(&parent).map_or("(another volume)", String::as_str));
         let (size, created) = (format_size(snapshot.size), format_time(snapshot.label.created_ns));
         lines.push(format!(
-            "{:<32} {size:>10}  {created:<20}  {:<8}  {parent}",
+            "{:<32} {size:>10}  {created:<20}  {:<9}  {parent}",
             names[&snapshot.layer],
-            Snapshot::from(snapshot).state
+            if protected.contains(snapshot) { "protected" } else { Snapshot::from(snapshot).state }
         ));
     }
     println!("{}", lines.join("\n"));
@@ -51,7 +59,7 @@ pub(super) fn print_many(context: &Context, snapshots: &[SnapshotInfo]) -> Resul
 }
 
 pub(super) fn info(context: &Context, name: &str, wait: bool) -> Result<()> {
-    let (snapshot, ancestors, usage) = context.with_cluster(async |_, cluster| {
+    let (protected, snapshot, ancestors, usage) = context.with_cluster(async |_, cluster| {
         let snapshot = cluster.snapshot(name).await?;
         let mut ancestors: Vec<String> = Vec::new();
         let mut volume = (snapshot.volume, snapshot.volume_name.clone());
@@ -64,15 +72,15 @@ pub(super) fn info(context: &Context, name: &str, wait: bool) -> Result<()> {
         }
         let space = show::space(cluster, snapshot.volume, wait).await;
         let usage = space.and_then(|space| space.snapshots.get(&snapshot.layer).copied());
-        Ok((snapshot, ancestors, usage))
+        Ok((Protected::read(cluster, Some(snapshot.volume)).await?, snapshot, ancestors, usage))
     })?;
     if context.json() {
-        let mut json = serde_json::to_value(Snapshot::from(&snapshot))?;
+        let mut json = serde_json::to_value(protected.describe(&snapshot))?;
         (json["ancestors"], json["space"]) = (ancestors.into(), show::usage_json(usage.as_ref()));
         println!("{}", serde_json::to_string_pretty(&json)?);
         return Ok(());
     }
-    print_one(context, &snapshot)?;
+    print_one(context, &snapshot, &protected)?;
     println!(
         "ancestors       {}",
         if ancestors.is_empty() { "none".into() } else { escape(&ancestors.join(", ")).into_owned() }
@@ -83,17 +91,23 @@ pub(super) fn info(context: &Context, name: &str, wait: bool) -> Result<()> {
 
 pub(super) fn run(context: &Context, volume: Option<&str>, tree: bool) -> Result<()> {
     let is_tree = tree && !context.json();
-    let (volume, snapshots, heads) = context.with_cluster(async |_, cluster| {
+    let (volume, snapshots, protected, heads) = context.with_cluster(async |_, cluster| {
         let volume = match volume {
             Some(name) => Some(cluster.volume(name).await?.volume),
             None => None,
         };
         // The tree of a volume includes its clones and their snapshots.
-        let snapshots = cluster.snapshots(volume.filter(|_| !is_tree)).await?;
-        Ok((volume, snapshots, if is_tree { heads(cluster).await? } else { Vec::new() }))
+        let mut snapshots = cluster.snapshots(volume.filter(|_| !is_tree)).await?;
+        snapshots.retain(|it| !trash::hides(it) || Some(it.volume) == volume);
+        Ok((
+            volume,
+            snapshots,
+            Protected::read(cluster, volume).await?,
+            if is_tree { heads(cluster).await? } else { Vec::new() },
+        ))
     })?;
     if !is_tree {
-        return print_many(context, &snapshots);
+        return print_many(context, &snapshots, &protected);
     }
     tree_lines(&snapshots, &heads, volume).iter().for_each(|line| println!("{line}"));
     Ok(())

@@ -91,6 +91,6 @@ pub(super) fn receive(context: &Context, volume: &str, force: bool, path: Option
             let info = cluster.volume(&snapshot.volume.0.to_string()).await?;
             crate::verbs::volume::warn(inheritance::missed_defaults(local, &info).await?);
         }
-        super::list::print_one(context, &snapshot)
+        super::list::print_one(context, &snapshot, &Default::default())
     })
 }

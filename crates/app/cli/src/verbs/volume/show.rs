@@ -111,6 +111,9 @@ pub(super) async fn one(
         value.into_iter().for_each(|value| row(key, &value));
     }
     let mut user = info.holder.map(|(client, epoch)| format!("{client} ({epoch})"));
+    if cairn_admin::trash::contains(&info) {
+        row("deleted", &"it is in the trash; see `cairn volume trash`");
+    }
     if locks::is_locked(cluster, volume).await? {
         row("locked", &"it is a replica, a copy, a side of a mirror, or a stand-in for a volume of a peer");
         user = user.or(locks::forwarders(cluster).await?.get(&volume).map(|it| format!("{it}, through the peer")));

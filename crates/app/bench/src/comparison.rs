@@ -1,0 +1,134 @@
+//! The suite `paths`: the library, vhost-user-blk and NBD in the shapes of the core suite, for each topology.
+
+use super::load::Shape;
+use super::paths::{self, Measurement, Path};
+use super::report::{Goal, Line, print_table};
+use super::topology::{Hosts, Topology};
+use super::{BenchArgs, awake, raw_dir, suite};
+use anyhow::{Context, Result};
+use cairn_command::context::Context as Cluster;
+use cairn_command::exit::usage;
+use nix::sys::statfs::{TMPFS_MAGIC, statfs};
+use serde::Serialize;
+use std::time::Duration;
+
+const SIZE_DEFAULT: u64 = 256 << 20;
+const SECONDS_DEFAULT: u64 = 3;
+const TOPOLOGIES_DEFAULT: [Topology; 2] = [Topology::Hyperconverged, Topology::Remote];
+
+/// One shape in one topology. What is not known of a named cluster is none.
+#[derive(Serialize)]
+struct Row {
+    #[serde(flatten)]
+    line: Line,
+    keep_awake: bool,
+    load: &'static str,
+    topology: Option<Topology>,
+    tmpfs: Option<bool>,
+    library: Measurement,
+    vhost: Measurement,
+    nbd: Measurement,
+}
+
+/// Runs the suite, in a quickstart cluster of its own when no cluster is named.
+pub fn run(cluster: &Cluster, args: &BenchArgs) -> Result<()> {
+    let (size, seconds) = (args.size.unwrap_or(SIZE_DEFAULT), args.runtime.unwrap_or(SECONDS_DEFAULT));
+    let topologies = if args.topology.is_empty() { &TOPOLOGIES_DEFAULT[..] } else { &args.topology[..] };
+    if size < 1 << 20 {
+        return Err(usage("--suite paths needs a --size of 1M or more"));
+    }
+    if let Some((_, twice)) = topologies.iter().enumerate().find(|(index, it)| topologies[..*index].contains(it)) {
+        return Err(usage(format!("--topology names {} twice", twice.word())));
+    }
+    if !cluster.is_named() {
+        let list = topologies.iter().map(|topology| topology.word()).collect::<Vec<_>>().join(",");
+        let (size, seconds) = (size.to_string(), seconds.to_string());
+        let words = ["bench", "--suite", "paths", "--size", &size, "--runtime", &seconds, "--topology", &list];
+        // The other topologies bring their own chunk servers.
+        let stores: &[&str] = if topologies.contains(&Topology::Unix) { &[] } else { &["--cs-size", "512M"] };
+        return suite::run_in_quickstart(cluster, args, &[&["--no-mount"], stores].concat(), &words);
+    }
+    let (duration, mut rows) = (Duration::from_secs(seconds.max(1)), Vec::new());
+    if suite::is_in_own_quickstart() {
+        for &topology in topologies {
+            eprintln!("{}: {}", topology.word(), topology.description());
+            let hosts = Hosts::start(cluster, topology, &raw_dir(args), size)?;
+            suite::wait_until_settled();
+            // The first topology has the names of a run with only one.
+            let suffix = if rows.is_empty() { String::new() } else { format!(", {}", topology.word()) };
+            let tmpfs = Some(statfs(&raw_dir(args))?.filesystem_type() == TMPFS_MAGIC);
+            let measured = compare(cluster, args, (size, duration), hosts.as_ref(), &suffix)?;
+            rows.extend(measured.into_iter().map(|row| Row { topology: Some(topology), tmpfs, ..row }));
+        }
+    } else if args.topology.is_empty() {
+        rows = compare(cluster, args, (size, duration), None, "")?;
+    } else {
+        return Err(usage("--topology needs a temporary cluster; leave out -c, and unset CAIRN_CLUSTER"));
+    }
+    if cluster.json() {
+        println!("{}", serde_json::to_string_pretty(&rows)?);
+    } else {
+        print(&rows);
+    }
+    Ok(())
+}
+
+fn compare(
+    cluster: &Cluster,
+    args: &BenchArgs,
+    (size, duration): (u64, Duration),
+    hosts: Option<&Hosts>,
+    suffix: &str,
+) -> Result<Vec<Row>> {
+    let keep_awake = awake::hold();
+    paths::with_volumes(cluster, args, size, hosts, |names, span| {
+        let row = |(load, shape): (&'static str, Shape)| {
+            let shape = Shape { duration, ..shape };
+            eprintln!("{load}");
+            let measure = |path: Path, label: &str| {
+                let measured = paths::measure(cluster, path, names, (&shape, span), hosts);
+                let measured = measured.with_context(|| format!("{load}: {label}"))?;
+                eprintln!("  {label:<8}{}   wake-ups {:.2}/op", measured.figures, measured.wakeups);
+                anyhow::Ok(measured)
+            };
+            let (library, vhost) = (measure(Path::Library, "library")?, measure(Path::Vhost, "vhost")?);
+            let nbd = measure(Path::Nbd, "NBD")?;
+            let rates = [&library, &vhost, &nbd].map(|measured| measured.figures.iops);
+            let note = format!("op/s: library {:.0}, vhost {:.0}, NBD {:.0}", rates[0], rates[1], rates[2]);
+            let share = 100.0 * rates[1] / rates[0];
+            let line = Line::new(&format!("{load}: vhost{suffix}"), share, "%", Goal::AtLeast, 85.0, note);
+            Ok(Row { line, keep_awake, load, topology: None, tmpfs: None, library, vhost, nbd })
+        };
+        suite::shapes().into_iter().map(row).collect()
+    })
+}
+
+fn print(rows: &[Row]) {
+    println!("keep cores awake: {}", if awake::hold() { "on" } else { "off" });
+    print_table(&rows.iter().map(|row| row.line.clone()).collect::<Vec<_>>());
+    for group in rows.chunk_by(|a, b| a.topology == b.topology) {
+        println!();
+        if let Some(topology) = group[0].topology {
+            let stores = if group[0].tmpfs == Some(true) { "tmpfs" } else { "disk" };
+            println!("{}: {}; stores on {stores}", topology.word(), topology.description());
+        }
+        println!(
+            "{:<26}{:<8}      op/s     MiB/s   mean us  cpu us/op    client  wake-ups/op    client",
+            "load", "path"
+        );
+        for row in group {
+            for (path, measured) in [("library", &row.library), ("vhost", &row.vhost), ("NBD", &row.nbd)] {
+                let Measurement { figures, wakeups, wakeups_client } = measured;
+                println!(
+                    "{:<26}{path:<8}{:>10.0}{:>10.1}{:>10.1}{:>11.1}{:>10.1}{wakeups:>13.2}{wakeups_client:>10.2}",
+                    row.load,
+                    figures.iops,
+                    figures.bytes_per_second / f64::from(1 << 20),
+                    figures.mean_us,
+                    figures.cpu_us.unwrap_or(0.0),
+                    figures.cpu_client_us.unwrap_or(0.0),
+                );
+            }
+        }
+    }
+}

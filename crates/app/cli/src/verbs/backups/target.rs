@@ -1,0 +1,249 @@
+//! `cairn backup target …` and `cairn backup fetch-metadata`: the commands that say where a target is.
+
+use crate::context::Context;
+use crate::exit::usage;
+use crate::password::first_line;
+use crate::verbs::clusters::{or_dash, print_json};
+use crate::verbs::diagnose::print_table;
+use crate::verbs::manage::access::with_store;
+use anyhow::{Context as _, Result};
+use cairn_admin::keys::SecretSource;
+use cairn_backup::targets::{self, BackupTarget};
+use cairn_types::format_size;
+use clap::{Args, Subcommand};
+use std::fs::File;
+use std::io::{BufReader, IsTerminal, Read};
+use std::path::{Path, PathBuf};
+
+/// More than a target takes, so that it names the limit.
+const CERTIFICATES_SIZE_MAX: u64 = 1 << 20;
+
+/// The directories that the sandbox of the agent's unit leaves writable for backups.
+const WRITABLE: [&str; 4] = ["/backup", "/mnt/backup", "/srv/backup", "/var/backups"];
+
+/// Commands for targets.
+#[derive(Subcommand, Debug)]
+pub enum TargetCommand {
+    /// Adds a bucket of an S3 service, or a directory. It must be reachable from this host.
+    Add {
+        /// Name of the target.
+        name: String,
+        /// `s3://BUCKET[/PREFIX]` with --endpoint, `https://HOST/BUCKET[/PREFIX]`, or a directory.
+        #[arg(id = "place", value_name = "URL")]
+        url: String,
+        /// How to reach a bucket.
+        #[command(flatten)]
+        access: AccessArgs,
+        /// What goes to it.
+        #[command(flatten)]
+        settings: SettingsArgs,
+    },
+    /// Changes the given settings of a target.
+    Set {
+        /// Name of the target.
+        name: String,
+        /// Its new place. No backup is moved.
+        #[arg(id = "place", long = "url", value_name = "URL")]
+        url: Option<String>,
+        /// How to reach a bucket.
+        #[command(flatten)]
+        access: AccessArgs,
+        /// What goes to it.
+        #[command(flatten)]
+        settings: SettingsArgs,
+    },
+    /// Lists the targets.
+    List,
+    /// Forgets a target. Its backups stay on it.
+    #[command(visible_alias = "delete")]
+    Remove {
+        /// Name of the target.
+        name: String,
+    },
+}
+
+/// How to reach a bucket.
+#[derive(Args, Debug)]
+pub struct AccessArgs {
+    /// URL of the S3 service, such as `https://s3.eu-west-1.amazonaws.com`.
+    #[arg(long, value_name = "URL")]
+    endpoint: Option<String>,
+    /// Its region. Default: us-east-1.
+    #[arg(long)]
+    region: Option<String>,
+    /// The access key. Without it, `AWS_ACCESS_KEY_ID` and `AWS_SECRET_ACCESS_KEY` give a new target both keys.
+    #[arg(long, value_name = "KEY")]
+    access_key: Option<String>,
+    /// File whose first line is the secret key. Default: the terminal asks, or standard input has it.
+    #[arg(long, value_name = "FILE")]
+    secret_key_file: Option<PathBuf>,
+    /// File with the certificates to trust in place of the public authorities.
+    #[arg(long, value_name = "FILE")]
+    ca_file: Option<PathBuf>,
+    /// Puts the bucket into the host name of requests, instead of their path.
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    virtual_host: Option<bool>,
+}
+
+/// What goes to a target.
+#[derive(Args, Debug)]
+pub struct SettingsArgs {
+    /// Encrypts new backups with this key. With `none`, only those of encrypted volumes are.
+    #[arg(long, value_name = "KEY")]
+    encrypt: Option<String>,
+    /// Most bytes per second that backups send, such as 100M; 0 for no limit.
+    #[arg(long, value_name = "SIZE", value_parser = crate::units::rate)]
+    bandwidth_limit: Option<u64>,
+    /// Sends a backup of the metadata every hour.
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    metadata: Option<bool>,
+}
+
+/// Options of `backup fetch-metadata`.
+#[derive(Args, Debug)]
+pub struct FetchArgs {
+    /// The place of the target, as for `backup target add`.
+    url: String,
+    /// File to write. It must not exist.
+    file: PathBuf,
+    /// The id of a backup, or the name of a cluster for its newest. Default: the newest of the only cluster.
+    #[arg(long, value_name = "ID")]
+    backup: Option<String>,
+    /// File with the secret of the key that encrypts it.
+    #[arg(long, value_name = "FILE")]
+    key_file: Option<PathBuf>,
+    #[command(flatten)]
+    access: AccessArgs,
+}
+
+fn read_secret(file: Option<&Path>) -> Result<String> {
+    let line = match file {
+        Some(path) => {
+            let read = || first_line(BufReader::new(File::open(path)?));
+            read().with_context(|| format!("read the secret key from {}", path.display()))?
+        }
+        None if std::io::stdin().is_terminal() => Some(rpassword::prompt_password("Secret key: ")?),
+        None => first_line(std::io::stdin().lock()).context("read the secret key from standard input")?,
+    };
+    let secret = line.map(|line| line.trim_start_matches('\u{feff}').trim().to_owned()).filter(|it| !it.is_empty());
+    secret.ok_or_else(|| usage("the secret key is missing; give --secret-key-file, or pipe it in"))
+}
+
+/// A directory is stored as an absolute path. A bare word is more likely a bucket.
+fn absolute(url: &str) -> Result<String> {
+    let is_relative = url == "." || url.starts_with("./") || url.starts_with("../");
+    if !is_relative {
+        return Ok(url.to_owned());
+    }
+    let path = std::fs::canonicalize(url).or_else(|_| std::path::absolute(url));
+    path?.into_os_string().into_string().map_err(|_| usage("the path of the directory is not UTF-8"))
+}
+
+impl AccessArgs {
+    fn apply(&self, mut target: BackupTarget) -> Result<BackupTarget> {
+        let variable = |name: &str| std::env::var(name).ok().filter(|it| !it.is_empty());
+        let is_bucket = target.url.contains("://") && !target.url.starts_with("file:");
+        let from_environment = variable("AWS_ACCESS_KEY_ID").filter(|_| is_bucket && target.access_key.is_none());
+        let access_key = self.access_key.clone().or(from_environment);
+        if access_key.is_some() || self.secret_key_file.is_some() {
+            let is_its_pair = self.secret_key_file.is_none() && access_key == variable("AWS_ACCESS_KEY_ID");
+            target.secret_key = match variable("AWS_SECRET_ACCESS_KEY").filter(|_| is_its_pair) {
+                Some(secret) => Some(secret),
+                None => Some(read_secret(self.secret_key_file.as_deref())?),
+            };
+        }
+        if let Some(path) = &self.ca_file {
+            let mut pem = String::new();
+            let read = File::open(path).and_then(|file| file.take(CERTIFICATES_SIZE_MAX).read_to_string(&mut pem));
+            read.with_context(|| format!("read {}", path.display()))?;
+            target.ca_certificate = Some(pem.trim_start_matches('\u{feff}').to_owned());
+        }
+        let given = |new: &Option<String>, old: Option<String>| new.clone().or(old).filter(|it| !it.is_empty());
+        Ok(BackupTarget {
+            endpoint: given(&self.endpoint, target.endpoint),
+            region: given(&self.region, target.region),
+            access_key: access_key.or(target.access_key),
+            virtual_host: self.virtual_host.unwrap_or(target.virtual_host),
+            ..target
+        })
+    }
+}
+
+impl SettingsArgs {
+    fn apply(&self, target: BackupTarget) -> BackupTarget {
+        let key = self.encrypt.clone().or(target.encryption_key);
+        BackupTarget {
+            encryption_key: key.filter(|key| key != cairn_admin::inheritance::NO_KEY),
+            bandwidth_limit: self.bandwidth_limit.unwrap_or(target.bandwidth_limit),
+            metadata: self.metadata.unwrap_or(target.metadata),
+            ..target
+        }
+    }
+}
+
+pub(super) fn run(context: &Context, command: &TargetCommand) -> Result<()> {
+    let target = match command {
+        TargetCommand::Add { name, url, access, settings } => {
+            let new = BackupTarget { name: name.clone(), url: absolute(url)?, ..BackupTarget::default() };
+            let new = settings.apply(access.apply(new)?);
+            context.with_local(async |local| Ok(targets::add(local, new).await?))?
+        }
+        TargetCommand::Set { name, url, access, settings } => {
+            let old = with_store(context, async |store| targets::get(store, Some(name)).await)?;
+            let url = url.as_deref().map_or(Ok(old.url.clone()), absolute)?;
+            let new = settings.apply(access.apply(BackupTarget { url, ..old })?);
+            context.with_local(async |local| Ok(targets::update(local, name, new).await?))?
+        }
+        TargetCommand::Remove { name } => {
+            return context.with_local(async |local| Ok(targets::remove(local, name).await?));
+        }
+        TargetCommand::List => {
+            let all = with_store(context, async |store| targets::list(store).await)?;
+            return if context.json() { print_json(&all) } else { print(&all) };
+        }
+    };
+    let is_hidden = |path: &Path| path.is_absolute() && !WRITABLE.iter().any(|dir| path.starts_with(dir));
+    if is_hidden(Path::new(&target.url)) && Path::new("/run/systemd/system").exists() {
+        eprintln!(
+            "note: the unit cairn-agent@ can write only below {}; for this directory, add ReadWritePaths={} to its \
+             [Service] with `systemctl edit cairn-agent@`, and restart it",
+            WRITABLE.join(", "),
+            crate::quote::escape(&target.url)
+        );
+    }
+    if target.metadata && target.encryption_key.is_none() {
+        eprintln!("warning: the metadata holds file names and the secrets of services; encrypt it with --encrypt KEY");
+    }
+    if context.json() { print_json(&target) } else { print(&[target]) }
+}
+
+fn print(all: &[BackupTarget]) -> Result<()> {
+    let row = |it: &BackupTarget| {
+        [
+            it.name.clone(),
+            it.url.clone(),
+            or_dash(it.endpoint.as_ref()),
+            or_dash(it.encryption_key.as_ref()),
+            or_dash((it.bandwidth_limit > 0).then(|| format!("{}/s", format_size(it.bandwidth_limit)))),
+            or_dash(it.metadata.then_some("hourly")),
+        ]
+    };
+    print_table(["NAME", "URL", "ENDPOINT", "KEY", "LIMIT", "METADATA"], all.iter().map(row));
+    Ok(())
+}
+
+pub(super) fn fetch_metadata(args: &FetchArgs) -> Result<()> {
+    let target = args.access.apply(BackupTarget { url: absolute(&args.url)?, ..BackupTarget::default() })?;
+    let (path, secret) = (&args.file, args.key_file.clone().map(SecretSource::File));
+    if path.symlink_metadata().is_ok() {
+        return Err(usage(format!("{} exists; name another file", path.display())));
+    }
+    let directory = std::path::absolute(path)?.parent().map(Path::to_owned).unwrap_or_default();
+    let file =
+        tempfile::NamedTempFile::new_in(&directory).with_context(|| format!("write to {}", directory.display()))?;
+    let fetch = cairn_backup::metadata::fetch(&target, args.backup.as_deref(), secret.as_ref(), file.as_file());
+    let id = cairn_env_real::block_on_local(fetch)??;
+    file.persist_noclobber(path).map_err(|it| it.error).with_context(|| format!("write {}", path.display()))?;
+    eprintln!("backup {id} was written to {}", path.display());
+    Ok(())
+}

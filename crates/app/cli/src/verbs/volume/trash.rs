@@ -1,0 +1,131 @@
+//! The trash: `volume delete --trash`, `volume trash`, `volume restore` and `volume purge`.
+
+use super::show;
+use crate::confirm;
+use crate::context::Context;
+use crate::quote::escape;
+use crate::units::{self, format_seconds, format_time};
+use anyhow::{Result, bail};
+use cairn_admin::access::Scope;
+use cairn_admin::trash::{self, Choice, Entry, RETENTION_SECONDS_MAX, TrashState, TrashedVolume};
+use cairn_types::format_size;
+use cairn_wire::mds::VolumeInfo;
+
+/// Volumes that a question names.
+const NAMED_MAX: usize = 10;
+
+/// The options of `volume delete` about the trash.
+#[derive(clap::Args, Debug)]
+pub struct TrashArgs {
+    /// Moves it to the trash with its snapshots, from where `volume restore` brings it back. The parameter
+    /// gen.trash_default makes this the default.
+    #[arg(long)]
+    trash: bool,
+    /// As --trash, for this time, such as 12h or 30d, in place of the parameter gen.trash_retention.
+    #[arg(long, value_name = "TIME", value_parser = retention)]
+    keep_for: Option<u64>,
+    /// Deletes it at once, also if the trash is the default.
+    #[arg(long, conflicts_with_all = ["trash", "keep_for"])]
+    no_trash: bool,
+}
+
+impl TrashArgs {
+    pub(super) fn choice(&self) -> Choice {
+        Choice { trash: (self.trash || self.no_trash).then_some(self.trash), retention_seconds: self.keep_for }
+    }
+}
+
+fn retention(text: &str) -> Result<u64, String> {
+    let seconds = units::period(text, RETENTION_SECONDS_MAX)?;
+    trash::check_retention(seconds).map(|()| seconds).map_err(|error| error.to_string())
+}
+
+pub(super) fn put(context: &Context, info: &VolumeInfo, seconds: u64, args: &TrashArgs, yes: bool) -> Result<()> {
+    let (name, time) = (escape(&info.name), format_seconds(seconds));
+    if !yes {
+        match confirm::ask(&format!("Move volume {} ({}) to the trash for {time}?", info.name, format_size(info.size)))?
+        {
+            Some(true) => {}
+            Some(false) => bail!("nothing was deleted"),
+            // For a script, the option is the confirmation.
+            None if args.trash || args.keep_for.is_some() => {}
+            None => bail!("deleting volume {name} destroys its data after {time} in the trash; confirm with --yes"),
+        }
+    }
+    context.with_local(async |local| Ok(trash::put(local, info.volume, seconds).await?))?;
+    eprintln!("volume {name} is in the trash for {time}; `cairn volume restore {}` brings it back", info.volume.0);
+    Ok(())
+}
+
+pub(super) fn list(context: &Context) -> Result<()> {
+    let all =
+        context.with_local(async |local| Ok(trash::describe(local, trash::list(local, &Scope::ALL).await?).await?))?;
+    if context.json() {
+        println!("{}", serde_json::to_string_pretty(&all)?);
+        return Ok(());
+    }
+    println!(
+        "{:<24} {:>8} {:>10} {:>10} {:>9}  {:<20}  TIME LEFT",
+        "NAME", "ID", "SIZE", "ALLOCATED", "SNAPSHOTS", "DELETED"
+    );
+    for it in &all {
+        let (name, size, allocated) = (escape(&it.name), format_size(it.size), format_size(it.allocated));
+        let (deleted, left) = (it.deleted_ns.map_or("-".to_owned(), format_time), time_left(it));
+        println!("{name:<24} {:>8} {size:>10} {allocated:>10} {:>9}  {deleted:<20}  {left}", it.id, it.snapshots);
+    }
+    Ok(())
+}
+
+fn time_left(volume: &TrashedVolume) -> String {
+    match (volume.state, volume.seconds_left) {
+        (TrashState::Purging, _) => "none; being purged".to_owned(),
+        (TrashState::Protected, _) => "unlimited; a snapshot is protected".to_owned(),
+        (TrashState::Kept, None) => "unlimited".to_owned(),
+        (TrashState::Kept, Some(0)) => "none; waits for an agent or a management service".to_owned(),
+        (TrashState::Kept, Some(seconds)) => format_seconds(seconds),
+    }
+}
+
+pub(super) fn restore(context: &Context, name: &str, new_name: Option<String>) -> Result<()> {
+    context.with_local(async |local| {
+        let entry = trash::find(local, &Scope::ALL, name).await?;
+        let option = format!("a new name, as in `cairn volume restore {} NEW_NAME`", entry.info.volume.0);
+        trash::restore(local, &entry, new_name, &option).await?;
+        show::one(context, (&local.cluster, local.client.cluster().unwrap_or_default()), entry.info.volume, None).await
+    })
+}
+
+/// Purges the volumes with these names, or without any the whole trash. One that fails does not stop the others.
+pub(super) fn purge(context: &Context, names: &[String], yes: bool) -> Result<()> {
+    let mut entries = context.with_local(async |local| match names {
+        [] => Ok(trash::list(local, &Scope::ALL).await?),
+        _ => Ok(futures::future::try_join_all(names.iter().map(|it| trash::find(local, &Scope::ALL, it))).await?),
+    })?;
+    entries.sort_by_key(|it| it.info.volume);
+    entries.dedup_by_key(|it| it.info.volume);
+    if !yes && !entries.is_empty() {
+        confirm_purge(&entries)?;
+    }
+    context.with_local(async |local| {
+        let mut errors = Vec::new();
+        for entry in &entries {
+            errors.extend(trash::purge(local, entry).await.err());
+        }
+        let Some(last) = errors.pop() else { return Ok(()) };
+        errors.iter().for_each(|error| eprintln!("error: {}", escape(&error.to_string())));
+        let has_purged_some = errors.len() + 1 < entries.len();
+        Err(if has_purged_some { cairn_admin::Error::Partial(last.into()) } else { last }.into())
+    })
+}
+
+fn confirm_purge(entries: &[Entry]) -> Result<()> {
+    let mut names: Vec<String> =
+        entries.iter().take(NAMED_MAX).map(|it| format!("{} (id {})", it.name(), it.info.volume.0)).collect();
+    names.extend((entries.len() > NAMED_MAX).then(|| format!("and {} more", entries.len() - NAMED_MAX)));
+    let names = names.join(", ");
+    match confirm::ask(&format!("Delete {names} for good, with all data and snapshots?"))? {
+        Some(true) => Ok(()),
+        Some(false) => bail!("nothing was purged"),
+        None => bail!("a purge destroys the data of {}; confirm with --yes", escape(&names)),
+    }
+}

@@ -1,0 +1,182 @@
+//! A volume whose lease follows its guest from one server to the next. Design: `docs/design/vhost.md`.
+
+use cairn_access::{Attachment, OnLoss, Options, Site};
+use cairn_env::block::{BlockDevice, BlockDone, BlockError, BlockOp};
+use cairn_layers::admin::Target;
+use cairn_wire::mds::layers::ChainOf;
+use std::cell::{Cell, RefCell};
+use std::time::Duration;
+use tokio::task::JoinSet;
+
+/// How long a new front end waits for the present size of the volume. It is told later if that has changed.
+const SIZE_WAIT_MAX: Duration = Duration::from_secs(2);
+
+enum State {
+    /// No guest has started the disk since the last front end left.
+    Idle,
+    /// The volume is open, or requests wait for that. The task logs a loss.
+    Held(Attachment, JoinSet<()>),
+    /// The guest has stopped for a migration, and may still come back.
+    Released(Attachment),
+}
+
+/// A volume that is open only while a guest of this server needs it. See [`crate::serve_migratable`].
+pub struct MigratableVolume {
+    site: Site,
+    of: ChainOf,
+    options: Options,
+    state: RefCell<State>,
+    /// In bytes, for the time in which the volume is not open.
+    size: Cell<u64>,
+    /// A change was submitted since the guest last stopped.
+    is_dirty: Cell<bool>,
+    /// The failure of a flush of ours, which the guest's next flush reports.
+    flush_error: RefCell<Option<BlockError>>,
+    is_suspended: Cell<bool>,
+}
+
+impl MigratableVolume {
+    /// Prepares to serve `target`, which another client may hold. `name` is for the log.
+    ///
+    /// # Errors
+    /// When this host lacks the key of the volume. A guest that has already arrived could not go back.
+    pub async fn new(site: &Site, target: &Target, name: &str, read_only: bool) -> Result<Self, cairn_layers::Error> {
+        let of = target.chain_of();
+        if let Some(encryption) = site.cluster.encryption(of).await? {
+            site.cluster.backend().cipher(encryption).await?;
+        }
+        let size = match target {
+            Target::Volume(info) => info.size,
+            Target::Snapshot(snapshot) => {
+                site.cluster.finish_closing(snapshot.volume).await?;
+                snapshot.size
+            }
+        };
+        let read_only = read_only || matches!(target, Target::Snapshot(_));
+        Ok(Self {
+            site: site.clone(),
+            of,
+            options: Options { name: name.to_owned(), read_only, on_loss: OnLoss::Resume, ..Options::default() },
+            state: RefCell::new(State::Idle),
+            size: Cell::new(size),
+            is_dirty: Cell::new(false),
+            flush_error: RefCell::default(),
+            is_suspended: Cell::new(false),
+        })
+    }
+
+    /// Leaves every operation unanswered from now on, so that the next process gets it again.
+    pub fn suspend(&self) {
+        self.is_suspended.set(true);
+        self.held().iter().for_each(Attachment::suspend);
+    }
+
+    fn held(&self) -> Option<Attachment> {
+        if let State::Held(attachment, _) = &*self.state.borrow() { Some(attachment.clone()) } else { None }
+    }
+
+    /// A front end has connected, and is about to read the size. Returns false if the server on another host would
+    /// serve another volume under this name. It is the last moment at which an arriving guest can stay where it is.
+    pub(crate) async fn connected(&self) -> bool {
+        let look = async {
+            if self.site.cluster.resolve(&self.options.name).await.is_ok_and(|it| it.chain_of() != self.of) {
+                return false;
+            }
+            let ChainOf::Volume(volume) = self.of else { return true };
+            !self.site.info(volume).await.map(|info| self.size.set(info.size)).is_err_and(|it| it.is_not_found())
+        };
+        tokio::time::timeout(SIZE_WAIT_MAX, look).await.unwrap_or(true)
+    }
+
+    /// The next front end is not the one that was dropped, so it starts without a history.
+    pub(crate) fn forget(&self) {
+        self.state.replace(State::Idle);
+    }
+
+    /// A queue starts, so the guest runs here.
+    pub(crate) fn started(&self) {
+        let attachment = match &*self.state.borrow() {
+            State::Held(..) => return,
+            State::Idle => cairn_access::open_when_free(&self.site, self.of, self.options.clone()),
+            State::Released(earlier) => earlier.take_back(),
+        };
+        if self.is_suspended.get() {
+            attachment.suspend();
+        }
+        let (mut watcher, watched, name) = (JoinSet::new(), attachment.clone(), self.options.name.clone());
+        watcher.spawn_local(async move {
+            let error = watched.failed().await;
+            tracing::error!("{name}: all requests of this guest fail: {error}");
+        });
+        self.state.replace(State::Held(attachment, watcher));
+    }
+
+    /// All queues have stopped. The guest's writes become durable in any case, because a guest that is paused migrates
+    /// without a message to us.
+    pub(crate) async fn stopped(&self, is_migrating: bool) {
+        let (Some(attachment), name) = (self.held(), &self.options.name) else { return };
+        if (self.is_dirty.take() || (is_migrating && !self.options.read_only))
+            && let Err(error) = attachment.run(BlockOp::Flush).await
+        {
+            tracing::error!("{name}: the guest has stopped, and its writes could not be flushed: {error}");
+            self.flush_error.replace(Some(error));
+        }
+        // At the destination the guest would never learn of it. QEMU ignores an error, so it gets no answer.
+        if is_migrating && self.flush_error.borrow().is_some() {
+            tracing::error!("{name}: the guest has lost writes or its volume, and cannot migrate; end its QEMU");
+            return std::future::pending().await;
+        }
+        if is_migrating {
+            self.size.set(self.size());
+            self.state.replace(State::Released(attachment.clone()));
+            match attachment.close().await {
+                Ok(()) => tracing::info!("{name}: the volume is released for a migration"),
+                Err(error) => tracing::warn!("{name}: release the volume for a migration: {error}"),
+            }
+        }
+    }
+
+    /// The front end has gone. Requests that wait for the volume fail. The history stays until [`Self::forget`].
+    pub(crate) async fn disconnected(&self) {
+        self.size.set(self.size());
+        self.is_dirty.set(false);
+        self.flush_error.take();
+        let attachment = match self.state.replace(State::Idle) {
+            State::Idle => return,
+            State::Held(attachment, watcher) => {
+                drop(watcher);
+                attachment
+            }
+            State::Released(attachment) => attachment,
+        };
+        self.state.replace(State::Released(attachment.clone()));
+        if let Err(error) = attachment.close().await {
+            tracing::warn!("{}: close the volume: {error}", self.options.name);
+        }
+    }
+}
+
+impl BlockDevice for MigratableVolume {
+    fn size(&self) -> u64 {
+        // An attachment has no size before it is open.
+        self.held().map(|attachment| attachment.size()).filter(|size| *size > 0).unwrap_or(self.size.get())
+    }
+
+    fn read_only(&self) -> bool {
+        self.options.read_only
+    }
+
+    fn submit(&self, op: BlockOp, done: BlockDone) {
+        let Some(attachment) = self.held() else { return done(Err(BlockError::Closed)) };
+        match op {
+            BlockOp::Read { .. } => {}
+            BlockOp::Flush => {
+                if let Some(error) = self.flush_error.take() {
+                    return attachment.submit(op, Box::new(move |_| done(Err(error))));
+                }
+            }
+            _ => self.is_dirty.set(true),
+        }
+        attachment.submit(op, done);
+    }
+}

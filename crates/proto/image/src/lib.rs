@@ -1,0 +1,11 @@
+//! Disk image formats: detection, and a reader and a writer of qcow2. Format: `docs/formats/images.md`.
+//!
+//! Nothing here opens a file, so an image cannot make a reader follow a name in it. Memory does not depend on what a
+//! header claims (I19).
+
+mod detect;
+mod error;
+pub mod qcow2;
+
+pub use detect::{Format, HEAD_SIZE, detect};
+pub use error::ImageError;

@@ -1,0 +1,362 @@
+//! The backups that a target holds, and which of them a name means.
+
+use crate::format::{BackupId, Manifest, Series};
+use crate::repository::{Listed, Repository};
+use crate::targets;
+use cairn_admin::settings::{has_tags, split_tag};
+use cairn_admin::{Error, Local, Result};
+use serde::Serialize;
+use std::collections::BTreeMap;
+use utoipa::ToSchema;
+
+/// Backups that a refusal names.
+const NAMED_MAX: usize = 5;
+
+/// A backup. Of one whose manifest cannot be read, only the id, the origin and the time are known.
+#[derive(Clone, Debug, Default, Serialize, ToSchema)]
+pub struct Backup {
+    /// Its id.
+    pub id: String,
+    /// The name that its volume had.
+    pub volume: String,
+    /// The id that its volume had; 0 for a backup of the metadata.
+    pub volume_id: u64,
+    /// The name of the snapshot that it holds.
+    pub snapshot: Option<String>,
+    /// The name of the cluster that made it.
+    pub cluster: String,
+    /// Whether this cluster made it.
+    pub own: bool,
+    /// The moment whose data it holds, in nanoseconds since 1970.
+    pub created_ns: u64,
+    /// The size of the volume in bytes.
+    pub size: u64,
+    /// Bytes of the volume that are not zeros.
+    pub data_bytes: u64,
+    /// Bytes that it added to the target.
+    pub sent_bytes: u64,
+    /// Whether only changes were sent. It can be restored without any other backup all the same.
+    pub incremental: bool,
+    /// The id of the key that encrypts it.
+    pub encryption_key: Option<String>,
+    /// The policy that made it, and that will delete it.
+    pub policy: Option<String>,
+    /// The tags that its volume had.
+    pub tags: BTreeMap<String, String>,
+    /// Why its manifest cannot be read.
+    pub error: Option<String>,
+}
+
+fn describe(local: &Local, (id, manifest): Listed) -> Backup {
+    let (own, volume_id) = (id.series.is_own(local), id.series.volume);
+    let known = Backup { id: id.to_string(), own, volume_id, created_ns: id.time_ns, ..Backup::default() };
+    match manifest {
+        Err(error) => Backup { cluster: id.series.cluster, error: Some(error), ..known },
+        Ok(it) => Backup {
+            created_ns: it.point_ns(),
+            volume: it.name,
+            snapshot: it.snapshot.map(|snapshot| snapshot.name),
+            cluster: it.cluster_name,
+            size: it.size,
+            data_bytes: it.data_size,
+            sent_bytes: it.sent_size,
+            incremental: it.base_ns.is_some(),
+            encryption_key: it.key,
+            policy: it.policy,
+            tags: it.settings.tags,
+            ..known
+        },
+    }
+}
+
+/// The backups of all clusters on a target, or those of one volume of this cluster, oldest first.
+pub async fn list(local: &Local, target: &str, volume: Option<u64>) -> Result<Vec<Backup>> {
+    let listing = Listing::read(local, target, volume).await?;
+    listing.describe(local, &listing.keys()).await
+}
+
+/// The first half of [`list`], for a caller that reads only some of the manifests.
+pub struct Listing {
+    repository: Repository,
+    ids: BTreeMap<(u64, String), BackupId>,
+}
+
+impl Listing {
+    /// Reads the names.
+    pub async fn read(local: &Local, target: &str, volume: Option<u64>) -> Result<Self> {
+        let repository = targets::open(&crate::store(local), target).await?;
+        let ids = repository.ids(volume.map(|volume| Series::own(local, volume)).as_ref()).await?;
+        Ok(Self { repository, ids: ids.into_iter().map(|id| ((id.time_ns, id.to_string()), id)).collect() })
+    }
+
+    /// The time and the id of each backup, ascending.
+    pub fn keys(&self) -> Vec<(u64, String)> {
+        self.ids.keys().cloned().collect()
+    }
+
+    /// Reads the backups with these keys.
+    pub async fn describe(&self, local: &Local, keys: &[(u64, String)]) -> Result<Vec<Backup>> {
+        let chosen = keys.iter().filter_map(|key| self.ids.get(key).cloned()).collect();
+        Ok(self.repository.read(chosen).await?.into_iter().map(|it| describe(local, it)).collect())
+    }
+}
+
+/// Words that name backups, and tags that further volumes must have.
+pub(crate) type Wanted<'a> = (&'a [String], &'a [String]);
+
+/// What is wanted of several backups of one volume.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Several {
+    Newest,
+    Refuse,
+}
+
+/// The backups that `words` and `tags` mean. A word is an id, `VOLUME` or `VOLUME@SNAPSHOT`.
+pub(crate) async fn select(
+    repository: &Repository,
+    (words, tags): Wanted<'_>,
+    several: Several,
+) -> Result<Vec<Listed>> {
+    if words.is_empty() && tags.is_empty() {
+        return Err(Error::Invalid("name a backup, a volume or a tag".to_owned()));
+    }
+    let mut ids = repository.ids(None).await?;
+    let by_id = Vec::from_iter(ids.iter().filter(|id| words.contains(&id.to_string())).cloned());
+    if tags.is_empty() && by_id.len() == words.len() {
+        ids = by_id;
+    }
+    let all = repository.read(ids).await?;
+    let chosen = choose(&all, (words, tags), several);
+    // Nothing tells the name or the tags of a volume none of whose manifests can be read.
+    let is_unknown = |id: &BackupId| all.iter().all(|(other, manifest)| other.series != id.series || manifest.is_err());
+    let unknown = all.iter().find_map(|(id, manifest)| Some((id, manifest.as_ref().err().filter(|_| is_unknown(id))?)));
+    match (chosen, unknown) {
+        (Err(Error::NotFound(text)), Some((_, why))) => Err(Error::NotFound(format!("{text}; but {why}"))),
+        (Ok(_), Some((id, why))) if !tags.is_empty() => {
+            Err(Error::Refused(format!("{why}, so a volume may be missing; name the volumes, or delete backup {id}")))
+        }
+        (chosen, _) => chosen,
+    }
+}
+
+/// `all` is oldest first.
+fn choose(all: &[Listed], (words, tags): Wanted<'_>, several: Several) -> Result<Vec<Listed>> {
+    let readable = || all.iter().filter_map(|(_, manifest)| manifest.as_ref().ok());
+    let (mut chosen, mut volumes) = (BTreeMap::new(), BTreeMap::new());
+    for word in words {
+        let is_snapshot = |it: &&Manifest| it.snapshot.iter().any(|snap| format!("{}@{}", it.name, snap.name) == *word);
+        if let Some((id, manifest)) = all.iter().find(|(id, _)| id.to_string() == *word) {
+            chosen.insert(id.clone(), manifest.clone());
+        } else if readable().any(|it| it.name == *word) {
+            let found = of_one_volume(word, readable().filter(|it| it.name == *word).collect(), several)?;
+            volumes.insert(found[0].id.series.clone(), found);
+        } else {
+            let found = of_one_volume(word, readable().filter(is_snapshot).collect(), several)?;
+            chosen.extend(found.last().map(|it| (it.id.clone(), Ok((*it).clone()))));
+        }
+    }
+    if !tags.is_empty() {
+        let wanted = Vec::from_iter(tags.iter().map(|tag| split_tag(tag)));
+        let is_tagged = |it: &&Manifest| has_tags(&wanted, |key| it.settings.tags.get(key).map(String::as_str));
+        // A volume that was renamed counts under its last name.
+        let names = BTreeMap::from_iter(readable().map(|it| (&it.id.series, &it.name)));
+        let mut by_name = BTreeMap::<_, Vec<_>>::new();
+        readable().filter(is_tagged).for_each(|it| by_name.entry(names[&it.id.series]).or_default().push(it));
+        if by_name.is_empty() {
+            return Err(Error::NotFound(format!("no backup has the tag {}", tags.join(" and "))));
+        }
+        for (name, found) in by_name {
+            let found = of_one_volume(name, found, several)?;
+            volumes.insert(found[0].id.series.clone(), found);
+        }
+    }
+    let mut newest_ones = Vec::new();
+    for (series, found) in &volumes {
+        let newest = found.last().expect("it is not empty");
+        // To restore an older backup without a word would lose data.
+        let mut later = all.iter().filter(|(id, _)| id.series == *series && id.time_ns > newest.id.time_ns);
+        if let Some(why) = later.find_map(|(_, manifest)| manifest.as_ref().err()) {
+            return Err(Error::Refused(format!("{why}; the backup of {} before it is {}", newest.name, newest.id)));
+        }
+        newest_ones.push(newest_of_group(found, &volumes)?);
+    }
+    if let Some(why) = mixed_moments(&newest_ones).next() {
+        return Err(Error::Refused(format!("{why}; give the ids that you want")));
+    }
+    chosen.extend(newest_ones.into_iter().map(|it| (it.id.clone(), Ok(it.clone()))));
+    Ok(chosen.into_iter().collect())
+}
+
+fn of_one_volume<'a>(word: &str, found: Vec<&'a Manifest>, several: Several) -> Result<Vec<&'a Manifest>> {
+    let newest = BTreeMap::from_iter(found.iter().map(|it| (&it.id.series, *it)));
+    let named = |all: &mut dyn DoubleEndedIterator<Item = &Manifest>| {
+        let name = |it: &Manifest| format!("{} of cluster {}", it.id, it.cluster_name);
+        Vec::from_iter(all.rev().take(NAMED_MAX).map(name)).join(", ")
+    };
+    match (found.len(), newest.len()) {
+        (0, _) => Err(Error::NotFound(format!("the target has no backup `{word}`; see `cairn backup list`"))),
+        (2.., _) if several == Several::Refuse => {
+            let some = named(&mut found.iter().copied());
+            Err(Error::Invalid(format!("`{word}` has {} backups; give an id, such as {some}", found.len())))
+        }
+        (_, 2..) if newest.keys().any(|series| series.cluster != found[0].id.series.cluster) => {
+            let some = named(&mut newest.values().copied());
+            Err(Error::Invalid(format!("several volumes were named `{word}`; give an id. Their newest are {some}")))
+        }
+        // Within a cluster, a name belongs to the volume that had it last.
+        _ => Ok(found.iter().copied().filter(|it| it.id.series == found[found.len() - 1].id.series).collect()),
+    }
+}
+
+/// The newest of a volume's backups whose moment the other wanted volumes of its group have too.
+fn newest_of_group<'a>(found: &[&'a Manifest], wanted: &BTreeMap<Series, Vec<&Manifest>>) -> Result<&'a Manifest> {
+    let is_complete = |it: &Manifest| {
+        let series = |volume: &u64| Series { volume: *volume, ..it.id.series.clone() };
+        let mut members = it.group.iter().filter_map(|volume| wanted.get(&series(volume)));
+        members.all(|backups| backups.iter().any(|other| moment(other) == moment(it)))
+    };
+    found.iter().copied().filter(|it| is_complete(it)).max_by_key(|it| (it.point_ns(), it.id.time_ns)).ok_or_else(
+        || {
+            let name = &found[0].name;
+            Error::Refused(format!(
+                "no backup of {name} is of the same moment as the others of its group; give their ids"
+            ))
+        },
+    )
+}
+
+fn moment(backup: &Manifest) -> Option<&str> {
+    backup.snapshot.as_ref().map(|snapshot| snapshot.name.as_str())
+}
+
+/// Describes each of these backups that was cut together with a volume whose chosen backup is a later one.
+fn mixed_moments<'a>(chosen: &'a [&Manifest]) -> impl Iterator<Item = String> + 'a {
+    chosen.iter().filter_map(|it| {
+        let is_mate = |other: &Manifest| {
+            other.id.series.cluster == it.id.series.cluster && it.group.contains(&other.id.series.volume)
+        };
+        let other = chosen.iter().find(|other| is_mate(other) && moment(other) != moment(it))?;
+        Some(format!("{} ({}) and {} ({}) of one group are of different moments", it.name, it.id, other.name, other.id))
+    })
+}
+
+/// The newest backup of every volume. What is in doubt is left out and named, so that the rest can go ahead.
+#[derive(Debug, Default)]
+pub(crate) struct Everything {
+    pub backups: Vec<Manifest>,
+    pub skipped: Vec<String>,
+    pub warnings: Vec<String>,
+}
+
+impl Everything {
+    /// `all` is oldest first.
+    pub fn of(all: &[Listed]) -> Self {
+        let (mut found, mut series) = (Self::default(), BTreeMap::<Series, Vec<&Manifest>>::new());
+        let volumes = || all.iter().filter(|(id, _)| id.series.volume != Series::METADATA);
+        for it in volumes().filter_map(|(_, manifest)| manifest.as_ref().ok()) {
+            series.entry(it.id.series.clone()).or_default().push(it);
+        }
+        let newest = BTreeMap::from_iter(volumes().map(|(id, manifest)| (&id.series, manifest)));
+        found.skipped.extend(newest.values().filter_map(|it| it.as_ref().err().cloned()));
+        let newest = Vec::from_iter(newest.into_values().flatten());
+        let mut wanted = BTreeMap::new();
+        for it in &newest {
+            let mut namesakes = newest.iter().filter(|other| other.name == it.name && other.id != it.id);
+            let subject = format!("{} ({})", it.name, it.id);
+            if namesakes.clone().any(|other| other.id.series.cluster != it.id.series.cluster) {
+                found.skipped.push(format!("{subject}: another cluster has a volume of that name"));
+            } else if namesakes.any(|other| other.id > it.id) {
+                found.warnings.push(format!("{subject} is left out, because a later volume had its name"));
+            } else {
+                wanted.extend(series.remove_entry(&it.id.series));
+            }
+        }
+        let choose = |backups: &Vec<_>| newest_of_group(backups, &wanted).ok().or(backups.last().copied());
+        let chosen = Vec::from_iter(wanted.values().filter_map(choose));
+        found.warnings.extend(mixed_moments(&chosen));
+        Self { backups: chosen.into_iter().cloned().collect(), ..found }
+    }
+}
+
+/// Describes a backup for the subject of a job.
+pub(crate) fn subject(id: &BackupId, manifest: &Result<Manifest, String>) -> String {
+    manifest.as_ref().map_or_else(|_| id.to_string(), |it| format!("{} ({id})", it.name))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::format::{Reference, SnapshotRecord, VolumeSettings};
+
+    fn backup(cluster: char, (volume, name): (u64, &str), second: u64, group: &[u64]) -> Listed {
+        let id = Series { cluster: cluster.to_string().repeat(32), volume }.backup(second * 1_000_000_000);
+        let manifest = Manifest {
+            version: 1,
+            id: id.clone(),
+            cluster_name: cluster.into(),
+            name: name.into(),
+            snapshot: Some(SnapshotRecord { name: format!("s{second}"), id: String::new(), created_ns: id.time_ns }),
+            group: group.to_vec(),
+            policy: None,
+            size: 4096,
+            data_size: 0,
+            sent_size: 0,
+            base_ns: None,
+            key: None,
+            root: Reference { time_ns: 0, number: 0, checksum: 0 },
+            settings: VolumeSettings { tags: [("vm".into(), "web".into())].into(), ..VolumeSettings::default() },
+        };
+        (id, Ok(manifest))
+    }
+
+    fn chosen(all: &[Listed], words: &[&str], tags: &[&str], several: Several) -> Result<Vec<(u64, u64)>, String> {
+        let [words, tags] = [words, tags].map(|all| Vec::from_iter(all.iter().map(ToString::to_string)));
+        let found = choose(all, (&words, &tags), several).map_err(|error| error.to_string())?;
+        Ok(found.iter().map(|(id, _)| (id.series.volume, id.time_ns / 1_000_000_000)).collect())
+    }
+
+    #[test]
+    fn a_group_is_restored_from_its_newest_complete_moment() {
+        let (a, b) = ((1, "a"), (2, "b"));
+        let all = [backup('a', a, 1, &[1, 2]), backup('a', b, 1, &[1, 2]), backup('a', a, 2, &[1, 2])];
+        assert_eq!(chosen(&all, &["a"], &[], Several::Newest), Ok(vec![(1, 2)]));
+        assert_eq!(chosen(&all, &["a@s1"], &[], Several::Refuse), Ok(vec![(1, 1)]));
+        assert_eq!(chosen(&all, &["a", "b"], &[], Several::Newest), Ok(vec![(1, 1), (2, 1)]));
+        assert_eq!(chosen(&all, &[], &["vm=web"], Several::Newest), Ok(vec![(1, 1), (2, 1)]));
+        assert!(chosen(&all[1..], &["a", "b"], &[], Several::Newest).unwrap_err().contains("same moment"));
+        assert!(chosen(&all, &["a"], &[], Several::Refuse).unwrap_err().contains("has 2 backups"));
+    }
+
+    #[test]
+    fn the_disks_of_a_group_are_not_taken_from_different_moments_without_a_word() {
+        let (a, b) = ((1, "a"), (2, "b"));
+        let all = [backup('a', a, 1, &[1, 2]), backup('a', b, 1, &[1, 2]), backup('a', a, 2, &[1])];
+        assert!(chosen(&all, &[], &["vm=web"], Several::Newest).unwrap_err().contains("different moments"));
+        let found = Everything::of(&all);
+        assert_eq!((found.backups.len(), found.warnings.len(), found.skipped.len()), (2, 1, 0));
+    }
+
+    #[test]
+    fn everything_takes_what_is_clear_and_names_the_rest() {
+        let damaged = (backup('a', (5, "d"), 7, &[]).0, Err("object x is damaged".to_owned()));
+        let reused = [backup('a', (1, "a"), 1, &[]), backup('a', (2, "a"), 2, &[])];
+        let shared = [backup('a', (3, "b"), 3, &[]), backup('b', (3, "b"), 4, &[])];
+        // The other disk of this group has no backup of that moment left.
+        let rest = [backup('a', (4, "c"), 5, &[2, 4]), backup('a', (5, "d"), 6, &[]), damaged];
+        let found = Everything::of(&[&reused[..], &shared, &rest].concat());
+        assert_eq!(Vec::from_iter(found.backups.iter().map(|it| it.id.series.volume)), [2, 4]);
+        assert_eq!((found.skipped.len(), found.warnings.len()), (3, 2), "{found:?}");
+    }
+
+    #[test]
+    fn a_name_never_means_another_cluster_or_an_older_backup_by_accident() {
+        let (first, second) = (backup('a', (1, "a"), 1, &[]), backup('b', (1, "a"), 2, &[]));
+        let all = [first.clone(), second.clone()];
+        assert!(chosen(&all, &["a"], &[], Several::Newest).unwrap_err().contains("several volumes"));
+        assert_eq!(chosen(&all, &[&second.0.to_string()], &[], Several::Newest), Ok(vec![(1, 2)]));
+        let reused = [first.clone(), backup('a', (2, "a"), 2, &[])];
+        assert_eq!(chosen(&reused, &["a"], &["vm"], Several::Newest), Ok(vec![(2, 2)]));
+        let all = [first, (backup('a', (1, "a"), 3, &[]).0, Err("object x is damaged".to_owned()))];
+        assert!(chosen(&all, &["a"], &[], Several::Newest).unwrap_err().starts_with("object x is damaged; "));
+    }
+}

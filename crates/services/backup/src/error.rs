@@ -1,0 +1,46 @@
+//! Errors of this crate, by what a job does about them. Callers get them as [`cairn_admin::Error`].
+
+pub(crate) type Result<T, E = Error> = std::result::Result<T, E>;
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Error {
+    /// The target is down or full. Its jobs wait.
+    #[error("{0}")]
+    Unreachable(String),
+    /// This host lacks the secret of a key. The job waits for that, or for another agent.
+    #[error("{0}")]
+    NoKey(String),
+    /// An object is missing, or is not what was written.
+    #[error("{0}")]
+    Damaged(String),
+    /// The cluster or the target refused.
+    #[error("{0}")]
+    Other(#[from] cairn_admin::Error),
+}
+
+impl Error {
+    pub fn refused(text: impl Into<String>) -> Self {
+        cairn_admin::Error::Refused(text.into()).into()
+    }
+}
+
+impl From<cairn_service::Error> for Error {
+    fn from(error: cairn_service::Error) -> Self {
+        Self::Other(error.into())
+    }
+}
+
+impl From<cairn_export::Error> for Error {
+    fn from(error: cairn_export::Error) -> Self {
+        Self::Other(error.into())
+    }
+}
+
+impl From<Error> for cairn_admin::Error {
+    fn from(error: Error) -> Self {
+        match error {
+            Error::Other(error) => error,
+            other => Self::Refused(other.to_string()),
+        }
+    }
+}

@@ -1,0 +1,182 @@
+//! The index of a backup: a root that names pages, and pages that name the objects with the blocks of each segment.
+
+use super::{Blocks, PAGE_SPAN, SEGMENT_SIZE};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// Objects that hold blocks of one segment, and so the requests that its restore takes.
+const PARTS_MAX: usize = 8;
+/// An object of which at most one block in this many is still needed has those blocks sent again.
+const SPARSE_RATIO: usize = 8;
+const SEGMENTS_PER_PAGE: u64 = PAGE_SPAN / SEGMENT_SIZE;
+const PAGE_ENTRY_WORDS: usize = 12;
+const ROOT_ENTRY_WORDS: usize = 5;
+
+/// Names an object of the same volume, and says what it must contain.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Reference {
+    /// The time of the backup that wrote it.
+    pub time_ns: u64,
+    /// Its number within that backup.
+    pub number: u64,
+    /// CRC-64/NVME of its bytes as they are stored.
+    pub checksum: u64,
+}
+
+/// An object with blocks of one segment.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Part {
+    pub object: Reference,
+    /// The blocks that the object holds, one after the other.
+    pub stored: Blocks,
+    /// Those of them that belong to this backup.
+    pub live: Blocks,
+}
+
+/// How a segment differs from the base.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Change {
+    pub written: Blocks,
+    pub zeroed: Blocks,
+}
+
+impl Change {
+    /// Takes the changed blocks out of the parts of a segment, and returns the blocks to send.
+    pub fn apply(self, parts: &mut Vec<Part>) -> Blocks {
+        let mut send = self.written;
+        parts.retain_mut(|part| {
+            part.live = part.live.without(self.written.union(self.zeroed));
+            let is_kept = part.live.count() * SPARSE_RATIO > part.stored.count();
+            if !is_kept {
+                send = send.union(part.live);
+            }
+            is_kept
+        });
+        if parts.len() >= PARTS_MAX && !send.is_empty() {
+            parts.sort_by_key(|part| std::cmp::Reverse(part.live.count()));
+            send = parts.drain(PARTS_MAX - 1..).fold(send, |send, part| send.union(part.live));
+        }
+        send
+    }
+}
+
+/// The parts of each segment of one gibibyte of a volume. Blocks that no part has are zeros.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Page(pub(crate) BTreeMap<u64, Vec<Part>>);
+
+impl Page {
+    pub(crate) const SIZE_MAX: usize = SEGMENTS_PER_PAGE as usize * PARTS_MAX * PAGE_ENTRY_WORDS * 8;
+
+    pub(crate) fn parts(&self) -> impl Iterator<Item = &Part> {
+        self.0.values().flatten()
+    }
+
+    /// Its bytes, before compression.
+    pub fn encode(&self) -> Vec<u8> {
+        let entry = |segment: u64, Part { object, stored, live }: &Part| {
+            [[segment, object.time_ns, object.number, object.checksum], stored.0, live.0].concat()
+        };
+        to_bytes(self.0.iter().flat_map(|(segment, parts)| parts.iter().flat_map(move |part| entry(*segment, part))))
+    }
+
+    /// Reads the page with this number.
+    pub fn decode(number: u64, bytes: &[u8]) -> Option<Self> {
+        let mut page = Self::default();
+        for [segment, time_ns, object, checksum, maps @ ..] in entries::<PAGE_ENTRY_WORDS>(bytes)? {
+            let (stored, live) = (Blocks(*maps.first_chunk()?), Blocks(*maps.last_chunk()?));
+            let parts = page.0.entry(segment).or_default();
+            let is_sound = segment / SEGMENTS_PER_PAGE == number
+                && parts.len() < PARTS_MAX
+                && live.without(stored).is_empty()
+                && parts.iter().all(|other| live.without(other.live) == live);
+            is_sound.then_some(())?;
+            parts.push(Part { object: Reference { time_ns, number: object, checksum }, stored, live });
+        }
+        Some(page)
+    }
+}
+
+/// The pages that have any data, each with its number of live blocks.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Root(pub(crate) BTreeMap<u64, (Reference, u64)>);
+
+impl Root {
+    /// Enough for 1.5 PiB of data.
+    pub(crate) const SIZE_MAX: usize = 60 << 20;
+
+    /// Bytes of the volume that are not zeros.
+    pub(crate) fn data_size(&self) -> u64 {
+        self.0.values().map(|(_, blocks)| blocks * cairn_types::BLOCK_SIZE_U64).sum()
+    }
+
+    /// Its bytes, before compression.
+    pub fn encode(&self) -> Vec<u8> {
+        to_bytes(self.0.iter().flat_map(|(page, (it, blocks))| [*page, it.time_ns, it.number, it.checksum, *blocks]))
+    }
+
+    /// The inverse of [`Root::encode`].
+    pub fn decode(bytes: &[u8]) -> Option<Self> {
+        let mut root = Self::default();
+        for [page, time_ns, number, checksum, blocks] in entries::<ROOT_ENTRY_WORDS>(bytes)? {
+            let is_sound = page < u64::MAX / PAGE_SPAN
+                && blocks <= PAGE_SPAN / cairn_types::BLOCK_SIZE_U64
+                && root.0.insert(page, (Reference { time_ns, number, checksum }, blocks)).is_none();
+            is_sound.then_some(())?;
+        }
+        Some(root)
+    }
+}
+
+fn to_bytes(words: impl Iterator<Item = u64>) -> Vec<u8> {
+    words.flat_map(u64::to_le_bytes).collect()
+}
+
+fn entries<const WORDS: usize>(bytes: &[u8]) -> Option<impl Iterator<Item = [u64; WORDS]>> {
+    let (words, _) = bytes.as_chunks::<8>();
+    let entries = words.as_chunks::<WORDS>().0.iter().map(|entry| entry.map(u64::from_le_bytes));
+    bytes.len().is_multiple_of(WORDS * 8).then_some(entries)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Changes one segment at random, and compares each block with a model that holds the step which wrote it.
+    #[test]
+    fn a_segment_keeps_its_content_in_few_parts_that_are_never_nearly_dead() {
+        let (mut model, mut objects, mut parts) = ([None; 256], Vec::new(), Vec::<Part>::new());
+        for step in 0..2000_u64 {
+            let [start, len, kind, ..] = cairn_stdx::checksum::crc64(&step.to_le_bytes()).to_le_bytes();
+            let range = usize::from(start)..256.min(usize::from(start) + 1 + usize::from(len >> (kind % 8)));
+            let (mut change, is_zero) = (Change::default(), kind > 230);
+            if is_zero { &mut change.zeroed } else { &mut change.written }.insert(range.clone());
+            model[range].fill((!is_zero).then_some(step));
+            let send = change.apply(&mut parts);
+            if !send.is_empty() {
+                let object = Reference { time_ns: 0, number: objects.len() as u64, checksum: 0 };
+                objects.push(Vec::from_iter(send.runs().flatten().map(|block| model[block])));
+                parts.push(Part { object, stored: send, live: send });
+            }
+            let mut restored = [None; 256];
+            for (part, block) in parts.iter().flat_map(|part| part.live.runs().flatten().map(move |it| (part, it))) {
+                restored[block] = objects[part.object.number as usize][part.stored.rank(block)];
+            }
+            assert_eq!(restored, model, "step {step}");
+            assert!(parts.iter().all(|part| part.live.count() * SPARSE_RATIO > part.stored.count()));
+            let page = Page(BTreeMap::from_iter((!parts.is_empty()).then(|| (1030, parts.clone()))));
+            assert_eq!(Page::decode(1, &page.encode()), Some(page));
+        }
+    }
+
+    #[test]
+    fn a_page_that_is_out_of_place_or_ambiguous_is_refused() {
+        let blocks = Blocks([3, 0, 0, 0]);
+        let part = Part { object: Reference { time_ns: 1, number: 2, checksum: 3 }, stored: blocks, live: blocks };
+        let bytes = |parts: &[Part]| Page([(5, parts.to_vec())].into()).encode();
+        assert!(Page::decode(0, &bytes(&[part])).is_some());
+        assert_eq!(Page::decode(1, &bytes(&[part])), None);
+        assert_eq!(Page::decode(0, &bytes(&[part])[1..]), None);
+        assert_eq!(Page::decode(0, &bytes(&[part, part])), None);
+        assert_eq!(Page::decode(0, &bytes(&[Part { live: Blocks([7, 0, 0, 0]), ..part }])), None);
+    }
+}

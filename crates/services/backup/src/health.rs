@@ -1,0 +1,134 @@
+//! How the backups of each volume have gone, for alerts and metrics.
+
+use crate::scheduler;
+use crate::tasks::Task;
+use cairn_admin::Result;
+use cairn_admin::backup_jobs::{self, BackupJob, Kind, PROGRESS, Progress, State};
+use cairn_env_real::clock::wall_ns;
+use cairn_service::{Batch, Record, Store};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+const OUTCOMES: &str = "backup/outcomes/";
+const SECOND_NS: u64 = 1_000_000_000;
+/// How long a job without a schedule may wait for its target.
+const WAIT_MAX_NS: u64 = 3600 * SECOND_NS;
+/// How long a failure is reported if nothing succeeds after it.
+const FAILURE_AGE_MAX_NS: u64 = 7 * 86_400 * SECOND_NS;
+
+/// The last results of one kind of job, for one volume and one target.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Outcome {
+    /// The kind of job.
+    pub kind: Kind,
+    /// Name of the target.
+    pub target: String,
+    /// Name of the volume.
+    pub volume: String,
+    /// When the last job that succeeded was queued, in nanoseconds since 1970.
+    pub success_ns: Option<u64>,
+    /// The same for the backups of each policy.
+    pub policies: BTreeMap<String, u64>,
+    /// When the last job failed and why, unless one has succeeded since.
+    pub failure: Option<(u64, String)>,
+}
+
+impl Record for Outcome {}
+
+/// What the alerts see of backups. It holds times, so it stays true while nothing is written.
+#[derive(Clone, Debug, Default)]
+pub struct Health {
+    /// When each expected backup is overdue, and what to say then.
+    pub deadlines: Vec<(u64, String)>,
+    /// Until when each failure is reported, and what to say.
+    pub failures: Vec<(u64, String)>,
+}
+
+pub(crate) fn key(series: &str, target: &str, kind: Kind) -> String {
+    format!("{OUTCOMES}{series}/{target}/{}", kind.name())
+}
+
+pub(crate) fn outcome_key(job: &BackupJob) -> String {
+    key(&job.series, &job.target, job.kind)
+}
+
+/// The outcomes of all volumes.
+pub async fn outcomes(store: &Store) -> Result<Vec<Outcome>> {
+    Ok(store.list(OUTCOMES).await?.into_iter().map(|it| it.value).collect())
+}
+
+/// Adds the outcome of a job that has ended to a batch.
+pub(crate) async fn record(store: &Store, batch: Batch, job: &BackupJob) -> Result<Batch> {
+    let (key, target, volume) = (outcome_key(job), job.target.clone(), job.volume.clone());
+    let old = store.get::<Outcome>(&key).await?.map(|it| (it.value.success_ns, it.value.policies));
+    let (success_ns, policies) = old.unwrap_or_default();
+    let mut outcome = Outcome { kind: job.kind, target, volume, success_ns, policies, failure: None };
+    match (&job.state, job.kind) {
+        (State::Done(_), Kind::Backup) => {
+            outcome.success_ns = Some(job.created_ns);
+            if let Ok(Task::Save(task)) = Task::of(job) {
+                outcome.policies.extend(task.policy.map(|policy| (policy, job.created_ns)));
+            }
+        }
+        (State::Done(_), Kind::Verify | Kind::Prune) => return Ok(batch.delete(key)),
+        (State::Failed(error), Kind::Backup | Kind::Verify | Kind::Prune) => {
+            outcome.failure = Some((wall_ns(), error.clone()));
+        }
+        _ => return Ok(batch),
+    }
+    Ok(batch.put(key, &outcome))
+}
+
+/// When a job last found damage in a series. No earlier backup is used as a base.
+#[derive(Serialize, Deserialize)]
+struct Damage {
+    found_ns: u64,
+}
+
+impl Record for Damage {}
+
+fn damage_key(job: &BackupJob) -> String {
+    format!("backup-log/damage/{}/{}", job.series, job.target)
+}
+
+pub(crate) fn record_damage(batch: Batch, job: &BackupJob) -> Batch {
+    batch.put(damage_key(job), &Damage { found_ns: wall_ns() })
+}
+
+/// The time up to which the backups of a job's series may share a damaged object.
+pub(crate) async fn damaged_until(store: &Store, job: &BackupJob) -> Result<u64> {
+    Ok(store.get::<Damage>(&damage_key(job)).await?.map_or(0, |it| it.value.found_ns))
+}
+
+pub(crate) async fn forget(store: &Store, target: &str) -> Result<()> {
+    for outcome in store.list::<Outcome>(OUTCOMES).await?.iter().filter(|it| it.value.target == target) {
+        store.commit(Batch::new().delete(&outcome.key)).await?;
+    }
+    Ok(())
+}
+
+/// Reads the state of all backups.
+pub async fn read(store: &Store) -> Result<Health> {
+    let mut health = Health::default();
+    for Outcome { kind, target, volume, failure, .. } in outcomes(store).await? {
+        let describe =
+            |(time, why)| (time + FAILURE_AGE_MAX_NS, format!("{} of {volume} on {target}: {why}", kind.name()));
+        health.failures.extend(failure.map(describe));
+    }
+    for (schedule, status) in scheduler::schedules(store).await? {
+        let name = schedule.describe();
+        let late_ns = schedule.late_ns(status.value.checked_ns + schedule.period_seconds() * SECOND_NS);
+        health.deadlines.push((late_ns, format!("{name} has not run; is an agent running?")));
+        health.failures.extend(status.value.error.map(|why| (u64::MAX, format!("{name}: {why}"))));
+    }
+    let queue = backup_jobs::queued(store).await?;
+    let progress = if queue.is_empty() { Vec::new() } else { store.list::<Progress>(PROGRESS).await? };
+    for job in queue.into_iter().map(|it| it.value).filter(|job| job.kind == Kind::Backup) {
+        let key = format!("{PROGRESS}{}", job.id);
+        let error = progress.iter().find(|it| it.key == key).and_then(|it| it.value.error.as_deref());
+        let late_ns = job.late_ns.or(error.map(|_| job.created_ns + WAIT_MAX_NS));
+        let text = format!("{} (job {}): {}", job.subject, job.id, error.unwrap_or("it has not finished"));
+        health.deadlines.extend(late_ns.map(|late_ns| (late_ns, text)));
+    }
+    Ok(health)
+}

@@ -1,0 +1,43 @@
+//! Backups of volumes and of the metadata to S3 buckets and directories. Guide: `docs/guide/backups.md`. Format:
+//! `docs/formats/backup.md`.
+//!
+//! A backup is a manifest and a tree of immutable objects, most of which it shares with earlier backups of its volume.
+//! The manifest is written last and deleted first. A cluster writes only below its own id.
+//!
+//! Start at [`requests`], which queues jobs; [`run`] is the part of an agent that does them.
+
+pub mod catalog;
+mod error;
+pub mod format;
+pub mod health;
+mod keys;
+pub mod metadata;
+mod objects;
+pub mod policies;
+mod repository;
+pub mod requests;
+mod scheduler;
+mod storage;
+pub mod targets;
+mod tasks;
+mod tree;
+mod worker;
+
+pub use scheduler::BackupPolicyStatus;
+
+pub(crate) use error::{Error, Result};
+
+/// The prefix of the keys that alerts depend on.
+pub const PREFIX: &str = "backup/";
+
+/// Schedules and runs backup jobs for as long as it is polled. A cluster without backups causes it no work.
+pub async fn run(local: cairn_admin::Local) -> std::convert::Infallible {
+    tokio::select! {
+        never = Box::pin(scheduler::run(&local)) => never,
+        never = Box::pin(worker::run(&local)) => never,
+    }
+}
+
+fn store(local: &cairn_admin::Local) -> cairn_service::Store {
+    cairn_service::Handle::attach(&local.client, &local.cluster).store()
+}

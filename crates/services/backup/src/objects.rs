@@ -1,0 +1,136 @@
+//! The objects of one series: compressed, encrypted, checksummed, and moved within a bandwidth limit.
+
+use crate::format::{Page, Part, Reference, Root, SEGMENT_SIZE, Series};
+use crate::storage::Storage;
+use crate::{Error, Result};
+use cairn_export::keys::MasterKey;
+use cairn_stdx::checksum::crc64;
+use cairn_types::BLOCK_SIZE;
+use std::cell::Cell;
+use std::time::Duration;
+use tokio::time::Instant;
+
+const COMPRESSION_LEVEL: i32 = 1;
+/// Objects in one directory: 2 to this power.
+pub(crate) const GROUP_BITS: u32 = 12;
+
+/// Both count toward the bandwidth limit, but the index does not queue behind the data.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Class {
+    Data,
+    Index,
+}
+
+/// Reads and writes the objects of a series with one key.
+pub(crate) struct Objects {
+    storage: Storage,
+    series: Series,
+    key: Option<MasterKey>,
+    /// Bytes per second; 0 for no limit.
+    bandwidth_limit: u64,
+    /// When the bytes so far have had their time.
+    paid: Cell<Instant>,
+}
+
+/// The prefix of the objects of a series.
+pub(crate) fn directory(series: &Series) -> String {
+    format!("objects/{}", series.directory())
+}
+
+impl Objects {
+    pub fn new(storage: &Storage, series: &Series, key: Option<MasterKey>, bandwidth_limit: u64) -> Self {
+        Self { storage: storage.clone(), series: series.clone(), key, bandwidth_limit, paid: Cell::new(Instant::now()) }
+    }
+
+    fn name(&self, time_ns: u64, number: u64) -> String {
+        format!("{}{}/{:x}/{number:x}", directory(&self.series), cairn_policy::stamp(time_ns), number >> GROUP_BITS)
+    }
+
+    async fn pace(&self, size: usize, class: Class) {
+        if self.bandwidth_limit > 0 {
+            let time = Duration::from_secs_f64(size as f64 / self.bandwidth_limit as f64);
+            self.paid.set(self.paid.get().max(Instant::now()) + time);
+            if class == Class::Data {
+                tokio::time::sleep_until(self.paid.get()).await;
+            }
+        }
+    }
+
+    /// Writes an object, and returns its stored size too.
+    pub async fn put(&self, time_ns: u64, number: u64, class: Class, plain: Vec<u8>) -> Result<(Reference, u64)> {
+        let (name, key) = (self.name(time_ns, number), self.key.clone());
+        let context = name.clone();
+        let (bytes, checksum) = blocking::unblock(move || {
+            let packed = compress(&plain).map_err(|error| Error::refused(format!("compress an object: {error}")))?;
+            let sealed = key.map(|key| key.seal(context.as_bytes(), &packed, cairn_env_real::random_bytes()));
+            let bytes = sealed.unwrap_or(packed);
+            let checksum = crc64(&bytes);
+            Ok::<_, Error>((bytes, checksum))
+        })
+        .await?;
+        let size = bytes.len();
+        self.pace(size, class).await;
+        self.storage.put(name, bytes).await?;
+        Ok((Reference { time_ns, number, checksum }, size as u64))
+    }
+
+    async fn get<T: Send + 'static>(
+        &self,
+        object: Reference,
+        (class, size_max): (Class, usize),
+        decode: impl FnOnce(Vec<u8>) -> Option<T> + Send + 'static,
+    ) -> Result<T> {
+        let (name, key) = (self.name(object.time_ns, object.number), self.key.clone());
+        // What does not compress grows a little.
+        let bytes = self.storage.get(name.clone(), (size_max + size_max / 64 + 1024) as u64).await?;
+        let bytes = bytes.ok_or_else(|| Error::Damaged(format!("object {name} is missing")))?;
+        self.pace(bytes.len(), class).await;
+        blocking::unblock(move || {
+            let damaged = |why: &str| Error::Damaged(format!("object {name} is damaged: {why}"));
+            if crc64(&bytes) != object.checksum {
+                return Err(damaged("its checksum is wrong"));
+            }
+            let packed = match key {
+                Some(key) => key.unseal(name.as_bytes(), &bytes).ok_or_else(|| damaged("it does not decrypt"))?,
+                None => bytes,
+            };
+            let plain = zstd::bulk::decompress(&packed, size_max).map_err(|error| damaged(&error.to_string()))?;
+            decode(plain).ok_or_else(|| damaged("its content is not what the index says"))
+        })
+        .await
+    }
+
+    pub async fn delete(&self, object: Reference) -> Result<()> {
+        self.storage.delete(self.name(object.time_ns, object.number)).await
+    }
+
+    pub async fn root(&self, object: Reference) -> Result<Root> {
+        self.get(object, (Class::Index, Root::SIZE_MAX), |bytes| Root::decode(&bytes)).await
+    }
+
+    pub async fn page(&self, number: u64, object: Reference) -> Result<Page> {
+        self.get(object, (Class::Index, Page::SIZE_MAX), move |bytes| Page::decode(number, &bytes)).await
+    }
+
+    /// The live runs of a part, each with its offset in the volume.
+    pub async fn data(&self, segment: u64, Part { object, stored, live }: Part) -> Result<Vec<(u64, Vec<u8>)>> {
+        let (start, size) = (segment * SEGMENT_SIZE, stored.count() * BLOCK_SIZE);
+        let cut = move |bytes: Vec<u8>| {
+            let run = |run: std::ops::Range<usize>| {
+                let content = &bytes[stored.rank(run.start) * BLOCK_SIZE..][..run.len() * BLOCK_SIZE];
+                (start + (run.start * BLOCK_SIZE) as u64, content.to_vec())
+            };
+            (bytes.len() == size).then(|| live.runs().map(run).collect())
+        };
+        self.get(object, (Class::Data, size), cut).await.map_err(|error| match error {
+            Error::Damaged(why) => Error::Damaged(format!("{why} (data of the MiB at byte {start})")),
+            other => other,
+        })
+    }
+}
+
+fn compress(plain: &[u8]) -> std::io::Result<Vec<u8>> {
+    let mut compressor = zstd::bulk::Compressor::new(COMPRESSION_LEVEL)?;
+    compressor.include_checksum(true)?;
+    compressor.compress(plain)
+}

@@ -1,0 +1,74 @@
+//! The manifests of a target.
+
+use crate::format::{BackupId, Manifest, Series, VERSION};
+use crate::storage::{Depth, MARKER, REQUESTS_MAX, Storage};
+use crate::targets::BackupTarget;
+use crate::{Error, Result};
+use futures::{StreamExt, TryStreamExt};
+
+const MANIFESTS: &str = "backups/";
+
+/// A backup as a listing finds it: its manifest, or what is wrong with that.
+pub(crate) type Listed = (BackupId, Result<Manifest, String>);
+
+/// The backups of all clusters on one target.
+#[derive(Clone)]
+pub(crate) struct Repository {
+    pub storage: Storage,
+}
+
+impl Repository {
+    /// `target` has its secret key.
+    pub fn new(target: &BackupTarget) -> Result<Self> {
+        Ok(Self { storage: Storage::new(target)? })
+    }
+
+    /// Marks a new target. One that is marked is only read, so that keys without the right to write can restore.
+    pub async fn prepare(&self) -> Result<()> {
+        if self.storage.get(MARKER.to_owned(), Manifest::SIZE_MAX).await?.is_none() {
+            self.storage.put(MARKER.to_owned(), format!("{{\"version\":{VERSION}}}\n").into_bytes()).await?;
+        }
+        self.storage.list(MANIFESTS.to_owned(), Depth::Children).await.map(drop)
+    }
+
+    /// The backups of one series or of all, oldest first.
+    pub async fn ids(&self, series: Option<&Series>) -> Result<Vec<BackupId>> {
+        let directory = series.map(Series::directory).unwrap_or_default();
+        let names = self.storage.list(format!("{MANIFESTS}{directory}"), Depth::All).await?;
+        let mut ids = Vec::from_iter(names.iter().filter_map(|name| BackupId::of_path(&format!("{directory}{name}"))));
+        ids.sort();
+        Ok(ids)
+    }
+
+    pub async fn find(&self, id: &BackupId) -> Result<Option<Manifest>> {
+        let key = format!("{MANIFESTS}{}", id.path());
+        let Some(bytes) = self.storage.get(key.clone(), Manifest::SIZE_MAX).await? else { return Ok(None) };
+        match Manifest::decode(&bytes) {
+            Ok(manifest) if manifest.id == *id => Ok(Some(manifest)),
+            Ok(_) => Err(Error::Damaged(format!("object {key} is the manifest of another backup"))),
+            Err(why) => Err(Error::Damaged(format!("object {key} {why}"))),
+        }
+    }
+
+    pub async fn manifest(&self, id: &BackupId) -> Result<Manifest> {
+        self.find(id).await?.ok_or_else(|| cairn_admin::Error::NotFound(format!("backup {id} was deleted")).into())
+    }
+
+    /// The manifests of these backups, in their order, without those that were deleted meanwhile.
+    pub async fn read(&self, ids: Vec<BackupId>) -> Result<Vec<Listed>> {
+        let read = async |id: BackupId| match self.find(&id).await {
+            Err(Error::Damaged(why)) => Ok(Some((id, Err(why)))),
+            found => Ok::<_, Error>(found?.map(|manifest| (id, Ok(manifest)))),
+        };
+        let all: Vec<_> = futures::stream::iter(ids).map(&read).buffered(REQUESTS_MAX).try_collect().await?;
+        Ok(all.into_iter().flatten().collect())
+    }
+
+    pub async fn publish(&self, manifest: &Manifest) -> Result<()> {
+        self.storage.put(format!("{MANIFESTS}{}", manifest.id.path()), manifest.encode()).await
+    }
+
+    pub async fn retract(&self, id: &BackupId) -> Result<()> {
+        self.storage.delete(format!("{MANIFESTS}{}", id.path())).await
+    }
+}

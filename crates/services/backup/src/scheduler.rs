@@ -1,0 +1,217 @@
+//! Queues the backups of policies, and those of the metadata, when they are due.
+//!
+//! Every agent looks at the clock. The one that first writes the status of a schedule does its run.
+
+use crate::format::Series;
+use crate::health::{self, Outcome};
+use crate::policies::{self, BackupPolicy, BackupPolicyInfo};
+use crate::requests::Order;
+use crate::targets::{self, BackupTarget};
+use cairn_admin::backup_jobs::{self, Kind};
+use cairn_admin::jobs::Job;
+use cairn_admin::{Local, Result};
+use cairn_env_real::clock::wall_ns;
+use cairn_policy::Policy;
+use cairn_service::{Batch, Handle, Record, Store, Stored};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::time::Duration;
+use utoipa::ToSchema;
+
+const PREFIX: &str = "backup/schedule/";
+const STATUSES: &str = "backup/schedule/status/";
+const TICK: Duration = Duration::from_secs(1);
+const SECOND_NS: u64 = 1_000_000_000;
+const RETRY_AFTER_NS: u64 = 60 * SECOND_NS;
+const METADATA_EVERY_SECONDS: u64 = 3600;
+/// A backup is overdue after one period, within these bounds.
+const GRACE_SECONDS: (u64, u64) = (30, 86_400);
+
+/// The last run of a backup policy. A run queues jobs, which have their own results.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct BackupPolicyStatus {
+    /// When it began, in nanoseconds since 1970. Absent until the policy has run with its present settings.
+    pub run_ns: Option<u64>,
+    /// The same, or else when the policy was changed.
+    pub checked_ns: u64,
+    /// The run has not ended.
+    pub running: bool,
+    /// Number of volumes to which the policy applied.
+    pub volumes: u64,
+    /// Why a volume got no job.
+    pub error: Option<String>,
+}
+
+impl Record for BackupPolicyStatus {}
+
+pub(crate) fn policy_key(policy: &str) -> String {
+    format!("{STATUSES}policy/{policy}")
+}
+
+pub(crate) fn metadata_key(target: &str) -> String {
+    format!("{STATUSES}metadata/{target}")
+}
+
+/// Adds to a batch that a schedule is new, or is gone.
+pub(crate) fn reset(batch: Batch, key: &str, exists: bool) -> Batch {
+    if exists {
+        batch.put(key, &BackupPolicyStatus { checked_ns: wall_ns(), ..Default::default() })
+    } else {
+        batch.delete(key)
+    }
+}
+
+pub(crate) enum Schedule {
+    Policy(BackupPolicy),
+    Metadata(BackupTarget),
+}
+
+impl Schedule {
+    fn timing(&self) -> Policy {
+        match self {
+            Self::Policy(policy) => policy.schedule(),
+            Self::Metadata(_) => Policy { every_seconds: Some(METADATA_EVERY_SECONDS), ..Policy::default() },
+        }
+    }
+
+    pub fn period_seconds(&self) -> u64 {
+        self.timing().period_seconds()
+    }
+
+    pub fn late_ns(&self, due_ns: u64) -> u64 {
+        late_ns(self.period_seconds(), due_ns)
+    }
+
+    pub fn describe(&self) -> String {
+        match self {
+            Self::Policy(policy) => format!("policy {}", policy.name),
+            Self::Metadata(target) => format!("the backup of the metadata to {}", target.name),
+        }
+    }
+
+    fn is_due(&self, status: &BackupPolicyStatus, now_ns: u64) -> bool {
+        let Some(run_ns) = status.run_ns else { return true };
+        // An agent whose clock is a little behind must not run it again, but a clock that was wrong must not stop it.
+        let is_retried =
+            status.running || status.error.is_some() || run_ns > now_ns + self.period_seconds() * SECOND_NS;
+        let timing = self.timing();
+        timing.period_of(now_ns) > timing.period_of(run_ns) || (is_retried && now_ns.abs_diff(run_ns) > RETRY_AFTER_NS)
+    }
+}
+
+fn late_ns(period_seconds: u64, due_ns: u64) -> u64 {
+    due_ns + period_seconds.clamp(GRACE_SECONDS.0, GRACE_SECONDS.1) * SECOND_NS
+}
+
+/// The policies and the targets that take the metadata, each with its status.
+pub(crate) async fn schedules(store: &Store) -> Result<Vec<(Schedule, Stored<BackupPolicyStatus>)>> {
+    let statuses = store.list::<BackupPolicyStatus>(STATUSES).await?;
+    if statuses.is_empty() {
+        return Ok(Vec::new());
+    }
+    let of_policy = |BackupPolicyInfo { policy, .. }| (policy_key(&policy.name), Schedule::Policy(policy));
+    let of_target = |target: BackupTarget| (metadata_key(&target.name), Schedule::Metadata(target));
+    let all = policies::list(store).await?.into_iter().map(of_policy);
+    let all = all.chain(targets::list(store).await?.into_iter().map(of_target));
+    Ok(all.filter_map(|(key, it)| Some((it, statuses.iter().find(|status| status.key == key)?.clone()))).collect())
+}
+
+pub(crate) async fn run(local: &Local) -> Infallible {
+    loop {
+        let Err(error) = follow(local).await;
+        tracing::debug!("could not schedule the backups: {error}");
+        tokio::time::sleep(TICK).await;
+    }
+}
+
+async fn follow(local: &Local) -> Result<Infallible> {
+    let handle = Handle::attach(&local.client, &local.cluster);
+    let (mut changes, store) = (handle.subscribe_keys(&[PREFIX]).await?, handle.store());
+    loop {
+        let all = schedules(&store).await?;
+        let due = async {
+            loop {
+                if let Some(due) = all.iter().find(|(schedule, status)| schedule.is_due(&status.value, wall_ns())) {
+                    break due;
+                }
+                tokio::time::sleep(TICK).await;
+            }
+        };
+        tokio::select! {
+            changed = changes.key_changed(PREFIX) => changed?,
+            (schedule, status) = due, if !all.is_empty() => match run_once(local, &store, schedule, status).await {
+                // Another agent came first, or the policy was changed.
+                Err(cairn_admin::Error::Service(cairn_service::Error::Conflict { .. })) => {}
+                outcome => outcome?,
+            },
+        }
+    }
+}
+
+async fn run_once(local: &Local, store: &Store, schedule: &Schedule, old: &Stored<BackupPolicyStatus>) -> Result<()> {
+    let (key, now) = (&old.key, wall_ns());
+    let status = BackupPolicyStatus { run_ns: Some(now), checked_ns: now, running: true, ..old.value.clone() };
+    let revision = store.commit(Batch::new().expect(key, old.revision).put(key, &status)).await?;
+    let run = match schedule {
+        Schedule::Policy(policy) => run_policy(local, policy, false).await,
+        Schedule::Metadata(target) => run_metadata(local, store, target).await.map(|()| Run::default()),
+    };
+    let Run { volumes, error, .. } =
+        run.unwrap_or_else(|error| Run { error: Some(error.to_string()), ..Run::default() });
+    let status = BackupPolicyStatus { running: false, volumes, error, ..status };
+    store.commit(Batch::new().expect(key, revision).put(key, &status)).await?;
+    Ok(())
+}
+
+/// What a run has queued, and its first failure.
+#[derive(Default)]
+pub(crate) struct Run {
+    pub jobs: Vec<Job>,
+    volumes: u64,
+    pub error: Option<String>,
+}
+
+/// The series that have an unfinished backup to a target, made for `policy`. They get no other, so that nothing piles
+/// up while the target is down.
+async fn pending(store: &Store, target: &str, policy: Option<&str>) -> Result<BTreeSet<String>> {
+    let jobs = backup_jobs::queued(store).await?.into_iter().map(|it| it.value);
+    let is_same = |job: &backup_jobs::BackupJob| match crate::tasks::Task::of(job) {
+        Ok(crate::tasks::Task::Save(task)) => task.policy.as_deref() == policy,
+        _ => job.kind == Kind::Backup,
+    };
+    Ok(jobs.filter(|job| job.target == target && is_same(job)).map(|job| job.series).collect())
+}
+
+async fn run_metadata(local: &Local, store: &Store, target: &BackupTarget) -> Result<()> {
+    if !pending(store, &target.name, None).await?.contains(&Series::METADATA.to_string()) {
+        let late_ns = Some(late_ns(METADATA_EVERY_SECONDS, wall_ns()));
+        Order { late_ns, ..Order::new(target) }.submit_metadata(local).await?;
+    }
+    Ok(())
+}
+
+/// Queues a backup of each volume of a policy. Without `force`, one that has a backup of this period gets none.
+pub(crate) async fn run_policy(local: &Local, policy: &BackupPolicy, force: bool) -> Result<Run> {
+    let (store, timing, now) = (crate::store(local), policy.schedule(), wall_ns());
+    let target = targets::get(&store, Some(&policy.target)).await?;
+    let late_ns = Some(late_ns(timing.period_seconds(), now));
+    let order = Order { policy: Some(&policy.name), late_ns, ..Order::new(&target) };
+    let (pending, mut run) = (pending(&store, &target.name, order.policy).await?, Run::default());
+    for group in cairn_policy::select(local, &timing).await? {
+        run.volumes += group.len() as u64;
+        let (series, mut is_due) = (Vec::from_iter(group.iter().map(|it| it.volume.0.to_string())), force);
+        for series in &series {
+            let last = store.get::<Outcome>(&health::key(series, &target.name, Kind::Backup)).await?;
+            let last = last.and_then(|it| it.value.policies.get(&policy.name).copied());
+            is_due |= last.is_none_or(|last| timing.period_of(last) != timing.period_of(now));
+        }
+        if is_due && !series.iter().any(|series| pending.contains(series)) {
+            match order.submit(local, &group, Vec::new()).await {
+                Ok(jobs) => run.jobs.extend(jobs),
+                Err(error) => drop(run.error.get_or_insert(format!("volume {}: {error}", group[0].name))),
+            }
+        }
+    }
+    Ok(run)
+}

@@ -1,0 +1,318 @@
+//! Targets: the buckets and directories that hold backups.
+
+use crate::repository::Repository;
+use crate::{health, policies, scheduler};
+use cairn_admin::settings::BANDWIDTH_MIN;
+use cairn_admin::{Error, Local, Result, backup_jobs, keys};
+use cairn_service::{Batch, Record, Store, Stored};
+use serde::{Deserialize, Serialize};
+use std::path::{Component, PathBuf};
+use utoipa::ToSchema;
+
+const TARGETS: &str = "backup/schedule/targets/";
+/// One of [`cairn_service::secrets::PREFIXES`].
+const CREDENTIALS: &str = "backup/credentials/";
+const NAME_SIZE_MAX: usize = 64;
+/// The names of objects, of at most 1,024 bytes, begin with it.
+const URL_SIZE_MAX: usize = 768;
+const CERTIFICATES_SIZE_MAX: usize = 512 << 10;
+
+/// A bucket or a directory for backups.
+#[derive(Clone, Default, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct BackupTarget {
+    /// Its name in this cluster.
+    pub name: String,
+    /// `s3://BUCKET[/PREFIX]` with an `endpoint`, `https://HOST/BUCKET[/PREFIX]`, or the absolute path of a directory.
+    #[schema(example = "s3://backups/site1")]
+    pub url: String,
+    /// The URL of the S3 service.
+    pub endpoint: Option<String>,
+    /// Its region. The default is `us-east-1`.
+    pub region: Option<String>,
+    /// Puts the bucket into the host name of requests, instead of their path.
+    #[serde(default)]
+    pub virtual_host: bool,
+    /// Certificates in PEM to trust in place of the public authorities.
+    pub ca_certificate: Option<String>,
+    /// The access key.
+    pub access_key: Option<String>,
+    /// The secret key. It is never returned, and a change without it keeps it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub secret_key: Option<String>,
+    /// The name of the key that encrypts new backups. Without one, only those of encrypted volumes are.
+    pub encryption_key: Option<String>,
+    /// Most bytes per second that backups send; 0 for no limit.
+    #[serde(default)]
+    pub bandwidth_limit: u64,
+    /// Sends a backup of the metadata every hour.
+    #[serde(default)]
+    pub metadata: bool,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Credentials {
+    secret_key: String,
+}
+
+impl Record for BackupTarget {}
+impl Record for Credentials {}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Location {
+    Directory(PathBuf),
+    /// The prefix is empty, or ends in a slash.
+    Bucket {
+        endpoint: String,
+        bucket: String,
+        prefix: String,
+    },
+}
+
+fn invalid<T>(text: &str) -> Result<T> {
+    Err(Error::Invalid(text.to_owned()))
+}
+
+/// Refuses a name that could not be part of a key or of the name of a snapshot.
+pub(crate) fn check_name(what: &str, name: &str) -> Result<()> {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
+    if name.len() > NAME_SIZE_MAX
+        || !name.starts_with(|c: char| c.is_ascii_alphanumeric())
+        || !name.chars().all(is_allowed)
+    {
+        return invalid(&format!(
+            "the name of a {what} has 1 to {NAME_SIZE_MAX} ASCII letters, digits and `._-`, and starts with a letter \
+             or digit"
+        ));
+    }
+    Ok(())
+}
+
+pub(crate) fn check_bandwidth(limit: u64) -> Result<()> {
+    match limit {
+        1..BANDWIDTH_MIN => invalid(&format!("a bandwidth limit is at least {BANDWIDTH_MIN} bytes per second, or 0")),
+        _ => Ok(()),
+    }
+}
+
+impl BackupTarget {
+    pub(crate) fn location(&self) -> Result<Location> {
+        let url = self.url.trim();
+        if url.len() > URL_SIZE_MAX || url.contains(char::is_control) {
+            return invalid(&format!("the URL of a target has at most {URL_SIZE_MAX} bytes and no control characters"));
+        }
+        let (scheme, rest) = url.split_once("://").map_or((String::new(), url), |(it, rest)| (it.to_lowercase(), rest));
+        let (endpoint, path) = match (scheme.as_str(), self.endpoint.as_deref().map(str::trim)) {
+            ("" | "file", _) => return self.directory(rest.into()),
+            ("s3", Some(endpoint)) => (endpoint.to_owned(), rest),
+            ("s3", None) => return invalid("name the S3 service too, as in the endpoint https://s3.example.com"),
+            ("http" | "https", None) => {
+                let (host, path) = rest.split_once('/').unwrap_or((rest, ""));
+                (format!("{scheme}://{host}"), path)
+            }
+            ("http" | "https", Some(_)) => return invalid("with an endpoint, the URL is s3://BUCKET[/PREFIX]"),
+            _ => return invalid("a target is s3://BUCKET[/PREFIX], https://HOST/BUCKET[/PREFIX] or a directory"),
+        };
+        if endpoint.contains(['@', '?', '#']) {
+            return invalid("the endpoint takes no credentials and no query; give the keys separately");
+        }
+        let mut words = path.split('/').filter(|word| !word.is_empty());
+        let is_allowed = |word: &str| {
+            !matches!(word, "." | "..") && word.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c))
+        };
+        let Some(bucket) = words.next().filter(|bucket| is_allowed(bucket) && words.clone().all(is_allowed)) else {
+            return invalid("the URL must name a bucket; it and the prefix have only ASCII letters, digits and `._-/`");
+        };
+        Ok(Location::Bucket { endpoint, bucket: bucket.to_owned(), prefix: words.map(|it| format!("{it}/")).collect() })
+    }
+
+    fn directory(&self, path: PathBuf) -> Result<Location> {
+        if !path.is_absolute() || path.components().any(|it| it == Component::ParentDir) {
+            return invalid("a target is s3://BUCKET[/PREFIX], https://HOST/BUCKET[/PREFIX] or an absolute path");
+        }
+        let of_s3 = [&self.endpoint, &self.region, &self.ca_certificate, &self.access_key, &self.secret_key];
+        if self.virtual_host || of_s3.iter().any(|it| it.is_some()) {
+            return invalid("a directory takes no endpoint, region or keys; a bucket is written s3://BUCKET");
+        }
+        Ok(Location::Directory(path))
+    }
+
+    fn check(&self) -> Result<()> {
+        check_name("target", &self.name)?;
+        check_bandwidth(self.bandwidth_limit)?;
+        for (what, text) in [("region", &self.region), ("access key", &self.access_key), ("secret", &self.secret_key)] {
+            let is_odd = |c: char| c.is_whitespace() || c.is_control();
+            if text.as_ref().is_some_and(|it| it.is_empty() || it.len() > URL_SIZE_MAX || it.contains(is_odd)) {
+                return invalid(&format!("the {what} has 1 to {URL_SIZE_MAX} bytes and no spaces"));
+            }
+        }
+        if self.ca_certificate.as_ref().is_some_and(|pem| pem.len() > CERTIFICATES_SIZE_MAX) {
+            return invalid(&format!("the CA certificates have at most {CERTIFICATES_SIZE_MAX} bytes"));
+        }
+        self.location().map(drop)
+    }
+}
+
+pub(crate) fn key(name: &str) -> String {
+    format!("{TARGETS}{name}")
+}
+
+/// All targets by name, without their secrets.
+pub async fn list(store: &Store) -> Result<Vec<BackupTarget>> {
+    Ok(store.list(TARGETS).await?.into_iter().map(|it| it.value).collect())
+}
+
+pub(crate) async fn stored(store: &Store, name: &str) -> Result<Stored<BackupTarget>> {
+    check_name("target", name)?;
+    let missing = || Error::NotFound(format!("there is no backup target `{name}`; see `cairn backup target list`"));
+    store.get(&key(name)).await?.ok_or_else(missing)
+}
+
+/// The target with this name, or else the only one, without its secret.
+pub async fn get(store: &Store, name: Option<&str>) -> Result<BackupTarget> {
+    if let Some(name) = name {
+        return Ok(stored(store, name).await?.value);
+    }
+    match &list(store).await?[..] {
+        [only] => Ok(only.clone()),
+        [] => Err(Error::NotFound("there is no backup target; add one with `cairn backup target add`".to_owned())),
+        all => {
+            let names = Vec::from_iter(all.iter().map(|it| it.name.as_str())).join(", ");
+            invalid(&format!("say which target is meant: {names}"))
+        }
+    }
+}
+
+async fn secret_key(store: &Store, name: &str) -> Result<Option<String>> {
+    Ok(store.get::<Credentials>(&format!("{CREDENTIALS}{name}")).await?.map(|it| it.value.secret_key))
+}
+
+pub(crate) async fn open(store: &Store, name: &str) -> crate::Result<Repository> {
+    let target = stored(store, name).await?.value;
+    let secret_key = match secret_key(store, name).await {
+        // The secrets of this cluster are wrapped with a key.
+        Err(Error::Service(error)) if matches!(error.mds(), Some(cairn_wire::mds::MdsError::Refused(_))) => {
+            return Err(crate::Error::NoKey(error.to_string()));
+        }
+        secret => secret?,
+    };
+    Repository::new(&BackupTarget { secret_key, ..target })
+}
+
+/// Adds a target, after it has been reached from this host.
+pub async fn add(local: &Local, target: BackupTarget) -> Result<BackupTarget> {
+    target.check()?;
+    if crate::store(local).get::<BackupTarget>(&key(&target.name)).await?.is_some() {
+        return Err(Error::Exists(format!("backup target `{}` exists already", target.name)));
+    }
+    write(local, target, None).await
+}
+
+/// Changes the settings of a target. It keeps its name.
+pub async fn update(local: &Local, name: &str, mut target: BackupTarget) -> Result<BackupTarget> {
+    let store = crate::store(local);
+    let old = stored(&store, name).await?;
+    if target.name != name {
+        return invalid("a target cannot be renamed; remove it and add it again, which keeps its backups");
+    }
+    if target.secret_key.is_none() && target.access_key.is_some() {
+        target.secret_key = secret_key(&store, name).await?;
+    }
+    target.check()?;
+    write(local, target, Some(old)).await
+}
+
+async fn write(local: &Local, mut target: BackupTarget, old: Option<Stored<BackupTarget>>) -> Result<BackupTarget> {
+    if let Some(key) = &mut target.encryption_key {
+        *key = keys::find(local, key).await?.name;
+    }
+    let repository = Repository::new(&target)?;
+    match &old {
+        // To mark it again would turn an empty mount point into a target.
+        Some(old) if old.value.location()? == target.location()? && target.access_key.is_none() => {}
+        _ => repository.prepare().await?,
+    }
+    let (name, credentials) = (target.name.clone(), format!("{CREDENTIALS}{}", target.name));
+    let mut batch = Batch::new().expect(key(&name), old.as_ref().map_or(0, |old| old.revision));
+    batch = match target.secret_key.take() {
+        Some(secret_key) => batch.put(credentials, &Credentials { secret_key }),
+        None => batch.delete(credentials),
+    };
+    if target.metadata != old.is_some_and(|old| old.value.metadata) {
+        batch = scheduler::reset(batch, &scheduler::metadata_key(&name), target.metadata);
+    }
+    crate::store(local).commit(batch.put(key(&name), &target)).await?;
+    Ok(target)
+}
+
+/// Stores the present wrapping of a key on the targets that have an earlier one. Returns what failed.
+pub async fn refresh_key(local: &Local, name: &str) -> Result<Vec<String>> {
+    let (store, id, mut failures) = (crate::store(local), keys::find(local, name).await?.id, Vec::new());
+    for target in list(&store).await? {
+        let refresh = async { crate::keys::refresh(local, &open(&store, &target.name).await?.storage, &id).await };
+        failures.extend(refresh.await.err().map(|error| format!("backup target {}: {error}", target.name)));
+    }
+    Ok(failures)
+}
+
+/// Forgets a target. Its backups stay on it. The snapshots that were kept for its next backups are deleted.
+pub async fn remove(local: &Local, name: &str) -> Result<()> {
+    let store = crate::store(local);
+    let old = stored(&store, name).await?;
+    if let Some(info) = policies::list(&store).await?.iter().find(|it| it.policy.target == name) {
+        return Err(Error::Refused(format!("backup policy {} uses the target; delete that first", info.policy.name)));
+    }
+    if let Some(job) = backup_jobs::queued(&store).await?.iter().find(|it| it.value.target == name) {
+        let id = job.value.id;
+        return Err(Error::Refused(format!("job {id} uses the target; wait for it, or run `cairn job cancel {id}`")));
+    }
+    let batch = Batch::new().expect(&old.key, old.revision).delete(old.key).delete(format!("{CREDENTIALS}{name}"));
+    store.commit(scheduler::reset(batch, &scheduler::metadata_key(name), false)).await?;
+    let tidy = async {
+        health::forget(&store, name).await?;
+        crate::tasks::save::delete_snapshots(local, None, name, |_| true).await
+    };
+    tidy.await.map_err(|error| Error::Partial(Box::new(error)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn location(url: &str, endpoint: Option<&str>) -> Result<Location> {
+        BackupTarget { url: url.into(), endpoint: endpoint.map(String::from), ..BackupTarget::default() }.location()
+    }
+
+    #[test]
+    fn each_way_to_write_a_place_names_the_same_one() {
+        let bucket = || Location::Bucket { endpoint: "https://h:9".into(), bucket: "b".into(), prefix: "x/y/".into() };
+        assert_eq!(location("s3://b/x/y", Some("https://h:9")).unwrap(), bucket());
+        assert_eq!(location(" HTTPS://h:9/b//x/y/ ", None).unwrap(), bucket());
+        for url in ["/mnt/a b", "file:///mnt/a b/"] {
+            assert_eq!(location(url, None).unwrap(), Location::Directory("/mnt/a b".into()));
+        }
+    }
+
+    #[test]
+    fn a_place_that_is_unclear_is_refused_with_the_reason() {
+        for (url, endpoint, reason) in [
+            ("s3://b", None, "name the S3 service"),
+            ("s3://b/../c", Some("https://h"), "only ASCII"),
+            ("https://h", None, "must name a bucket"),
+            ("https://user:secret@h/b", None, "no credentials"),
+            ("bucket", None, "absolute path"),
+            ("/mnt/a", Some("https://h"), "takes no endpoint"),
+            ("nfs://h/a", None, "a target is"),
+        ] {
+            assert!(location(url, endpoint).unwrap_err().to_string().contains(reason), "{url}");
+        }
+    }
+
+    #[test]
+    fn a_stored_target_is_read_and_its_secret_is_among_those_that_are_wrapped() {
+        let stored = r#"{"name":"s","url":"s3://b","endpoint":"https://h","region":null,"virtual_host":false,
+            "ca_certificate":null,"access_key":"a","encryption_key":"main","bandwidth_limit":0,"metadata":true}"#;
+        serde_json::from_str::<BackupTarget>(stored).unwrap().check().unwrap();
+        assert!(cairn_service::secrets::PREFIXES.contains(&CREDENTIALS));
+    }
+}

@@ -1,0 +1,165 @@
+//! What jobs do. Each can be stopped at any point, and run again by any agent.
+
+pub(crate) mod prune;
+pub(crate) mod restore;
+pub(crate) mod save;
+mod verify;
+
+use crate::format::{BackupId, Series};
+use crate::repository::Repository;
+use crate::{Error, Result, metadata, targets};
+use cairn_admin::Local;
+use cairn_admin::backup_jobs::{self, BackupJob, Kind, PROGRESS, Progress, State};
+use cairn_service::{Batch, Store};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// The work of at most this long is repeated after a crash.
+const CHECKPOINT_EVERY: Duration = Duration::from_secs(2);
+
+/// The arguments of a job.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Task {
+    Save(save::Save),
+    Metadata { key: Option<String> },
+    Restore(restore::Restore),
+    Verify { backup: BackupId },
+    Prune { backups: Vec<BackupId> },
+}
+
+impl Task {
+    pub fn of(job: &BackupJob) -> Result<Self> {
+        Self::deserialize(&job.task).map_err(|error| Error::refused(format!("this release cannot run it: {error}")))
+    }
+}
+
+/// A job without a subject or a limit.
+pub(crate) fn job(local: &Local, target: &str, (series, volume): (&Series, &str), task: &Task) -> BackupJob {
+    BackupJob {
+        id: 0,
+        kind: match task {
+            Task::Save(_) | Task::Metadata { .. } => Kind::Backup,
+            Task::Restore(_) => Kind::Restore,
+            Task::Verify { .. } => Kind::Verify,
+            Task::Prune { .. } => Kind::Prune,
+        },
+        subject: String::new(),
+        target: target.to_owned(),
+        series: series.label(local),
+        volume: volume.to_owned(),
+        state: State::Queued,
+        created_ns: cairn_env_real::clock::wall_ns(),
+        late_ns: None,
+        bandwidth_limit: 0,
+        task: serde_json::to_value(task).expect("a task is JSON"),
+    }
+}
+
+/// The backups that unfinished jobs read, each with such a job.
+pub(crate) async fn backups_in_use(store: &Store, target: &str) -> cairn_admin::Result<BTreeMap<BackupId, u64>> {
+    let read = |job: BackupJob| match Task::of(&job).ok().filter(|_| job.target == target)? {
+        Task::Restore(restore::Restore { backup, .. }) | Task::Verify { backup } => Some((backup, job.id)),
+        _ => None,
+    };
+    Ok(backup_jobs::queued(store).await?.into_iter().filter_map(|it| read(it.value)).collect())
+}
+
+/// One agent's turn at a job.
+pub(crate) struct Attempt {
+    pub local: Local,
+    pub store: Store,
+    pub job: BackupJob,
+    /// The key and the revision of its claim.
+    pub claim: (String, u64),
+    pub progress: RefCell<Progress>,
+    saved: Cell<Instant>,
+}
+
+impl Attempt {
+    pub fn new(local: &Local, store: &Store, job: BackupJob, claim: (String, u64)) -> Self {
+        let (progress, saved) = (RefCell::default(), Cell::new(Instant::now()));
+        Self { local: local.clone(), store: store.clone(), job, claim, progress, saved }
+    }
+
+    /// A batch that commits only while this attempt has the claim.
+    pub fn batch(&self) -> Batch {
+        Batch::new().expect(&self.claim.0, self.claim.1)
+    }
+
+    pub fn progress_key(&self) -> String {
+        format!("{PROGRESS}{}", self.job.id)
+    }
+
+    pub async fn load(&self) -> Result<()> {
+        let stored = self.store.get::<Progress>(&self.progress_key()).await?;
+        self.progress.replace(stored.map(|it| it.value).unwrap_or_default());
+        Ok(())
+    }
+
+    pub fn checkpoint<T: DeserializeOwned>(&self) -> Option<T> {
+        T::deserialize(&self.progress.borrow().checkpoint).ok()
+    }
+
+    /// Bytes that were done at the last checkpoint.
+    pub fn done(&self) -> u64 {
+        self.progress.borrow().done
+    }
+
+    pub fn is_checkpoint_due(&self) -> bool {
+        self.saved.get().elapsed() >= CHECKPOINT_EVERY
+    }
+
+    pub async fn save(&self, (done, total): (u64, u64), checkpoint: &impl Serialize) -> Result<()> {
+        let checkpoint = serde_json::to_value(checkpoint).expect("a checkpoint is JSON");
+        let progress = Progress { done, total, error: None, checkpoint };
+        self.store.commit(self.batch().put(self.progress_key(), &progress)).await?;
+        self.progress.replace(progress);
+        self.saved.set(Instant::now());
+        Ok(())
+    }
+
+    pub async fn repository(&self) -> Result<Repository> {
+        targets::open(&self.store, &self.job.target).await
+    }
+
+    /// True for the backup of a volume that was deleted meanwhile. Nobody can make up for that one.
+    pub async fn is_volume_gone(&self) -> bool {
+        let Ok(Task::Save(task)) = Task::of(&self.job) else { return false };
+        let found = self.local.cluster.volume(&task.volume.to_string()).await;
+        found.is_err_and(|error| error.is_not_found())
+    }
+
+    /// The subject of a job that is done. That of a backup gains its id.
+    pub fn final_subject(&self) -> String {
+        let time_ns = self.progress.borrow().checkpoint["time_ns"].as_u64().filter(|_| self.job.kind == Kind::Backup);
+        match time_ns.zip(self.job.series.parse().ok()) {
+            Some((time, volume)) => format!("{} ({})", self.job.subject, Series::own(&self.local, volume).backup(time)),
+            None => self.job.subject.clone(),
+        }
+    }
+
+    /// Does the job from its last checkpoint on.
+    pub async fn run(&self) -> Result<()> {
+        match Task::of(&self.job)? {
+            Task::Save(task) => Box::pin(save::run(self, &task)).await,
+            Task::Metadata { key } => Box::pin(metadata::save(self, key)).await,
+            Task::Restore(task) => Box::pin(restore::run(self, &task)).await,
+            Task::Verify { backup } => Box::pin(verify::run(self, &backup)).await,
+            Task::Prune { backups } => Box::pin(prune::run(self, &backups)).await,
+        }
+    }
+
+    /// Removes what a job that will not finish has left.
+    pub async fn abandon(&self) -> Result<()> {
+        match Task::of(&self.job)? {
+            Task::Save(task) => Box::pin(save::abandon(self, &task)).await,
+            Task::Restore(_) => Box::pin(restore::abandon(self)).await,
+            Task::Metadata { .. } | Task::Verify { .. } | Task::Prune { .. } => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,176 @@
+//! Creates a volume from a backup. It has a temporary name, and no tags, until all of it is durable.
+
+use super::Attempt;
+use crate::format::{BackupId, Manifest, Part, SEGMENT_SIZE, VolumeSettings};
+use crate::objects::Objects;
+use crate::storage::REQUESTS_MAX;
+use crate::{Error, Result, keys, tree};
+use cairn_admin::Error::{Exists, Invalid};
+use cairn_admin::dependents::VM_TAG;
+use cairn_admin::{Local, inheritance, sectors, settings, templates, trash, volumes};
+use cairn_env::Buf;
+use cairn_env::block::BlockOp;
+use cairn_types::VolumeId;
+use cairn_wire::mds::VolumeInfo;
+use cairn_wire::mds::catalog::{Settings, VolumeChange};
+use cairn_wire::mds::layers::ChainOf;
+use futures::TryStreamExt;
+use serde::{Deserialize, Serialize};
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Restore {
+    pub backup: BackupId,
+    pub settings: VolumeSettings,
+}
+
+/// The volume durably holds the backup below `offset`.
+#[derive(Serialize, Deserialize)]
+struct Checkpoint {
+    volume: u64,
+    offset: u64,
+}
+
+/// Refuses a name that is taken, or that no volume can have.
+pub(crate) async fn check_name(local: &Local, name: &str) -> cairn_admin::Result<()> {
+    cairn_wire::mds::catalog::check_name(name)?;
+    volumes::check_not_internal(name, "restored")?;
+    match local.cluster.volume(name).await {
+        Ok(_) => Err(Exists(format!("volume {name} exists; restore under another name, or rename it first"))),
+        Err(error) if error.is_not_found() => Ok(()),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// The settings without the limits, which would slow the restore down.
+pub(crate) fn placement(stored: &VolumeSettings) -> cairn_admin::Result<Settings> {
+    if stored.tier.is_some_and(|tier| tier > 3) {
+        return Err(Invalid("a tier is 0 to 3".to_owned()));
+    }
+    Ok(Settings {
+        redundancy: settings::parse("replicas", stored.replicas.as_deref())?,
+        encoding: settings::parse("encoding", stored.encoding.as_deref())?,
+        failure_domain: settings::parse("failure domain", stored.failure_domain.as_deref())?,
+        tier: stored.tier,
+        chunk_size: stored.chunk_size,
+        iops_limit: Some(0),
+        bandwidth_limit: Some(0),
+    })
+}
+
+/// Policies pass over names that begin like this.
+fn temporary_name(attempt: &Attempt) -> String {
+    format!(".incoming-restore-{}-{}", attempt.job.id, attempt.job.created_ns / 1_000_000_000)
+}
+
+async fn find(local: &Local, name: &str) -> Result<Option<VolumeInfo>> {
+    match local.cluster.volume(name).await {
+        Err(error) if error.is_not_found() => Ok(None),
+        found => Ok(Some(found?)),
+    }
+}
+
+pub(super) async fn run(attempt: &Attempt, task: &Restore) -> Result<()> {
+    let (local, temporary) = (&attempt.local, temporary_name(attempt));
+    let resumed = attempt.checkpoint::<Checkpoint>();
+    if let Some(checkpoint) = &resumed {
+        match find(local, &checkpoint.volume.to_string()).await? {
+            Some(info) if info.name == temporary => {}
+            Some(_) if checkpoint.offset == u64::MAX => return Ok(()),
+            _ => return Err(Error::refused(format!("the incomplete volume {temporary} was deleted or renamed"))),
+        }
+    }
+    let repository = attempt.repository().await?;
+    let manifest = repository.manifest(&task.backup).await?;
+    let objects = keys::objects_of(local, &repository.storage, &manifest, attempt.job.bandwidth_limit).await?;
+    if let Some(id) = &task.settings.encryption_key {
+        keys::open(local, &repository.storage, &task.backup.series, id).await?;
+    }
+    let checkpoint = match resumed {
+        Some(checkpoint) => checkpoint,
+        None => Checkpoint { volume: create(local, &temporary, manifest.size, &task.settings).await?.0, offset: 0 },
+    };
+    attempt.save((attempt.done(), manifest.data_size), &checkpoint).await?;
+    fill(attempt, &objects, &manifest, &checkpoint).await?;
+    reveal(attempt, task, &manifest.name, VolumeId(checkpoint.volume)).await
+}
+
+async fn create(local: &Local, name: &str, size: u64, stored: &VolumeSettings) -> Result<VolumeId> {
+    // Nothing is written to it before the first checkpoint.
+    if let Some(left) = find(local, name).await? {
+        return Ok(left.volume);
+    }
+    let mut change = VolumeChange { settings: placement(stored)?, ..VolumeChange::default() };
+    if let Some(template) = &stored.template {
+        match templates::get(&local.cluster, template).await {
+            Err(error) if error.is_not_found() => {}
+            found => change.template = found.map(|_| Some(template.clone()))?,
+        }
+    }
+    Ok(inheritance::create(local, Some(name.to_owned()), (size, stored.encryption_key.as_deref()), change).await?)
+}
+
+async fn fill(attempt: &Attempt, objects: &Objects, manifest: &Manifest, from: &Checkpoint) -> Result<()> {
+    let (root, total) = (objects.root(manifest.root).await?, manifest.data_size);
+    let volume = attempt.local.cluster.open(ChainOf::Volume(VolumeId(from.volume)), false).await?;
+    let write = async |segment: u64, parts: Vec<Part>| {
+        let mut size = 0;
+        for part in parts {
+            let runs = objects.data(segment, part).await?;
+            size += runs.iter().map(|(_, data)| data.len() as u64).sum::<u64>();
+            let op =
+                |(offset, data): (u64, Vec<u8>)| BlockOp::Write { offset, data: Buf::copy_from(&data), fua: false };
+            futures::future::try_join_all(runs.into_iter().map(|run| volume.run(op(run)))).await?;
+        }
+        Ok::<_, Error>(((segment + 1) * SEGMENT_SIZE, size))
+    };
+    let segments = tree::segments(objects, &root, from.offset);
+    let mut written = Box::pin(segments.map_ok(|(segment, parts)| write(segment, parts)).try_buffered(REQUESTS_MAX));
+    let mut done = attempt.done();
+    while let Some((offset, size)) = written.try_next().await? {
+        done += size;
+        if attempt.is_checkpoint_due() {
+            volume.run(BlockOp::Flush).await?;
+            attempt.save((done, total), &Checkpoint { offset, ..*from }).await?;
+        }
+    }
+    drop(written);
+    volume.run(BlockOp::Flush).await?;
+    volume.close().await?;
+    attempt.save((total, total), &Checkpoint { offset: u64::MAX, ..*from }).await
+}
+
+/// Gives the complete volume its tags, its limits and its name.
+async fn reveal(
+    attempt: &Attempt,
+    Restore { backup, settings }: &Restore,
+    original: &str,
+    volume: VolumeId,
+) -> Result<()> {
+    let (local, job) = (&attempt.local, &attempt.job);
+    let series = &backup.series;
+    let has_original =
+        series.is_own(local) && find(local, &series.volume.to_string()).await?.is_some_and(|it| !trash::contains(&it));
+    let has_original = has_original || find(local, original).await?.is_some();
+    // The first kind ties a volume to its origin, and the second would make a copy part of the original's machine.
+    let is_kept = |key: &str| {
+        (key == sectors::TAG || !key.starts_with("cairn."))
+            && !(has_original && (key == VM_TAG || key.starts_with("csi.")))
+    };
+    let tags = settings.tags.iter().filter(|(key, _)| is_kept(key));
+    let tags = tags.map(|(key, value)| (key.clone(), Some(value.clone()))).collect();
+    let (iops_limit, bandwidth_limit) = (Some(settings.iops_limit), Some(settings.bandwidth_limit));
+    let settings = Settings { iops_limit, bandwidth_limit, ..Settings::default() };
+    volumes::set(&local.cluster, volume, VolumeChange { template: None, settings, tags }).await?;
+    if find(local, &job.volume).await?.is_none() {
+        return Ok(volumes::rename(&local.cluster, volume, job.volume.clone()).await?);
+    }
+    let other = format!("restored-{}", job.id);
+    volumes::rename(&local.cluster, volume, other.clone()).await?;
+    Err(Error::refused(format!("the name {} was taken meanwhile; the complete volume is named {other}", job.volume)))
+}
+
+pub(super) async fn abandon(attempt: &Attempt) -> Result<()> {
+    let Some(info) = find(&attempt.local, &temporary_name(attempt)).await? else { return Ok(()) };
+    let snapshots = attempt.local.cluster.snapshots(Some(info.volume)).await?;
+    Ok(volumes::remove(&attempt.local, &info, &snapshots).await?)
+}

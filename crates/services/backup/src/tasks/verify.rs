@@ -1,0 +1,70 @@
+//! Reads every object of a backup, as a restore would.
+
+use super::Attempt;
+use crate::format::{BackupId, Part, SEGMENT_SIZE};
+use crate::storage::REQUESTS_MAX;
+use crate::{Error, Result, keys, tree};
+use futures::StreamExt;
+use serde::{Deserialize, Serialize};
+
+/// Damaged objects that the error names. The agent's log has all.
+const NAMED_MAX: usize = 10;
+
+#[derive(Default, Serialize, Deserialize)]
+struct Checkpoint {
+    offset: u64,
+    damaged: u64,
+    named: Vec<String>,
+}
+
+pub(super) async fn run(attempt: &Attempt, backup: &BackupId) -> Result<()> {
+    let repository = attempt.repository().await?;
+    let manifest = repository.manifest(backup).await?;
+    let objects = keys::objects_of(&attempt.local, &repository.storage, &manifest, attempt.job.bandwidth_limit).await?;
+    let (root, total) = (objects.root(manifest.root).await?, manifest.data_size);
+    let (mut checkpoint, mut done) = (attempt.checkpoint::<Checkpoint>().unwrap_or_default(), attempt.done());
+    attempt.save((done, total), &checkpoint).await?;
+    let read = async |found: Result<(u64, Vec<Part>)>| {
+        let (segment, parts) = match found {
+            Ok(found) => found,
+            Err(error) => return (None, vec![Err(error)]),
+        };
+        let mut sizes = Vec::new();
+        for part in parts {
+            sizes.push(
+                objects.data(segment, part).await.map(|runs| runs.iter().map(|it| it.1.len() as u64).sum::<u64>()),
+            );
+        }
+        (Some((segment + 1) * SEGMENT_SIZE), sizes)
+    };
+    let segments = tree::segments(&objects, &root, checkpoint.offset);
+    let mut checked = Box::pin(segments.map(&read).buffered(REQUESTS_MAX));
+    while let Some((end, sizes)) = checked.next().await {
+        for size in sizes {
+            match size {
+                Err(Error::Damaged(why)) => {
+                    tracing::warn!("backup {backup}: {why}");
+                    checkpoint.damaged += 1;
+                    checkpoint.named.extend((checkpoint.named.len() < NAMED_MAX).then_some(why));
+                }
+                size => done += size?,
+            }
+        }
+        if let Some(end) = end.filter(|_| attempt.is_checkpoint_due()) {
+            checkpoint.offset = end;
+            attempt.save((done, total), &checkpoint).await?;
+        }
+    }
+    let Checkpoint { damaged, named, .. } = checkpoint;
+    if damaged > 0 {
+        return Err(Error::Damaged(format!("{damaged} object(s) of backup {backup} are bad: {}", named.join("; "))));
+    }
+    // A new cluster would need the keys too.
+    for id in manifest.key.iter().chain(&manifest.settings.encryption_key) {
+        if backup.series.is_own(&attempt.local) {
+            keys::publish(&attempt.local, &repository.storage, &backup.series, id).await?;
+        }
+        keys::fetch(&repository.storage, &backup.series, id).await?;
+    }
+    Ok(())
+}

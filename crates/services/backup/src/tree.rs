@@ -1,0 +1,111 @@
+//! Builds the tree of a new backup from that of its base, and walks the tree of a finished one.
+
+use crate::Result;
+use crate::format::{Blocks, PAGE_SPAN, Page, Part, Reference, Root, SEGMENT_SIZE};
+use crate::objects::{Class, Objects};
+use cairn_types::BLOCK_SIZE;
+use futures::{Stream, StreamExt, TryStreamExt};
+use std::cell::Cell;
+
+/// Pages that are read ahead.
+const PAGES_AHEAD_MAX: usize = 4;
+
+/// Writes the objects of one attempt at one backup.
+pub(crate) struct Uploader {
+    pub objects: Objects,
+    time_ns: u64,
+    /// It starts at random, so that an attempt which was paused and replaced overwrites nothing of its successor.
+    next: Cell<u64>,
+    /// Bytes stored, with those of earlier attempts.
+    pub sent: Cell<u64>,
+}
+
+impl Uploader {
+    pub fn new(objects: Objects, time_ns: u64, sent: u64) -> Self {
+        let first = u64::from(u32::from_le_bytes(cairn_env_real::random_bytes())) << 32;
+        Self { objects, time_ns, next: Cell::new(first), sent: Cell::new(sent) }
+    }
+
+    async fn put(&self, class: Class, plain: Vec<u8>) -> Result<Reference> {
+        let number = self.next.replace(self.next.get().wrapping_add(1));
+        let (object, size) = self.objects.put(self.time_ns, number, class, plain).await?;
+        self.sent.set(self.sent.get() + size);
+        Ok(object)
+    }
+
+    /// Sends those of a segment's `blocks` that are not zeros. `content` has them one after the other.
+    pub async fn part(&self, blocks: Blocks, mut content: Vec<u8>) -> Result<Option<Part>> {
+        assert_eq!(content.len(), blocks.count() * BLOCK_SIZE);
+        let (mut stored, mut size) = (Blocks::default(), 0);
+        for (block, at) in blocks.runs().flatten().zip((0..).step_by(BLOCK_SIZE)) {
+            if content[at..at + BLOCK_SIZE] != [0; BLOCK_SIZE] {
+                if at != size {
+                    content.copy_within(at..at + BLOCK_SIZE, size);
+                }
+                stored.insert(block..block + 1);
+                size += BLOCK_SIZE;
+            }
+        }
+        if size == 0 {
+            return Ok(None);
+        }
+        content.truncate(size);
+        Ok(Some(Part { object: self.put(Class::Data, content).await?, stored, live: stored }))
+    }
+}
+
+/// The index of a backup that is being made.
+#[derive(Default)]
+pub(crate) struct Tree {
+    pub root: Root,
+    stored: Option<Reference>,
+    /// Pages and roots that only an earlier checkpoint of this backup needs.
+    replaced: Vec<Reference>,
+}
+
+impl Tree {
+    pub async fn load(uploader: &Uploader, stored: Option<Reference>) -> Result<Self> {
+        let Some(object) = stored else { return Ok(Self::default()) };
+        Ok(Self { root: uploader.objects.root(object).await?, stored, replaced: Vec::new() })
+    }
+
+    pub async fn page(&self, uploader: &Uploader, number: u64) -> Result<Page> {
+        let Some((object, _)) = self.root.0.get(&number) else { return Ok(Page::default()) };
+        uploader.objects.page(number, *object).await
+    }
+
+    pub async fn set_page(&mut self, uploader: &Uploader, number: u64, page: &Page) -> Result<()> {
+        let old = match page.parts().map(|part| part.live.count() as u64).sum() {
+            0 => self.root.0.remove(&number),
+            blocks => self.root.0.insert(number, (uploader.put(Class::Index, page.encode()).await?, blocks)),
+        };
+        self.replaced.extend(old.map(|(object, _)| object).filter(|object| object.time_ns == uploader.time_ns));
+        Ok(())
+    }
+
+    /// Writes the root.
+    pub async fn store(&mut self, uploader: &Uploader) -> Result<Reference> {
+        let new = uploader.put(Class::Index, self.root.encode()).await?;
+        self.replaced.extend(self.stored.replace(new).filter(|object| object.time_ns == uploader.time_ns));
+        Ok(new)
+    }
+
+    /// Call it once the stored root is recorded as the checkpoint. What stays is removed by a later sweep.
+    pub async fn tidy(&mut self, uploader: &Uploader) {
+        futures::future::join_all(self.replaced.drain(..).map(|object| uploader.objects.delete(object))).await;
+    }
+}
+
+/// The segments from the byte `start` on, ascending. A page that cannot be read is an error in the place of its
+/// segments, and the stream goes on.
+pub(crate) fn segments<'a>(
+    objects: &'a Objects,
+    root: &'a Root,
+    start: u64,
+) -> impl Stream<Item = Result<(u64, Vec<Part>)>> + 'a {
+    futures::stream::iter(root.0.range(start / PAGE_SPAN..))
+        .map(move |(number, (object, _))| objects.page(*number, *object))
+        .buffered(PAGES_AHEAD_MAX)
+        .map_ok(move |mut page| futures::stream::iter(page.0.split_off(&(start / SEGMENT_SIZE))).map(Ok))
+        .try_flatten()
+}

@@ -1,0 +1,218 @@
+//! The part of an agent that claims jobs from the queue and runs them.
+//!
+//! A claim is an ephemeral key, so the job of an agent that dies is taken over when its session has expired. A job that
+//! cannot go on is put back, and this agent leaves it alone for a while.
+
+use crate::tasks::Attempt;
+use crate::{Error, Result, health};
+use cairn_admin::Local;
+use cairn_admin::backup_jobs::{self, BackupJob, CLAIMS, Claim, Kind, Progress, QUEUE, State};
+use cairn_service::{Batch, Handle, Store, Stored};
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
+use std::time::Duration;
+use tokio::sync::{Notify, mpsc};
+use tokio::time::{Instant, sleep};
+
+/// Jobs that an agent runs at a time. Backups may take all but one, so that a restore need not wait for them.
+const JOBS_MAX: usize = 3;
+/// Errors of the cluster that a job survives in one agent.
+const FAILURES_MAX: u32 = 6;
+const TICK: Duration = Duration::from_secs(1);
+const PAUSE_MAX: Duration = Duration::from_secs(30);
+
+struct Worker {
+    local: Local,
+    store: Store,
+    running: RefCell<BTreeMap<u64, Kind>>,
+    /// By job, or by target and kind: the failures in a row, and when to try again.
+    pauses: RefCell<BTreeMap<String, (u32, Instant)>>,
+    ended: Notify,
+}
+
+pub(crate) async fn run(local: &Local) -> Infallible {
+    let (running, pauses) = Default::default();
+    let worker = Worker { local: local.clone(), store: crate::store(local), running, pauses, ended: Notify::new() };
+    let (sender, mut claimed) = mpsc::unbounded_channel();
+    let dispatch = async {
+        loop {
+            let Err(error) = worker.follow(&sender).await;
+            tracing::debug!("could not read the queue of backup jobs: {error}");
+            sleep(TICK).await;
+        }
+    };
+    let execute = async {
+        let mut attempts = FuturesUnordered::new();
+        loop {
+            tokio::select! {
+                Some(attempt) = claimed.recv() => attempts.push(worker.execute(attempt)),
+                Some(()) = attempts.next() => worker.ended.notify_one(),
+            }
+        }
+    };
+    tokio::select! {
+        never = dispatch => never,
+        never = execute => never,
+    }
+}
+
+fn target_pause(job: &BackupJob) -> String {
+    format!("{}/{}", job.target, job.kind.name())
+}
+
+impl Worker {
+    async fn follow(&self, claimed: &mpsc::UnboundedSender<Attempt>) -> Result<Infallible> {
+        let handle = Handle::attach(&self.local.client, &self.local.cluster);
+        let mut changes = handle.subscribe_keys(&[backup_jobs::PREFIX]).await?;
+        loop {
+            let now = Instant::now();
+            self.dispatch(claimed).await?;
+            let wake = self.pauses.borrow().values().map(|(_, until)| *until).filter(|until| *until > now).min();
+            tokio::select! {
+                changed = changes.key_changed(backup_jobs::PREFIX) => changed?,
+                () = self.ended.notified() => {}
+                () = tokio::time::sleep_until(wake.unwrap_or(now)), if wake.is_some() => {}
+            }
+        }
+    }
+
+    fn can_start(&self, job: &BackupJob) -> bool {
+        let (running, pauses) = (self.running.borrow(), self.pauses.borrow());
+        let is_paused = |key: String| pauses.get(&key).is_some_and(|(_, until)| *until > Instant::now());
+        let backups = running.values().filter(|kind| **kind == Kind::Backup).count();
+        let has_room = running.len() < JOBS_MAX && (job.kind != Kind::Backup || backups < JOBS_MAX - 1);
+        let can_work = has_room && !is_paused(job.id.to_string()) && !is_paused(target_pause(job));
+        !running.contains_key(&job.id) && (can_work || (job.state == State::Cancelling && running.len() < 2 * JOBS_MAX))
+    }
+
+    async fn dispatch(&self, claimed: &mpsc::UnboundedSender<Attempt>) -> Result<()> {
+        let queue = backup_jobs::queued(&self.store).await?;
+        if queue.is_empty() {
+            self.pauses.borrow_mut().clear();
+            return Ok(());
+        }
+        let (mut claims, session) = (self.store.list::<Claim>(CLAIMS).await?, self.local.client.session());
+        // A claim whose commit or release had an unknown outcome.
+        let is_stale =
+            |it: &mut Stored<Claim>| it.owner == session && !self.running.borrow().contains_key(&it.value.job);
+        for stale in Vec::from_iter(claims.extract_if(.., is_stale)) {
+            self.commit(Batch::new().expect(&stale.key, stale.revision).delete(stale.key)).await?;
+        }
+        let mut lanes = BTreeSet::new();
+        for Stored { key: record, value: job, revision, .. } in queue {
+            // The backups of a volume are made in order, and so are its deletions.
+            let is_ordered = matches!(job.kind, Kind::Backup | Kind::Prune);
+            let is_next = lanes.insert(health::outcome_key(&job)) || !is_ordered || job.state == State::Cancelling;
+            // Jobs with a limit take turns, so that it holds for all of them together.
+            let key = match job.bandwidth_limit {
+                1.. if job.state == State::Queued => format!("{CLAIMS}{}", target_pause(&job)),
+                _ => format!("{CLAIMS}{}", job.id),
+            };
+            if !is_next || claims.iter().any(|it| it.key == key || it.value.job == job.id) || !self.can_start(&job) {
+                continue;
+            }
+            let batch =
+                Batch::new().expect(record, revision).expect(&key, 0).put_ephemeral(&key, &Claim { job: job.id });
+            if let Some(revision) = self.commit(batch).await? {
+                claims.push(Stored { key: key.clone(), value: Claim { job: job.id }, revision, owner: session });
+                self.running.borrow_mut().insert(job.id, job.kind);
+                let _ = claimed.send(Attempt::new(&self.local, &self.store, job, (key, revision)));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns none if another agent came first.
+    async fn commit(&self, batch: Batch) -> Result<Option<u64>> {
+        match self.store.commit(batch).await {
+            Err(cairn_service::Error::Conflict { .. }) => Ok(None),
+            revision => Ok(Some(revision?)),
+        }
+    }
+
+    async fn execute(&self, attempt: Attempt) {
+        if let Err(error) = self.conclude(&attempt).await {
+            tracing::debug!("job {} goes back to the queue: {error}", attempt.job.id);
+        }
+        self.running.borrow_mut().remove(&attempt.job.id);
+    }
+
+    /// Runs a job, and records its end or why it waits.
+    async fn conclude(&self, attempt: &Attempt) -> Result<()> {
+        let job = &attempt.job;
+        attempt.load().await?;
+        let outcome = tokio::select! {
+            biased;
+            cancelled = cancellation(attempt) => cancelled.map(|()| None)?,
+            outcome = attempt.run() => Some(outcome),
+        };
+        // A checkpoint may have been stored although its commit was interrupted.
+        attempt.load().await?;
+        let is_damaged = matches!(outcome, Some(Err(Error::Damaged(_))));
+        let state = match outcome {
+            None => State::Cancelled,
+            Some(Ok(())) => State::Done(attempt.progress.borrow().total),
+            Some(Err(_)) if attempt.is_volume_gone().await => State::Cancelled,
+            Some(Err(error)) if self.pause(job, &error) => {
+                let progress = Progress { error: Some(error.to_string()), ..attempt.progress.take() };
+                self.commit(attempt.batch().put(attempt.progress_key(), &progress).delete(&attempt.claim.0)).await?;
+                return Ok(());
+            }
+            Some(Err(error)) => State::Failed(error.to_string()),
+        };
+        let subject = if matches!(state, State::Done(_)) { attempt.final_subject() } else { job.subject.clone() };
+        let ended = BackupJob { state, subject, ..job.clone() };
+        let mut batch = health::record(&self.store, attempt.batch(), &ended).await?;
+        if !matches!(ended.state, State::Done(_)) {
+            // After this commit no agent resumes the job, so what it has left can go. The failure is known by then.
+            batch = if is_damaged { health::record_damage(batch, job) } else { batch };
+            let stopped = BackupJob { state: State::Cancelling, ..job.clone() };
+            self.store.commit(batch.put(format!("{QUEUE}{}", job.id), &stopped)).await?;
+            batch = attempt.batch();
+            if let Err(error) = attempt.abandon().await {
+                tracing::warn!("job {} ({}) has left something behind: {error}", job.id, job.subject);
+            }
+        }
+        self.pauses.borrow_mut().retain(|key, _| *key != job.id.to_string() && *key != target_pause(job));
+        self.store.commit(backup_jobs::finish(batch.delete(&attempt.claim.0), &ended)).await?;
+        Ok(())
+    }
+
+    /// Sets the time of the next attempt after an error. Returns false if there is to be none.
+    fn pause(&self, job: &BackupJob, error: &Error) -> bool {
+        let (key, failures_max) = match error {
+            Error::Unreachable(_) => (target_pause(job), u32::MAX),
+            Error::NoKey(_) => (job.id.to_string(), u32::MAX),
+            Error::Other(cairn_admin::Error::Service(error)) if error.is_unavailable() => {
+                (job.id.to_string(), u32::MAX)
+            }
+            Error::Other(cairn_admin::Error::Service(_)) => (format!("{}/failures", job.id), FAILURES_MAX),
+            Error::Damaged(_) | Error::Other(_) => return false,
+        };
+        let mut pauses = self.pauses.borrow_mut();
+        let failures = pauses.get(&key).map_or(0, |(failures, _)| *failures).saturating_add(1);
+        let until = Instant::now() + (TICK * (1 << failures.min(8)) / 2).min(PAUSE_MAX);
+        pauses.insert(key, (failures, until));
+        pauses.entry(job.id.to_string()).or_insert((0, until)).1 = until;
+        failures < failures_max
+    }
+}
+
+/// Waits until the job is cancelled. Fails when another agent may have it.
+async fn cancellation(attempt: &Attempt) -> Result<()> {
+    let (store, mut state) = (&attempt.store, attempt.job.state.clone());
+    while state != State::Cancelling {
+        sleep(TICK).await;
+        let record = format!("{QUEUE}{}", attempt.job.id);
+        match futures::try_join!(store.get::<BackupJob>(&record), store.get::<Claim>(&attempt.claim.0)) {
+            Ok((Some(job), Some(claim))) if claim.revision == attempt.claim.1 => state = job.value.state,
+            Ok(_) => return Err(Error::refused("its claim has expired")),
+            Err(error) if error.is_unavailable() => {}
+            Err(error) => return Err(error.into()),
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,196 @@
+//! Backups, their targets and their policies. A target makes the cluster send data elsewhere, and a deletion removes
+//! the last line of defence, so both need an admin.
+
+use super::jobs::QueuedJobs;
+use crate::prelude::*;
+use cairn_backup::catalog::{self, Backup};
+use cairn_backup::policies::{self, BackupPolicy, BackupPolicyInfo};
+use cairn_backup::requests::{self, Deletion, NewBackup, NewRestore, Restoring};
+use cairn_backup::targets::{self, BackupTarget};
+use std::cmp::Reverse;
+
+type Accepted = ApiResult<(StatusCode, Json<QueuedJobs>)>;
+
+pub fn routes() -> OpenApiRouter<App> {
+    OpenApiRouter::new()
+        .routes(routes!(list_backup_targets, add_backup_target))
+        .routes(routes!(replace_backup_target, remove_backup_target))
+        .routes(routes!(list_backups, create_backups))
+        .routes(routes!(delete_backup))
+        .routes(routes!(verify_backup))
+        .routes(routes!(restore_backups))
+        .routes(routes!(list_backup_policies, create_backup_policy))
+        .routes(routes!(replace_backup_policy, delete_backup_policy))
+        .routes(routes!(run_backup_policy))
+}
+
+/// Lists the backup targets.
+#[utoipa::path(get, path = "/backup-targets", tag = "backups", params(PageQuery),
+    responses((status = 200, body = Page<BackupTarget>)))]
+async fn list_backup_targets(
+    _: Viewer,
+    app: App,
+    Query(page): Query<PageQuery>,
+) -> ApiResult<Json<Page<BackupTarget>>> {
+    page.of(targets::list(&app.store).await?, |it| it.name.clone()).map(Json)
+}
+
+/// Adds a bucket or a directory as a target. It must be reachable from this instance.
+#[utoipa::path(post, path = "/backup-targets", tag = "backups", request_body = BackupTarget,
+    responses((status = 201, body = BackupTarget)))]
+async fn add_backup_target(
+    _: Admin,
+    app: App,
+    Json(new): Json<BackupTarget>,
+) -> ApiResult<(StatusCode, Json<BackupTarget>)> {
+    Ok((StatusCode::CREATED, Json(app.run(async move |local| targets::add(&local, new).await).await?)))
+}
+
+/// Replaces the settings of a target.
+#[utoipa::path(put, path = "/backup-targets/{name}", tag = "backups", params(("name" = String, Path)),
+    request_body = BackupTarget, responses((status = 200, body = BackupTarget)))]
+async fn replace_backup_target(
+    _: Admin,
+    app: App,
+    Path(name): Path<String>,
+    Json(new): Json<BackupTarget>,
+) -> ApiResult<Json<BackupTarget>> {
+    app.run(async move |local| targets::update(&local, &name, new).await).await.map(Json)
+}
+
+/// Forgets a target. Its backups stay on it.
+#[utoipa::path(delete, path = "/backup-targets/{name}", tag = "backups", params(("name" = String, Path)),
+    responses((status = 204)))]
+async fn remove_backup_target(_: Admin, app: App, Path(name): Path<String>) -> ApiResult<StatusCode> {
+    app.run(async move |local| targets::remove(&local, &name).await).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+struct BackupQuery {
+    /// Only the backups of the volume of this cluster that has, or had, this id.
+    volume_id: Option<u64>,
+}
+
+/// Lists the backups on a target, also those of other clusters, newest first.
+#[utoipa::path(get, path = "/backup-targets/{name}/backups", tag = "backups",
+    params(("name" = String, Path), PageQuery, BackupQuery), responses((status = 200, body = Page<Backup>)))]
+async fn list_backups(
+    _: Viewer,
+    app: App,
+    Path(name): Path<String>,
+    Query(page): Query<PageQuery>,
+    Query(query): Query<BackupQuery>,
+) -> ApiResult<Json<Page<Backup>>> {
+    page.limit()?;
+    let listing = app.run(async move |local| catalog::Listing::read(&local, &name, query.volume_id).await).await?;
+    let Page { items, next_cursor, total } = page.of(listing.keys(), |key| Reverse(key.clone()))?;
+    let items = app.run(async move |local| listing.describe(&local, &items).await).await?;
+    Ok(Json(Page { items, next_cursor, total }))
+}
+
+/// Takes snapshots, and queues a backup of each. That of the metadata, which has secrets, needs an admin.
+#[utoipa::path(post, path = "/backup-targets/{name}/backups", tag = "backups", params(("name" = String, Path)),
+    request_body = NewBackup, responses((status = 202, body = QueuedJobs)))]
+async fn create_backups(
+    Operator(caller): Operator,
+    app: App,
+    Path(name): Path<String>,
+    Json(new): Json<NewBackup>,
+) -> Accepted {
+    if new.metadata {
+        crate::http::extract::require(&caller, cairn_admin::access::Role::Admin)?;
+    }
+    app.run(async move |local| requests::create(&local, &name, &new).await).await.map(QueuedJobs::of)
+}
+
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+struct DeleteQuery {
+    /// Allows a backup that another cluster has made.
+    foreign: Option<bool>,
+}
+
+/// Queues the deletion of a backup. No other backup depends on it.
+#[utoipa::path(delete, path = "/backup-targets/{name}/backups/{id}", tag = "backups",
+    params(("name" = String, Path), ("id" = String, Path), DeleteQuery), responses((status = 202, body = QueuedJobs)))]
+async fn delete_backup(
+    _: Admin,
+    app: App,
+    Path((name, id)): Path<(String, String)>,
+    Query(query): Query<DeleteQuery>,
+) -> Accepted {
+    let jobs = app.run(async move |local| {
+        Deletion::plan(&local, &name, &[id], query.foreign == Some(true)).await?.submit(&local).await
+    });
+    jobs.await.map(QueuedJobs::of)
+}
+
+/// Queues a job that reads a backup back.
+#[utoipa::path(post, path = "/backup-targets/{name}/backups/{id}/verify", tag = "backups",
+    params(("name" = String, Path), ("id" = String, Path)), responses((status = 202, body = QueuedJobs)))]
+async fn verify_backup(_: Operator, app: App, Path((name, id)): Path<(String, String)>) -> Accepted {
+    app.run(async move |local| requests::verify(&local, &name, &[id], 0).await).await.map(QueuedJobs::of)
+}
+
+/// Queues jobs that create volumes from backups. No existing volume is changed.
+#[utoipa::path(post, path = "/backup-targets/{name}/restore", tag = "backups", params(("name" = String, Path)),
+    request_body = NewRestore, responses((status = 202, body = Restoring)))]
+async fn restore_backups(
+    _: Operator,
+    app: App,
+    Path(name): Path<String>,
+    Json(new): Json<NewRestore>,
+) -> ApiResult<(StatusCode, Json<Restoring>)> {
+    Ok((StatusCode::ACCEPTED, Json(app.run(async move |local| requests::restore(&local, &name, &new).await).await?)))
+}
+
+/// Lists the backup policies.
+#[utoipa::path(get, path = "/backup-policies", tag = "backups", params(PageQuery),
+    responses((status = 200, body = Page<BackupPolicyInfo>)))]
+async fn list_backup_policies(
+    _: Viewer,
+    app: App,
+    Query(page): Query<PageQuery>,
+) -> ApiResult<Json<Page<BackupPolicyInfo>>> {
+    page.of(policies::list(&app.store).await?, |it| it.policy.name.clone()).map(Json)
+}
+
+/// Creates a backup policy. Its first backups begin at once.
+#[utoipa::path(post, path = "/backup-policies", tag = "backups", request_body = BackupPolicy,
+    responses((status = 201, body = BackupPolicyInfo)))]
+async fn create_backup_policy(
+    _: Admin,
+    app: App,
+    Json(new): Json<BackupPolicy>,
+) -> ApiResult<(StatusCode, Json<BackupPolicyInfo>)> {
+    Ok((StatusCode::CREATED, Json(policies::create(&app.store, new).await?)))
+}
+
+/// Replaces the settings of a backup policy. A shorter retention applies to a volume after its next backup.
+#[utoipa::path(put, path = "/backup-policies/{name}", tag = "backups", params(("name" = String, Path)),
+    request_body = BackupPolicy, responses((status = 200, body = BackupPolicyInfo)))]
+async fn replace_backup_policy(
+    _: Admin,
+    app: App,
+    Path(name): Path<String>,
+    Json(new): Json<BackupPolicy>,
+) -> ApiResult<Json<BackupPolicyInfo>> {
+    Ok(Json(policies::update(&app.store, &name, new).await?))
+}
+
+/// Deletes a backup policy. Its backups stay.
+#[utoipa::path(delete, path = "/backup-policies/{name}", tag = "backups", params(("name" = String, Path)),
+    responses((status = 204)))]
+async fn delete_backup_policy(_: Admin, app: App, Path(name): Path<String>) -> ApiResult<StatusCode> {
+    policies::delete(&app.store, &name).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Queues the backups of a policy now. Its retention applies after each.
+#[utoipa::path(post, path = "/backup-policies/{name}/run", tag = "backups", params(("name" = String, Path)),
+    responses((status = 202, body = QueuedJobs)))]
+async fn run_backup_policy(_: Admin, app: App, Path(name): Path<String>) -> Accepted {
+    app.run(async move |local| policies::run(&local, &name).await).await.map(QueuedJobs::of)
+}

@@ -1,0 +1,272 @@
+//! The queue of backup jobs in the services' table. `cairn-backup` fills it and runs the jobs; here they are listed and
+//! controlled like all others. Format: `docs/formats/backup.md`.
+
+use crate::jobs::Job;
+use crate::{Error, Result, table};
+use cairn_export::Cluster;
+use cairn_service::{Batch, Record, Store, Stored};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// The prefix of the queue and of the claims, which agents watch.
+pub const PREFIX: &str = "backup/jobs/";
+/// The prefix of the unfinished jobs.
+pub const QUEUE: &str = "backup/jobs/queue/";
+/// The prefix of the ephemeral keys by which agents claim jobs.
+pub const CLAIMS: &str = "backup/jobs/claims/";
+/// The prefix of the progress of unfinished jobs. It changes often, so it lies outside of what is watched.
+pub const PROGRESS: &str = "backup-log/progress/";
+const FINISHED: &str = "backup-log/finished/";
+const COUNTER: &str = "backup-log/next";
+/// The metadata servers count their own jobs from 1.
+const FIRST_ID: u64 = 1_000_000_001;
+const FINISHED_MAX: u64 = 1000;
+/// Jobs that one commit queues.
+const BATCH_MAX: usize = 128;
+const ATTEMPTS_MAX: usize = 64;
+
+/// What a backup job does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Kind {
+    /// Sends a snapshot, or the metadata.
+    Backup,
+    /// Creates a volume from a backup.
+    Restore,
+    /// Reads a backup back.
+    Verify,
+    /// Deletes backups.
+    Prune,
+}
+
+impl Kind {
+    /// The `kind` of a [`Job`].
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Backup => "backup",
+            Self::Restore => "restore",
+            Self::Verify => "verify",
+            Self::Prune => "prune",
+        }
+    }
+}
+
+/// Where a job stands. A queued job that is claimed is running.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum State {
+    /// It waits or runs.
+    Queued,
+    /// An agent has yet to clean up after it.
+    Cancelling,
+    /// It has ended with this many bytes copied.
+    Done(u64),
+    /// It has ended with this error.
+    Failed(String),
+    /// It has ended on request.
+    Cancelled,
+}
+
+/// A backup job.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupJob {
+    /// Its id, which [`submit`] gives.
+    pub id: u64,
+    /// What it does.
+    pub kind: Kind,
+    /// What it works on, for people.
+    pub subject: String,
+    /// Name of its target.
+    pub target: String,
+    /// Names the volume whose backups it concerns: the id, for a volume of this cluster.
+    pub series: String,
+    /// The name of that volume.
+    pub volume: String,
+    /// Where it stands.
+    pub state: State,
+    /// Its creation time in nanoseconds since 1970.
+    pub created_ns: u64,
+    /// When a scheduled backup is overdue.
+    pub late_ns: Option<u64>,
+    /// Most bytes per second to or from the target; 0 for no limit.
+    pub bandwidth_limit: u64,
+    /// The arguments of its kind.
+    pub task: serde_json::Value,
+}
+
+/// What an unfinished job has achieved.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Progress {
+    /// Bytes copied.
+    pub done: u64,
+    /// Bytes to copy.
+    pub total: u64,
+    /// Why it waits.
+    pub error: Option<String>,
+    /// From where another attempt continues.
+    pub checkpoint: serde_json::Value,
+}
+
+/// An agent runs this job.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Claim {
+    /// Id of the job.
+    pub job: u64,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Counter {
+    next: u64,
+}
+
+impl Record for BackupJob {}
+impl Record for Progress {}
+impl Record for Claim {}
+impl Record for Counter {}
+
+impl BackupJob {
+    /// It as a job of any kind.
+    pub fn describe(&self, progress: Option<Progress>, agent: Option<u64>) -> Job {
+        let Progress { done, total, error, .. } = progress.unwrap_or_default();
+        let (state, done_bytes, total_bytes, error) = match &self.state {
+            State::Queued => (if agent.is_some() { "running" } else { "queued" }, done, total, error),
+            State::Cancelling => ("cancelling", done, total, error),
+            State::Done(bytes) => ("done", *bytes, *bytes, None),
+            State::Failed(error) => ("failed", 0, 0, Some(error.clone())),
+            State::Cancelled => ("cancelled", 0, 0, None),
+        };
+        Job {
+            id: self.id,
+            kind: self.kind.name(),
+            subject: self.subject.clone(),
+            // A token that is limited to a tag has no access to backups.
+            volume_id: None,
+            state,
+            agent,
+            done_bytes,
+            total_bytes,
+            error,
+            created_ns: self.created_ns,
+            seconds_left: None,
+        }
+    }
+}
+
+/// The target for whose backups a snapshot named `backup-TARGET-TIME` was taken.
+pub fn target_of_snapshot(name: &str) -> Option<&str> {
+    let (target, time) = name.strip_prefix("backup-")?.rsplit_once('-')?;
+    (time.replace(|c: char| c.is_ascii_digit(), "0") == "00000000T000000.000Z").then_some(target)
+}
+
+/// Gives the jobs their ids, and queues them.
+pub async fn submit(store: &Store, mut jobs: Vec<BackupJob>) -> Result<Vec<Job>> {
+    for jobs in jobs.chunks_mut(BATCH_MAX) {
+        for attempt in 1.. {
+            let counter = store.get::<Counter>(COUNTER).await?;
+            let (mut next, revision) = counter.map_or((FIRST_ID, 0), |it| (it.value.next, it.revision));
+            let mut batch = Batch::new().expect(COUNTER, revision);
+            for job in jobs.iter_mut() {
+                (job.id, next) = (next, next + 1);
+                batch = batch.put(format!("{QUEUE}{}", job.id), &*job);
+            }
+            match store.commit(batch.put(COUNTER, &Counter { next })).await {
+                Err(cairn_service::Error::Conflict { .. }) if attempt < ATTEMPTS_MAX => {}
+                Err(error) => return Err(error.into()),
+                Ok(_) => break,
+            }
+        }
+    }
+    Ok(jobs.iter().map(|job| job.describe(None, None)).collect())
+}
+
+/// The unfinished jobs, oldest first.
+pub async fn queued(store: &Store) -> Result<Vec<Stored<BackupJob>>> {
+    Ok(store.list(QUEUE).await?)
+}
+
+/// Adds the end of a job, which has its final state, to a batch.
+pub fn finish(batch: Batch, job: &BackupJob) -> Batch {
+    let id = job.id;
+    let batch = batch.delete(format!("{QUEUE}{id}")).delete(format!("{PROGRESS}{id}"));
+    batch.put(format!("{FINISHED}{id}"), job).delete(format!("{FINISHED}{}", id - FINISHED_MAX))
+}
+
+/// The agent of each claimed job.
+async fn agents(cluster: &Cluster) -> Result<BTreeMap<u64, u64>> {
+    let claim = |entry: cairn_wire::mds::services::Entry| {
+        let owner = entry.owner?;
+        table::decode::<Claim>(entry).ok().map(|(_, claim)| (claim.job, owner.0))
+    };
+    Ok(table::all(cluster, CLAIMS).await?.into_iter().filter_map(claim).collect())
+}
+
+pub(crate) async fn list(cluster: &Cluster, unfinished: bool) -> Result<Vec<Job>> {
+    let (queue, mut all) = (table::list::<BackupJob>(cluster, QUEUE).await?, BTreeMap::new());
+    if !queue.is_empty() {
+        let (agents, progress) = futures::try_join!(agents(cluster), table::list::<Progress>(cluster, PROGRESS))?;
+        let mut progress = BTreeMap::from_iter(progress);
+        for (_, job) in queue {
+            let progress = progress.remove(&format!("{PROGRESS}{}", job.id));
+            all.insert(job.id, job.describe(progress, agents.get(&job.id).copied()));
+        }
+    }
+    if !unfinished {
+        let finished = table::list::<BackupJob>(cluster, FINISHED).await?;
+        all.extend(finished.iter().map(|(_, job)| (job.id, job.describe(None, None))));
+    }
+    Ok(all.into_values().collect())
+}
+
+pub(crate) async fn get(cluster: &Cluster, id: u64) -> Result<Option<Job>> {
+    if id < FIRST_ID {
+        return Ok(None);
+    }
+    if let Some(job) = table::get::<BackupJob>(cluster, format!("{QUEUE}{id}")).await? {
+        let (agents, progress) = futures::try_join!(agents(cluster), table::get(cluster, format!("{PROGRESS}{id}")))?;
+        return Ok(Some(job.describe(progress, agents.get(&id).copied())));
+    }
+    Ok(table::get::<BackupJob>(cluster, format!("{FINISHED}{id}")).await?.map(|job| job.describe(None, None)))
+}
+
+pub(crate) async fn cancel(store: &Store, id: u64) -> Result<()> {
+    let change = |job: Option<BackupJob>| match job {
+        Some(job) => Ok(Some(BackupJob { state: State::Cancelling, ..job })),
+        None => Err(Error::Refused(format!("job {id} has already ended"))),
+    };
+    store.update(&format!("{QUEUE}{id}"), change).await.map(drop)
+}
+
+pub(crate) async fn retry(store: &Store, id: u64) -> Result<Vec<Job>> {
+    let ended = store.get::<BackupJob>(&format!("{FINISHED}{id}")).await?.map(|it| it.value);
+    let Some(job) = ended.filter(|job| matches!(job.state, State::Failed(_) | State::Cancelled)) else {
+        return Err(Error::Refused(format!("job {id} has neither failed nor been cancelled")));
+    };
+    if job.kind == Kind::Backup {
+        let why = format!("job {id} is a backup of an earlier moment; make a new one with `cairn backup create`");
+        return Err(Error::Refused(why));
+    }
+    // Who may retry a job may not delete backups.
+    if job.kind == Kind::Prune {
+        return Err(Error::Refused(format!("job {id} deletes backups; repeat `cairn backup delete` instead")));
+    }
+    submit(store, vec![BackupJob { state: State::Queued, created_ns: cairn_env_real::clock::wall_ns(), ..job }]).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_name_with_a_time_is_that_of_a_backup() {
+        assert_eq!(target_of_snapshot("backup-off-site-20260101T000000.123Z"), Some("off-site"));
+        assert_eq!(target_of_snapshot("backup-before-upgrade"), None);
+    }
+
+    #[test]
+    fn a_stored_job_is_read() {
+        let stored = r#"{"id":1000000001,"kind":"verify","subject":"s","target":"t","series":"7","volume":"vm1",
+            "state":{"done":4096},"created_ns":5,"late_ns":null,"bandwidth_limit":0,"task":{}}"#;
+        let job = serde_json::from_str::<BackupJob>(stored).unwrap().describe(None, None);
+        assert_eq!((job.id, job.kind, job.state, job.done_bytes), (FIRST_ID, "verify", "done", 4096));
+    }
+}

@@ -1,0 +1,217 @@
+//! Creates a volume from an image.
+
+use super::filler::Filler;
+use super::input::{FileSource, Input, Kind, Stream, VolumeSource};
+use super::leftovers::Transfer;
+use super::{ImageTransferError, OnProgress, PIECE_SIZE, Progress, Result, unless};
+use crate::{Error, Local, inheritance, volumes};
+use cairn_image::qcow2::{Header, Reader, Source};
+use cairn_image::{Format, detect};
+use cairn_types::{BLOCK_SIZE_U64, VolumeId};
+use cairn_wire::mds::MdsError;
+use cairn_wire::mds::catalog::{Settings, VolumeChange, check_name};
+
+/// The first size of a volume for a stream of unknown size.
+const STREAM_SIZE_FIRST: u64 = 16 << 20;
+/// The largest volume that can have snapshots, and so the largest that can be exported again.
+const DISK_SIZE_MAX: u64 = cairn_image::qcow2::DISK_SIZE_MAX;
+
+/// What to make of an image.
+#[derive(Clone, Debug)]
+pub struct Import {
+    /// The name of the new volume.
+    pub name: String,
+    /// The format of the image. By default it is detected.
+    pub format: Option<Format>,
+    /// The format that the name of the file suggests. A detected format must agree with it.
+    pub named_format: Option<Format>,
+    /// The key of the volume, as for [`inheritance::create`].
+    pub key: Option<String>,
+    /// The settings and tags of the volume.
+    pub change: VolumeChange,
+}
+
+/// The outcome of an import.
+#[derive(Clone, Copy, Debug)]
+pub struct Imported {
+    /// The new volume.
+    pub volume: VolumeId,
+    /// The format of the image.
+    pub format: Format,
+    /// The size in bytes of the disk in the image.
+    pub disk_size: u64,
+}
+
+impl Imported {
+    /// Says so if the volume is larger than the disk.
+    pub fn note(&self) -> Option<String> {
+        let (disk, volume) = (self.disk_size, self.disk_size.next_multiple_of(BLOCK_SIZE_U64));
+        (disk != volume)
+            .then(|| format!("the disk of {disk} bytes is padded with zeros to {volume}, a multiple of the block size"))
+    }
+}
+
+/// Creates a volume with the content of an image. Until it is complete it has a temporary name, and neither its tags
+/// nor its limits. A failure leaves nothing, and neither does the end of `stop`.
+pub async fn import(
+    local: &Local,
+    request: &Import,
+    mut input: Input,
+    on_progress: OnProgress<'_>,
+    stop: impl Future<Output = ()>,
+) -> Result<Imported> {
+    let mut stop = std::pin::pin!(stop);
+    let (format, disk_size) = unless(&mut stop, inspect(local, request, &mut input)).await?;
+    let importer = Importer { local, request, on_progress, transfer: Transfer::begin(local, None).await? };
+    let steps = async {
+        let (volume, withheld) = importer.create(importer.transfer.volume_name(), disk_size).await?;
+        let disk_size = unless(stop, Box::pin(importer.fill(volume, format, input))).await?;
+        importer.transfer.check_running().await?;
+        if withheld != VolumeChange::default() {
+            volumes::set(&local.cluster, volume, withheld).await?;
+        }
+        volumes::rename(&local.cluster, volume, request.name.clone()).await?;
+        Ok(Imported { volume, format, disk_size })
+    };
+    let outcome = steps.await;
+    importer.transfer.end().await;
+    outcome
+}
+
+/// Fails where [`import`] would before it copies anything. `input` needs only the start of the image.
+pub async fn check_import(local: &Local, request: &Import, mut input: Input) -> Result<()> {
+    let (_, disk_size) = inspect(local, request, &mut input).await?;
+    let importer = Importer { local, request, on_progress: &|_| (), transfer: Transfer::begin(local, None).await? };
+    let steps = async {
+        let (volume, _) = importer.create(importer.transfer.volume_name(), disk_size).await?;
+        Ok(volumes::open(local, volume, false).await?.close().await?)
+    };
+    let outcome = steps.await;
+    importer.transfer.end().await;
+    outcome
+}
+
+/// Checks the name and the header. Returns the format, and the size of the disk if it is known.
+async fn inspect(local: &Local, request: &Import, input: &mut Input) -> Result<(Format, Option<u64>)> {
+    check_name(&request.name).map_err(Error::from)?;
+    volumes::check_not_reserved(Some(&request.name))?;
+    match local.cluster.volume(&request.name).await {
+        Ok(_) => return Err(Error::from(MdsError::Exists(format!("volume `{}`", request.name))).into()),
+        Err(error) if error.is_not_found() => {}
+        Err(error) => return Err(error.into()),
+    }
+    let head = input.head().await?;
+    let format = detect(&head, request.format.or(request.named_format.filter(|named| *named == Format::Qcow2)))?;
+    if request.format.is_none() && request.named_format.is_some_and(|named| named != format) {
+        let text = "the file is named as a raw image and starts as a qcow2 image; choose its format";
+        return Err(Error::Invalid(text.to_owned()).into());
+    }
+    let disk_size = match format {
+        Format::Raw => input.size(),
+        Format::Qcow2 => Some(Header::parse(&head)?.disk_size),
+    };
+    match disk_size.max(input.size()) {
+        Some(size) if size > DISK_SIZE_MAX => {
+            Err(Error::Refused(format!("the image has {size} bytes, and at most 1 PiB is imported")).into())
+        }
+        _ => Ok((format, disk_size)),
+    }
+}
+
+struct Importer<'a> {
+    local: &'a Local,
+    request: &'a Import,
+    on_progress: OnProgress<'a>,
+    transfer: Transfer,
+}
+
+impl Importer<'_> {
+    /// Creates a temporary volume, and returns the change that gives it its tags and limits. The limits would slow the
+    /// import down, and the tags would show it to tenants and platforms. It is created with them, so that they are
+    /// checked before the copy.
+    async fn create(&self, name: String, size: Option<u64>) -> Result<(VolumeId, VolumeChange)> {
+        let (cluster, Import { key, change, .. }) = (&self.local.cluster, self.request);
+        let size = size.unwrap_or(STREAM_SIZE_FIRST).next_multiple_of(BLOCK_SIZE_U64);
+        let volume = inheritance::create(self.local, Some(name), (size, key.as_deref()), change.clone()).await?;
+        let limits = cluster.details(&[volume]).await?.remove(0).limits;
+        let [iops_limit, bandwidth_limit] = [limits.iops, limits.bandwidth].map(|it| (it > 0).then_some(it));
+        let settings = Settings { iops_limit, bandwidth_limit, ..Settings::default() };
+        let withheld = VolumeChange { template: None, settings, tags: change.tags.clone() };
+        if withheld != VolumeChange::default() {
+            let [iops_limit, bandwidth_limit] = [iops_limit, bandwidth_limit].map(|it| it.and(Some(0)));
+            let settings = Settings { iops_limit, bandwidth_limit, ..Settings::default() };
+            let tags = change.tags.iter().map(|(key, _)| (key.clone(), None)).collect();
+            volumes::set(cluster, volume, VolumeChange { template: None, settings, tags }).await?;
+        }
+        Ok((volume, withheld))
+    }
+
+    /// Returns the size of the disk.
+    async fn fill(&self, volume: VolumeId, format: Format, input: Input) -> Result<u64> {
+        let size = input.size();
+        match (format, input.0) {
+            (Format::Raw, Kind::File(file)) => self.copy_file(file, volume).await,
+            (Format::Raw, Kind::Stream(stream)) => self.copy_stream(stream, size, volume, "importing").await,
+            (Format::Qcow2, Kind::File(file)) => self.copy_qcow2(file, volume).await,
+            // The tables of a qcow2 file can be anywhere in it. A volume has the space for it, and is encrypted alike.
+            (Format::Qcow2, Kind::Stream(stream)) => {
+                let (spool, _) = self.create(self.transfer.spool_name(), size).await?;
+                let size = self.copy_stream(stream, size, spool, "receiving").await?;
+                let spool = volumes::open(self.local, spool, true).await?;
+                let copied = self.copy_qcow2(VolumeSource { volume: spool.clone(), size }, volume).await;
+                // Nothing was written through it.
+                let _ = spool.close().await;
+                copied
+            }
+        }
+    }
+
+    async fn copy_file(&self, file: FileSource, volume: VolumeId) -> Result<u64> {
+        let (mut filler, size, mut position) = (Filler::open(self.local, volume).await?, file.size(), 0);
+        while position < size {
+            let data = file.next_data(position).await?;
+            for offset in data.clone().step_by(PIECE_SIZE) {
+                let end = data.end.min(offset + PIECE_SIZE as u64);
+                filler.write(offset, &file.read(offset, (end - offset) as usize).await?).await?;
+                (self.on_progress)(Progress { step: "importing", done: end, total: Some(size) });
+            }
+            position = data.end;
+        }
+        self.finish(filler, size, "importing").await
+    }
+
+    async fn copy_stream(
+        &self,
+        mut stream: Stream,
+        total: Option<u64>,
+        volume: VolumeId,
+        step: &'static str,
+    ) -> Result<u64> {
+        let (mut filler, mut done) = (Filler::open(self.local, volume).await?, 0);
+        loop {
+            let bytes = stream.read(PIECE_SIZE).await?;
+            filler.write(done, &bytes).await?;
+            done += bytes.len() as u64;
+            if bytes.len() < PIECE_SIZE {
+                return self.finish(filler, done, step).await;
+            }
+            (self.on_progress)(Progress { step, done, total });
+        }
+    }
+
+    async fn copy_qcow2(&self, source: impl Source<Error = ImageTransferError>, volume: VolumeId) -> Result<u64> {
+        let (mut reader, mut filler) = (Reader::open(source).await?, Filler::open(self.local, volume).await?);
+        let size = reader.disk_size();
+        while let Some((offset, bytes)) = reader.next().await? {
+            filler.write(offset, bytes).await?;
+            (self.on_progress)(Progress { step: "importing", done: offset, total: Some(size) });
+        }
+        self.finish(filler, size, "importing").await
+    }
+
+    async fn finish(&self, filler: Filler, size: u64, step: &'static str) -> Result<u64> {
+        filler.finish(size).await?;
+        (self.on_progress)(Progress { step, done: size, total: Some(size) });
+        Ok(size)
+    }
+}

@@ -1,0 +1,123 @@
+//! Where an image is written to: a new file, a block device or a pipe.
+
+use super::{ImageTransferError, OnProgress, Result, Snapshot};
+use crate::Error;
+use blocking::unblock;
+use cairn_image::Format;
+use rustix::fs::OFlags;
+use std::fs::File;
+use std::io::{self, Seek, Write};
+use std::os::unix::fs::{FileExt, FileTypeExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use tempfile::TempPath;
+
+/// The characters of a file's name that its temporary name repeats. With the rest they fit into 255 bytes.
+const NAME_LENGTH_MAX: usize = 48;
+
+/// The destination of an export. Dropping it deletes a file that is not complete.
+pub struct Output {
+    file: Arc<File>,
+    kind: Kind,
+}
+
+enum Kind {
+    /// It is written under a temporary name, with holes.
+    File {
+        temporary: TempPath,
+        path: PathBuf,
+        overwrite: bool,
+    },
+    /// It gets the zeros too, because it may hold anything.
+    Device {
+        size: u64,
+    },
+    Pipe,
+}
+
+impl Output {
+    /// True when an export to `path` would destroy data, and so needs `overwrite`.
+    pub fn is_occupied(path: &Path) -> bool {
+        path.metadata().is_ok_and(|found| found.is_file() || found.file_type().is_block_device())
+    }
+
+    /// Opens a destination. An existing file keeps its content until the export is complete.
+    pub fn open(path: &Path, overwrite: bool) -> io::Result<Self> {
+        let found = match path.metadata() {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Self::create(path.to_owned(), overwrite),
+            found => found?.file_type(),
+        };
+        if Self::is_occupied(path) && !overwrite {
+            return Err(io::ErrorKind::AlreadyExists.into());
+        }
+        if found.is_file() {
+            return Self::create(path.canonicalize()?, overwrite);
+        }
+        if !found.is_block_device() {
+            return File::options().write(true).open(path).map(Self::of_pipe);
+        }
+        // Linux refuses this for a device that is mounted or otherwise claimed.
+        let mut file = File::options().write(true).custom_flags(OFlags::EXCL.bits() as i32).open(path)?;
+        let size = file.seek(io::SeekFrom::End(0))?;
+        file.rewind()?;
+        Ok(Self { file: Arc::new(file), kind: Kind::Device { size } })
+    }
+
+    /// A destination that is written from its present position on, such as standard output.
+    pub fn of_pipe(file: File) -> Self {
+        Self { file: Arc::new(file), kind: Kind::Pipe }
+    }
+
+    /// True for a destination that is neither a file nor a block device.
+    pub fn is_pipe(&self) -> bool {
+        matches!(self.kind, Kind::Pipe)
+    }
+
+    fn create(path: PathBuf, overwrite: bool) -> io::Result<Self> {
+        let name = path.file_name().filter(|_| !path.as_os_str().as_encoded_bytes().ends_with(b"/"));
+        let name = name.ok_or(io::ErrorKind::IsADirectory)?.to_string_lossy();
+        let prefix: String = name.chars().take(NAME_LENGTH_MAX).chain(['.']).collect();
+        let created = tempfile::Builder::new().prefix(&prefix).suffix(".partial").tempfile_in(directory_of(&path))?;
+        let (file, temporary) = created.into_parts();
+        Ok(Self { file: Arc::new(file), kind: Kind::File { temporary, path, overwrite } })
+    }
+
+    /// Writes the image durably, and returns its size in bytes.
+    pub async fn write(self, snapshot: &Snapshot, format: Format, on_progress: OnProgress<'_>) -> Result<u64> {
+        if matches!(self.kind, Kind::File { .. }) {
+            let put = async |offset: u64, bytes: Vec<u8>| self.run(move |file| file.write_all_at(&bytes, offset)).await;
+            let size = snapshot.scatter(format, on_progress, put).await?;
+            self.run(move |file| file.set_len(size).and_then(|()| file.sync_all())).await?;
+            return self.publish().map(|()| size).map_err(ImageTransferError::Write);
+        }
+        let plan = snapshot.plan(format).await?;
+        if let Kind::Device { size } = self.kind
+            && size < plan.size
+        {
+            return Err(Error::Refused(format!("the device has {size} bytes, and the image {}", plan.size)).into());
+        }
+        let sink = async |bytes: Vec<u8>| self.run(move |mut file| file.write_all(&bytes)).await;
+        snapshot.send(&plan, on_progress, sink).await?;
+        // Pipes and sockets have nothing to flush, and say so in this way.
+        let sync = |file: &File| match file.sync_all() {
+            Err(error) if error.kind() == io::ErrorKind::InvalidInput => Ok(()),
+            other => other,
+        };
+        self.run(sync).await.map(|()| plan.size)
+    }
+
+    async fn run(&self, work: impl FnOnce(&File) -> io::Result<()> + Send + 'static) -> Result<()> {
+        let file = Arc::clone(&self.file);
+        unblock(move || work(&file)).await.map_err(ImageTransferError::Write)
+    }
+
+    fn publish(self) -> io::Result<()> {
+        let Kind::File { temporary, path, overwrite } = self.kind else { return Ok(()) };
+        if overwrite { temporary.persist(&path) } else { temporary.persist_noclobber(&path) }?;
+        File::open(directory_of(&path))?.sync_all()
+    }
+}
+
+fn directory_of(path: &Path) -> &Path {
+    path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
+}

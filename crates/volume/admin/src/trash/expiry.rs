@@ -1,0 +1,101 @@
+//! Purges the volumes whose time in the trash is up. Every agent and management instance runs this.
+
+use super::{PREFIX, SECOND_NS, TrashRecord, contains, purge, store};
+use crate::locks::Mark;
+use crate::{Local, Result, config, volumes};
+use cairn_env_real::clock::wall_ns;
+use cairn_env_real::runtime;
+use cairn_meta::recover::HOLD;
+use cairn_meta::safeguards::{PROTECTIONS, purge_key};
+use cairn_service::{Batch, Handle, Stored};
+use cairn_types::VolumeId;
+use cairn_wire::mds::Severity;
+use std::time::Duration;
+
+/// The wall clock may be set meanwhile, so no wait is longer.
+const WAIT_MAX: Duration = Duration::from_secs(600);
+/// The pauses between attempts at what is overdue double from the first to the last.
+const RETRY_PAUSE_MIN: Duration = Duration::from_secs(1);
+const RETRY_PAUSE_MAX: Duration = Duration::from_secs(60);
+/// The record of a volume outside the trash stays so long, because the rename that follows it may be on its way.
+const RENAME_TIME_NS: u64 = 600 * SECOND_NS;
+
+/// Expires the trash for as long as it is polled. An empty trash causes it no work.
+pub async fn run_expiry(handle: Handle) {
+    loop {
+        if let Err(error) = follow(&handle).await {
+            tracing::debug!("could not expire the trash: {error}");
+        }
+        runtime::sleep(RETRY_PAUSE_MIN).await;
+    }
+}
+
+async fn follow(handle: &Handle) -> Result<()> {
+    let (mut changes, mut pause) = (handle.subscribe_keys(&[PREFIX, PROTECTIONS]).await?, RETRY_PAUSE_MIN);
+    loop {
+        let first = handle.store().list::<TrashRecord>(PREFIX).await?.iter().map(|it| it.value.expires_ns).min();
+        let wait = match first.map(|end| Duration::from_nanos(end.saturating_sub(wall_ns()))) {
+            Some(Duration::ZERO) => {
+                let next = handle.run(async |local: Local| sweep(&local).await).await?;
+                // Changes of the records do not start the next attempt any sooner.
+                runtime::sleep(RETRY_PAUSE_MIN).await;
+                pause = (pause * 2).min(RETRY_PAUSE_MAX);
+                Some(pause.min(Duration::from_nanos(next.saturating_sub(wall_ns()))))
+            }
+            left => {
+                pause = RETRY_PAUSE_MIN;
+                left.map(|left| left.min(WAIT_MAX))
+            }
+        };
+        let changed = async {
+            loop {
+                let changed = changes.next().await?;
+                if changed.touches(PREFIX) || changed.touches(PROTECTIONS) {
+                    return Ok::<_, cairn_service::Error>(());
+                }
+            }
+        };
+        match wait {
+            Some(wait) => runtime::timeout(wait, changed).await.unwrap_or(Ok(()))?,
+            None => changed.await?,
+        }
+    }
+}
+
+/// Works on all that is overdue, and returns the next time at which a volume expires.
+async fn sweep(local: &Local) -> Result<u64> {
+    let (records, now) = (store(local).list::<TrashRecord>(PREFIX).await?, wall_ns());
+    let (overdue, later): (Vec<_>, Vec<_>) = records.iter().partition(|it| it.value.expires_ns <= now);
+    // Recovered metadata may have a volume in the trash that had been restored since their backup.
+    let values = config::values(&local.client).await?;
+    if !values.iter().any(|(key, value)| key == HOLD && value != "0") {
+        for stored in overdue {
+            if let Err(error) = expire(local, stored).await {
+                tracing::info!("volume {} stays in the trash for now: {error}", stored.value.name);
+            }
+        }
+    }
+    Ok(later.iter().map(|it| it.value.expires_ns).min().unwrap_or(u64::MAX))
+}
+
+async fn expire(local: &Local, stored: &Stored<TrashRecord>) -> Result<()> {
+    let Ok(volume) = stored.key[PREFIX.len()..].parse().map(VolumeId) else { return Ok(()) };
+    let (store, record) = (store(local), &stored.value);
+    match local.cluster.volume(&volume.0.to_string()).await {
+        Ok(info) if contains(&info) => {
+            purge::run(local, &store, &info, (record, stored.revision), "because its time was up").await
+        }
+        Ok(_) if wall_ns().abs_diff(record.deleted_ns) < RENAME_TIME_NS => Ok(()),
+        Ok(_) => purge::forget(&store, volume, stored.revision, Batch::new()).await,
+        Err(error) if error.is_not_found() => {
+            let mut batch = Batch::new();
+            if store.get::<Mark>(&purge_key(volume)).await?.is_some() {
+                let text = format!("volume {} (id {}) was purged from the trash", record.name, volume.0);
+                batch = batch.event(Severity::Info, "VOL-1003", text);
+            }
+            volumes::delete_records(local, volume).await?;
+            purge::forget(&store, volume, stored.revision, batch).await
+        }
+        Err(error) => Err(error.into()),
+    }
+}

@@ -1,0 +1,176 @@
+//! Lists the trash, and finds one volume in it.
+
+use super::{PREFIX, SECOND_NS, TrashRecord, contains, key, store};
+use crate::access::Scope;
+use crate::snapshot_protection::Protected;
+use crate::volumes::Volume;
+use crate::{Error, Local, Result, table};
+use cairn_env_real::clock::wall_ns;
+use cairn_meta::safeguards::{TRASH_PREFIX, purge_key};
+use cairn_service::Stored;
+use cairn_wire::mds::{MdsReply, MdsRequest, VolumeInfo};
+use futures::{StreamExt, TryStreamExt};
+use serde::Serialize;
+use serde::de::IgnoredAny;
+use std::collections::BTreeMap;
+use utoipa::ToSchema;
+
+const PAGE_SIZE: u32 = 256;
+/// Volumes that are described at a time.
+const LOOKUPS_MAX: usize = 16;
+/// Volumes of one name that a refusal lists.
+const CHOICES_MAX: usize = 10;
+
+/// A volume in the trash, as it was found.
+#[derive(Clone, Debug)]
+pub struct Entry {
+    /// The volume, under its name in the trash.
+    pub info: VolumeInfo,
+    volume: Volume,
+    /// A recovery of the metadata can lose it.
+    pub(super) record: Option<Stored<TrashRecord>>,
+}
+
+impl Entry {
+    /// The name that the volume had, or else its name in the trash.
+    pub fn name(&self) -> &str {
+        self.record.as_ref().map_or(&self.info.name, |it| &it.value.name)
+    }
+
+    /// When it was deleted, in nanoseconds since 1970.
+    pub fn deleted_ns(&self) -> Option<u64> {
+        self.record.as_ref().map(|it| it.value.deleted_ns)
+    }
+
+    pub(super) fn revision(&self) -> u64 {
+        self.record.as_ref().map_or(0, |it| it.revision)
+    }
+}
+
+/// What happens to a volume in the trash.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum TrashState {
+    /// It can be restored, and is purged when its time is up.
+    Kept,
+    /// It can be restored, and is not purged while it has a protected snapshot.
+    Protected,
+    /// Its purge has begun, so it cannot be restored.
+    Purging,
+}
+
+/// A volume in the trash.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+pub struct TrashedVolume {
+    /// Its id within the cluster, which tells it from others of the same name.
+    pub id: u64,
+    /// Its id across clusters.
+    pub global_id: String,
+    /// The name that it had.
+    pub name: String,
+    /// Its size in bytes.
+    pub size: u64,
+    /// Bytes in the allocated chunks of the volume and its snapshots, before replication.
+    pub allocated: u64,
+    /// Number of its snapshots.
+    pub snapshots: u64,
+    /// Its tags.
+    pub tags: BTreeMap<String, String>,
+    /// When it was deleted, in nanoseconds since 1970; null if a recovery of the metadata has lost that.
+    pub deleted_ns: Option<u64>,
+    /// When it is purged, in nanoseconds since 1970; null for never.
+    pub expires_ns: Option<u64>,
+    /// The seconds until then; 0 once the time is up.
+    pub seconds_left: Option<u64>,
+    /// What happens to it.
+    pub state: TrashState,
+}
+
+/// The volumes in the trash that lie within `scope`, in the order of their deletion.
+pub async fn list(local: &Local, scope: &Scope) -> Result<Vec<Entry>> {
+    let infos = trashed_volumes(local).await?;
+    if infos.is_empty() {
+        return Ok(Vec::new());
+    }
+    let details = local.cluster.details(&infos.iter().map(|it| it.volume).collect::<Vec<_>>()).await?;
+    let records = store(local).list::<TrashRecord>(PREFIX).await?;
+    let mut records: BTreeMap<_, _> = records.into_iter().map(|it| (it.key.clone(), it)).collect();
+    let mut entries = Vec::new();
+    for (info, details) in infos.into_iter().zip(details) {
+        if scope.allows(|key| details.tags.get(key).map(String::as_str)) {
+            let volume = Volume::new(local.client.cluster().unwrap_or_default(), &info, details);
+            entries.push(Entry { record: records.remove(&key(info.volume)), info, volume });
+        }
+    }
+    entries.sort_by_key(|it| (it.deleted_ns(), it.info.volume));
+    Ok(entries)
+}
+
+/// Volumes are listed by name, so those in the trash follow each other.
+async fn trashed_volumes(local: &Local) -> Result<Vec<VolumeInfo>> {
+    let (mut all, mut after) = (Vec::new(), TRASH_PREFIX.to_owned());
+    while after.starts_with(TRASH_PREFIX) {
+        let (page, end) = match local.cluster.call(MdsRequest::VolumeList { after, limit: PAGE_SIZE }).await? {
+            MdsReply::Volumes { volumes, end } => (volumes, end),
+            other => return Err(Error::unexpected(&other)),
+        };
+        after = page.last().filter(|_| !end).map(|last| last.name.clone()).unwrap_or_default();
+        all.extend(page.into_iter().filter(contains));
+    }
+    Ok(all)
+}
+
+/// The volume in the trash with this former name, id or global id. A name that several have is refused.
+pub async fn find(local: &Local, scope: &Scope, name: &str) -> Result<Entry> {
+    let mut entries = list(local, scope).await?;
+    if entries.iter().any(|it| it.name() == name) {
+        entries.retain(|it| it.name() == name);
+    } else {
+        entries.retain(|it| it.volume.id.to_string() == name || it.volume.global_id == name || it.info.name == name);
+    }
+    if entries.len() > 1 {
+        let choice = |it: &Entry| {
+            let time = cairn_env_real::log::utc(it.deleted_ns().unwrap_or_default());
+            format!("{} (deleted {}Z)", it.volume.id, &time[..19])
+        };
+        let choices: Vec<String> = entries.iter().rev().take(CHOICES_MAX).map(choice).collect();
+        let (count, choices) = (entries.len(), choices.join(", "));
+        return Err(Error::Refused(format!(
+            "the trash has {count} volumes named {name}; give one by its id: {choices}"
+        )));
+    }
+    entries.pop().ok_or_else(|| Error::NotFound(format!("the trash has no volume `{name}`; see `cairn volume trash`")))
+}
+
+/// Adds the snapshots and the state to each entry.
+pub async fn describe(local: &Local, entries: Vec<Entry>) -> Result<Vec<TrashedVolume>> {
+    futures::stream::iter(entries).map(|entry| describe_one(local, entry)).buffered(LOOKUPS_MAX).try_collect().await
+}
+
+async fn describe_one(local: &Local, entry: Entry) -> Result<TrashedVolume> {
+    let (cluster, id) = (&local.cluster, entry.info.volume);
+    let snapshots = match cluster.snapshots(Some(id)).await {
+        Err(error) if error.is_not_found() => Vec::new(),
+        snapshots => snapshots?,
+    };
+    let protected = Protected::read(cluster, Some(id)).await?;
+    let state = match table::get::<IgnoredAny>(cluster, purge_key(id)).await? {
+        Some(_) => TrashState::Purging,
+        None if snapshots.iter().any(|it| protected.contains(it)) => TrashState::Protected,
+        None => TrashState::Kept,
+    };
+    let expires_ns = entry.record.as_ref().map(|it| it.value.expires_ns);
+    Ok(TrashedVolume {
+        id: id.0,
+        name: entry.name().to_owned(),
+        size: entry.info.size,
+        allocated: entry.info.chunks.saturating_mul(entry.info.chunk_size),
+        snapshots: snapshots.len() as u64,
+        deleted_ns: entry.deleted_ns(),
+        expires_ns,
+        seconds_left: expires_ns.map(|end| end.saturating_sub(wall_ns()).div_ceil(SECOND_NS)),
+        state,
+        global_id: entry.volume.global_id,
+        tags: entry.volume.tags,
+    })
+}

@@ -1,0 +1,212 @@
+//! The trash: deleted volumes that can still be restored. Design: `docs/design/trash.md`.
+//!
+//! One rename moves a volume in or out, and the metadata servers keep everyone away from it in between. The record
+//! beside it is written before the first rename and deleted after the second, and has no effect outside the trash.
+
+mod expiry;
+mod listing;
+mod purge;
+
+pub use cairn_meta::safeguards::{RETENTION_SECONDS_MAX, TRASH_DEFAULT, TRASH_RETENTION};
+pub use expiry::run_expiry;
+pub use listing::{Entry, TrashState, TrashedVolume, describe, find, list};
+pub use purge::purge;
+
+use crate::dependents::{self, Operation};
+use crate::{Error, Local, Result, config, locks, snapshot_protection, table, volumes};
+use cairn_env_real::clock::wall_ns;
+use cairn_meta::safeguards::{self, TRASH_PREFIX, purge_key, trash_name};
+use cairn_service::{Batch, Handle, Record, Store};
+use cairn_types::VolumeId;
+use cairn_wire::mds::layers::SnapshotInfo;
+use cairn_wire::mds::{MdsError, MdsRequest, Severity, VolumeInfo};
+use serde::{Deserialize, Serialize};
+
+const PREFIX: &str = "trash/";
+const SECOND_NS: u64 = 1_000_000_000;
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct TrashRecord {
+    /// The name that the volume had.
+    name: String,
+    deleted_ns: u64,
+    expires_ns: u64,
+}
+
+impl Record for TrashRecord {}
+
+fn key(volume: VolumeId) -> String {
+    format!("{PREFIX}{}", volume.0)
+}
+
+fn store(local: &Local) -> Store {
+    Handle::attach(&local.client, &local.cluster).store()
+}
+
+/// True when the volume with this id and this present name is in the trash.
+pub fn holds(volume: VolumeId, name: &str) -> bool {
+    name.starts_with(TRASH_PREFIX) && name == trash_name(volume)
+}
+
+/// True for a volume in the trash.
+pub fn contains(info: &VolumeInfo) -> bool {
+    holds(info.volume, &info.name)
+}
+
+/// The volume that this name belongs to while it is in the trash.
+pub(crate) fn volume_of(name: &str) -> Option<VolumeId> {
+    name.strip_prefix(TRASH_PREFIX)?.parse().ok().map(VolumeId).filter(|volume| holds(*volume, name))
+}
+
+/// Refuses a volume in the trash, by its present name.
+pub fn check_outside(name: &str) -> Result<(), MdsError> {
+    volume_of(name).map_or(Ok(()), |volume| Err(MdsError::Refused(safeguards::in_trash_text(volume))))
+}
+
+/// What a user has said about the trash when deleting a volume.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Choice {
+    /// Whether to use the trash. Without it and without a retention, the cluster's default decides.
+    pub trash: Option<bool>,
+    /// The time in the trash, in place of the cluster's.
+    pub retention_seconds: Option<u64>,
+}
+
+/// What the deletion of a volume will do.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Plan {
+    /// It goes to the trash for so many seconds.
+    Trash(u64),
+    /// It is deleted at once.
+    Delete,
+    /// The same although the trash is the default, because it is a replica, a copy or a stand-in.
+    DeleteCopy,
+}
+
+/// Applies the guards of a deletion, and decides whether it uses the trash. It changes nothing.
+pub async fn plan(local: &Local, info: &VolumeInfo, choice: Choice) -> Result<Plan> {
+    match (choice.trash, choice.retention_seconds) {
+        (Some(false), Some(_)) => {
+            return Err(Error::Invalid("a volume that is deleted at once has no time in the trash".to_owned()));
+        }
+        (_, Some(seconds)) => check_retention(seconds)?,
+        _ => {}
+    }
+    check_deletable(local, info).await?;
+    let wanted = choice.trash.or(choice.retention_seconds.map(|_| true));
+    let values = config::values(&local.client).await?;
+    let value = |key: &str| values.iter().find(|(other, _)| other == key).and_then(|(_, it)| it.parse::<u64>().ok());
+    if !wanted.unwrap_or(value(TRASH_DEFAULT) == Some(1)) {
+        return Ok(Plan::Delete);
+    }
+    if wanted.is_none() && locks::is_copy(&local.cluster, info.volume).await? {
+        return Ok(Plan::DeleteCopy);
+    }
+    let retention = value(TRASH_RETENTION).ok_or(cairn_export::Error::NeedsUpgrade)?;
+    check_keepable(local, info).await?;
+    Ok(Plan::Trash(choice.retention_seconds.unwrap_or(retention)))
+}
+
+/// Refuses a time that no volume stays in the trash.
+pub fn check_retention(seconds: u64) -> Result<()> {
+    if !(1..=RETENTION_SECONDS_MAX).contains(&seconds) {
+        let days = RETENTION_SECONDS_MAX / 86_400;
+        return Err(Error::Invalid(format!("a volume stays in the trash for 1 second to {days} days")));
+    }
+    Ok(())
+}
+
+async fn check_deletable(local: &Local, info: &VolumeInfo) -> Result<()> {
+    dependents::check(local, info, Operation::Delete).await?;
+    snapshot_protection::check_none(&local.cluster, info, "deleted").await
+}
+
+/// Refuses a volume that a service would go on working with.
+async fn check_keepable(local: &Local, info: &VolumeInfo) -> Result<()> {
+    #[derive(Deserialize)]
+    struct Move {
+        state: String,
+    }
+    let (cluster, name) = (&local.cluster, &info.name);
+    volumes::check_not_internal(name, "moved to the trash")?;
+    if locks::is_copy(cluster, info.volume).await? {
+        return Err(Error::Refused(format!(
+            "volume {name} is a replica, a copy or a stand-in, and the trash does not take those; delete it at once, \
+             or clone one of its snapshots to keep the data"
+        )));
+    }
+    if locks::is_locked(cluster, info.volume).await? {
+        return Err(Error::Refused(format!("volume {name} is being rolled back or handed to a peer; try again")));
+    }
+    let last_move = table::get::<Move>(cluster, format!("bridge/move/{}", info.volume.0)).await?;
+    if last_move.is_some_and(|it| it.state == "copying") {
+        return Err(Error::Refused(format!("volume {name} is being moved to another cluster; cancel that first")));
+    }
+    Ok(())
+}
+
+/// Moves a volume with its snapshots to the trash, for the time of a [`Plan::Trash`].
+pub async fn put(local: &Local, volume: VolumeId, retention_seconds: u64) -> Result<()> {
+    let (cluster, store, key) = (&local.cluster, store(local), key(volume));
+    // Before the name, so that the commit fails if the volume has entered the trash since.
+    let left_over = store.get::<TrashRecord>(&key).await?.map_or(0, |it| it.revision);
+    // A confirmation can take long.
+    let info = cluster.volume(&volume.0.to_string()).await?;
+    plan(local, &info, Choice { trash: Some(true), retention_seconds: Some(retention_seconds) }).await?;
+    let now = wall_ns();
+    let record =
+        TrashRecord { name: info.name.clone(), deleted_ns: now, expires_ns: now + retention_seconds * SECOND_NS };
+    store.commit(Batch::new().expect(&key, left_over).put(&key, &record).delete(purge_key(volume))).await?;
+    // After a refusal the record stays until it expires: another caller may be about to rename the volume.
+    let renamed = cluster.call_when_released(MdsRequest::VolumeRename { volume, name: trash_name(volume) }).await;
+    volumes::name_holder(&local.client, &info.name, renamed).await?;
+    let text = format!("volume {} (id {}) was moved to the trash for {retention_seconds} s", info.name, volume.0);
+    // The audit event does not depend on this one.
+    let _ = store.commit(Batch::new().event(Severity::Info, "VOL-1001", text)).await;
+    Ok(())
+}
+
+/// Takes a volume out of the trash, under the name that it had or under a new one. `option` names the way to give one.
+pub async fn restore(local: &Local, entry: &Entry, new_name: Option<String>, option: &str) -> Result<()> {
+    let volume = entry.info.volume;
+    let unknown = || Error::Refused(format!("the former name of volume {} is not known; give {option}", volume.0));
+    let name = new_name.or(entry.record.as_ref().map(|it| it.value.name.clone())).ok_or_else(unknown)?;
+    volumes::check_not_reserved(Some(&name))?;
+    match local.cluster.call(MdsRequest::VolumeRename { volume, name: name.clone() }).await {
+        Err(cairn_export::Error::Mds(MdsError::Exists(_))) => {
+            return Err(Error::Exists(format!("another volume is named {name}; rename that one, or give {option}")));
+        }
+        renamed => renamed?,
+    };
+    let batch = Batch::new().expect(key(volume), entry.revision()).delete(key(volume));
+    let text = format!("volume {name} (id {}) was restored from the trash", volume.0);
+    // A record that stays behind is deleted when it expires.
+    let _ = store(local).commit(batch.event(Severity::Info, "VOL-1002", text)).await;
+    Ok(())
+}
+
+/// True for a snapshot of a volume in the trash.
+pub fn hides(snapshot: &SnapshotInfo) -> bool {
+    holds(snapshot.volume, &snapshot.volume_name)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_documented_record_is_read_and_written_unchanged() {
+        let page = include_str!("../../../../../docs/formats/trash.md");
+        let sample = page.lines().find_map(|line| line.strip_prefix("trash/ID ")).unwrap();
+        let record: TrashRecord = serde_json::from_str(sample).unwrap();
+        assert_eq!(serde_json::to_string(&record).unwrap(), sample);
+    }
+
+    #[test]
+    fn only_the_exact_name_puts_a_volume_in_the_trash() {
+        assert!(holds(VolumeId(9), ".cairn-trash-9") && !holds(VolumeId(8), ".cairn-trash-9"));
+        for name in ["vm1", ".cairn-trash-", ".cairn-trash-09", ".cairn-trash-+9", ".cairn-trash-9x"] {
+            assert_eq!(volume_of(name), None, "{name}");
+        }
+    }
+}

@@ -1,0 +1,177 @@
+//! Linux migrates between QEMU processes, each with a server of its own, while it verifies its disk.
+
+use super::migration::{holder, start_server, two_servers};
+use crate::virtual_machine;
+use cairn_tests::cluster::Cluster;
+use cairn_tests::process::{self, HANGS};
+use serde_json::{Value, json};
+use std::io::{BufRead, BufReader, Write};
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+
+const VOLUME: &str = "roaming";
+/// In bytes per second. The first keeps a migration from ending.
+const SLOW: u64 = 1 << 10;
+const FAST: u64 = 100 << 20;
+
+/// Starts machines from the files of `tests/guest`. That script cannot do it, because 9p prevents a migration.
+struct Hypervisor {
+    cache: PathBuf,
+    dir: PathBuf,
+    started_count: usize,
+}
+
+impl Hypervisor {
+    fn new(dir: PathBuf) -> Self {
+        let variable = |name| std::env::var_os(name).map(PathBuf::from);
+        let caches = || variable("XDG_CACHE_HOME").unwrap_or_else(|| variable("HOME").expect("HOME").join(".cache"));
+        let cache = variable("CAIRN_GUEST_CACHE").unwrap_or_else(|| caches().join("cairn/guest"));
+        let mut command = Command::new("sh");
+        command.current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/it/vhost"));
+        command.args(["-c", "{ cat \"$0\" && echo verify.sh | busybox cpio -o -H newc; } > \"$1\""]);
+        process::run(command.arg(cache.join("initramfs")).arg(dir.join("initramfs")), HANGS).must_succeed("cpio");
+        Self { cache, dir, started_count: 0 }
+    }
+
+    fn start(&mut self, disk: &Path, options: &[&str]) -> Machine {
+        self.started_count += 1;
+        let [console, monitor, incoming] =
+            ["console", "monitor", "incoming"].map(|name| self.dir.join(format!("{name}{}", self.started_count)));
+        let mut command = Command::new("qemu-system-x86_64");
+        // With a thread for each processor, an emulated kernel sometimes crashes while it patches its own code.
+        command.args("-nodefaults -display none -no-reboot -accel tcg,thread=single -smp 2 -m 256".split(' '));
+        command.args("-object memory-backend-memfd,id=ram,size=256M,share=on -machine memory-backend=ram".split(' '));
+        command.current_dir(&self.cache).args(["-kernel", "kernel", "-initrd"]).arg(self.dir.join("initramfs"));
+        command.args(["-append", "console=ttyS0 quiet mitigations=off init_on_alloc=0 rdinit=/verify.sh"]);
+        command.args(["-drive", "file=root.img,format=raw,if=virtio,readonly=on"]);
+        command.args(["-chardev", &format!("socket,id=disk,path={},reconnect=1", disk.display())]);
+        command.args(["-device", "vhost-user-blk-pci,chardev=disk,num-queues=2,addr=0x10"]);
+        command.args(["-serial", &format!("file:{}", console.display())]);
+        command.args(["-qmp", &format!("unix:{},server=on,wait=off", monitor.display())]);
+        process::die_with_test(&mut command, libc::SIGKILL);
+        let mut child = command.args(options).stdin(Stdio::null()).spawn().expect("start QEMU");
+        let monitor = process::poll("QEMU listens", HANGS, || {
+            assert_eq!(child.try_wait().expect("wait"), None, "QEMU has ended");
+            UnixStream::connect(&monitor).ok()
+        });
+        monitor.set_read_timeout(Some(HANGS)).expect("set a timeout");
+        let uri = format!("unix:{}", incoming.display());
+        let mut machine = Machine { child, console, uri, monitor: BufReader::new(monitor) };
+        machine.call("qmp_capabilities", json!({}));
+        machine
+    }
+
+    /// Starts a destination, which stays paused, and the migration to it.
+    fn migrate(&mut self, source: &mut Machine, disk: &Path, bandwidth: u64) -> Machine {
+        let mut destination = self.start(disk, &["-incoming", "defer", "-S"]);
+        let address = json!({ "uri": destination.uri });
+        destination.call("migrate-incoming", address.clone());
+        source.call("migrate-set-parameters", json!({ "max-bandwidth": bandwidth }));
+        source.call("migrate", address);
+        destination
+    }
+}
+
+struct Machine {
+    child: Child,
+    console: PathBuf,
+    /// Where it can receive a guest.
+    uri: String,
+    monitor: BufReader<UnixStream>,
+}
+
+impl Machine {
+    fn call(&mut self, command: &str, arguments: Value) -> Value {
+        let request = json!({ "execute": command, "arguments": arguments }).to_string();
+        self.monitor.get_mut().write_all(request.as_bytes()).expect("write to the monitor");
+        for line in (&mut self.monitor).lines() {
+            let answer: Value = serde_json::from_str(&line.expect("read the monitor")).expect("JSON");
+            assert!(answer["error"].is_null(), "{command}: {answer}");
+            if let Some(result) = answer.get("return") {
+                return result.clone();
+            }
+        }
+        panic!("QEMU has ended during {command}");
+    }
+
+    fn await_migration(&mut self, status: &str) {
+        process::poll(&format!("the migration is {status}"), HANGS, || {
+            let state = self.call("query-migrate", json!({}));
+            assert!(state["status"] != "failed", "{state}");
+            (state["status"] == status).then(|| eprintln!("migration {status}; downtime in ms: {}", state["downtime"]))
+        });
+    }
+
+    /// Waits until each of the guest's two loops has ended the round that it is in, and one more.
+    fn await_rounds(&self) {
+        let counts = || {
+            let text = String::from_utf8_lossy(&std::fs::read(&self.console).expect("the console")).into_owned();
+            assert!(["FAILED", "I/O error", "Call Trace"].iter().all(|sign| !text.contains(sign)), "{text}");
+            ["cache verified", "writes verified"].map(|line| text.matches(line).count())
+        };
+        let before = counts();
+        let has_gone_on = || counts().iter().zip(before).all(|(now, before)| *now >= before + 2).then_some(());
+        process::poll("the guest verifies its disk", HANGS, has_gone_on);
+    }
+
+    fn resume(&mut self) {
+        self.call("cont", json!({}));
+        self.await_rounds();
+    }
+}
+
+impl Drop for Machine {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
+
+#[test]
+#[ignore = "soak"]
+fn linux_verifies_its_vhost_user_disk_through_migrations_that_succeed_fail_and_are_cancelled() {
+    if std::env::var_os("CAIRN_VMLAB").is_some() {
+        return process::skip("a migration needs the files of tests/guest");
+    }
+    let Some(_) = virtual_machine::find_program() else { return };
+    let mut cluster = Cluster::start(HANGS);
+    let disks = two_servers(&mut cluster, VOLUME, "32M");
+    let mut hypervisor = Hypervisor::new(cluster.beside(""));
+    let mut machine = hypervisor.start(&disks[0], &[]);
+    machine.await_rounds();
+
+    let destination = hypervisor.migrate(&mut machine, &disks[1], SLOW);
+    machine.await_migration("active");
+    machine.call("migrate_cancel", json!({}));
+    machine.await_migration("cancelled");
+    drop(destination);
+    machine.await_rounds();
+
+    // The destination dies after the source has stopped and given up the volume.
+    let destination = hypervisor.migrate(&mut machine, &disks[1], FAST);
+    machine.await_migration("completed");
+    assert_eq!(holder(&cluster, VOLUME), None);
+    drop(destination);
+    machine.resume();
+
+    for disk in [&disks[1], &disks[0], &disks[1], &disks[0]] {
+        let before = holder(&cluster, VOLUME).expect("the source has the volume");
+        let mut destination = hypervisor.migrate(&mut machine, disk, FAST);
+        machine.await_migration("completed");
+        destination.await_migration("completed");
+        destination.resume();
+        assert_ne!(holder(&cluster, VOLUME).expect("the destination has the volume"), before);
+        machine = destination;
+    }
+
+    assert!(cluster.stop_by_hand(&format!("{VOLUME}-a")).success());
+    start_server(&mut cluster, VOLUME, "a");
+    machine.await_rounds();
+
+    machine.call("stop", json!({}));
+    let mut destination = hypervisor.migrate(&mut machine, &disks[1], FAST);
+    destination.await_migration("completed");
+    drop(machine);
+    destination.resume();
+}

@@ -1,0 +1,233 @@
+// Backups: the targets, their policies, and what one target holds.
+
+import { useQuery } from "@tanstack/react-query";
+import { useState } from "react";
+import { type Schemas, api, call, live } from "../../api/client";
+import { useJobs } from "../../api/queries";
+import { setParameters, useParameter } from "../../lib/browser";
+import { cairn } from "../../lib/command";
+import { bytes, capitalize, parseList, plural, sentence } from "../../lib/format";
+import { Button } from "../../ui/Button";
+import { Action, ActionDialog } from "../../ui/dialogs";
+import { None, Status } from "../../ui/display";
+import { Checkbox, Fields, SelectField, TextField, useField } from "../../ui/fields";
+import { Empty, Loaded, Page, Panel } from "../../ui/layout";
+import { type Columns, Table } from "../../ui/Table";
+import { Progress } from "../Jobs";
+import { ProtectionTabs, WhenNs } from "../protection/shared";
+import { BackupPolicies } from "./Policies";
+import { EditTarget, Targets, useTargets } from "./Targets";
+
+type Backup = Schemas["Backup"];
+type Job = Schemas["Job"];
+
+const KINDS = ["backup", "restore", "verify", "prune"];
+
+export function Backups() {
+  const targets = useTargets();
+  const wanted = useParameter("target");
+  const names = targets.data?.map(({ name }) => name) ?? [];
+  const target = names.find((name) => name === wanted) ?? names[0];
+  const jobs = useJobs(true).data?.filter(({ kind }) => KINDS.includes(kind)) ?? [];
+  const actions = (
+    <>
+      <Action needs="admin" primary={!target} dialog={<EditTarget />}>
+        Add target
+      </Action>
+      {target && (
+        <Action needs="operator" primary dialog={<CreateBackup targets={names} first={target} />}>
+          Back up
+        </Action>
+      )}
+    </>
+  );
+  return (
+    <Page title="Data protection" actions={actions}>
+      <ProtectionTabs />
+      {jobs.length > 0 && (
+        <Panel title="In progress">
+          <Table label="Backup jobs" columns={JOB_COLUMNS} rows={jobs} rowKey={({ id }) => id} empty={null} />
+        </Panel>
+      )}
+      <Targets query={targets} />
+      {target && <BackupPolicies targets={names} />}
+      {target && <Stored key={target} target={target} targets={names} jobs={jobs.map(({ id }) => id).join()} />}
+    </Page>
+  );
+}
+
+const JOB_COLUMNS: Columns<Job> = [
+  { title: "Kind", width: 100, cell: ({ kind }) => capitalize(kind) },
+  {
+    title: "Subject",
+    kind: "wrap",
+    cell: ({ subject, error }) => (
+      <>
+        {subject}
+        {error && <p className="muted">{sentence(error)}</p>}
+      </>
+    ),
+  },
+  { title: "Progress", width: 220, cell: (job) => <Progress job={job} /> },
+];
+
+function columnsOf(target: string): Columns<Backup> {
+  return [
+    {
+      title: "Volume",
+      kind: "wrap",
+      cell: ({ id, volume, error }) => (
+        <>
+          {error ? <Status tone="bad">{sentence(error)}</Status> : volume}
+          <p className="muted">{id}</p>
+        </>
+      ),
+    },
+    { title: "Cluster", width: 150, cell: ({ cluster, own }) => (own ? cluster : `${cluster} (other)`) },
+    { title: "Taken", width: 110, kind: "number", cell: ({ created_ns }) => <WhenNs ns={created_ns} /> },
+    { title: "Size", width: 90, kind: "number", cell: ({ size, error }) => (error ? <None /> : bytes(size)) },
+    { title: "Sent", width: 90, kind: "number", cell: (it) => (it.error ? <None /> : bytes(it.sent_bytes)) },
+    { title: "Encrypted", width: 100, cell: ({ encryption_key }) => (encryption_key ? "Yes" : <None />) },
+    {
+      title: "Actions",
+      kind: "actions",
+      width: 230,
+      cell: (backup) => (
+        <>
+          {backup.volume_id !== 0 && !backup.error && (
+            <Action needs="operator" label={`Restore ${backup.id}`} dialog={<Restore {...{ target, backup }} />}>
+              Restore
+            </Action>
+          )}
+          <Action needs="operator" label={`Verify ${backup.id}`} dialog={<Verify {...{ target, backup }} />}>
+            Verify
+          </Action>
+          <Action needs="admin" danger label={`Delete ${backup.id}`} dialog={<Delete {...{ target, backup }} />}>
+            Delete
+          </Action>
+        </>
+      ),
+    },
+  ];
+}
+
+/** Each listing costs requests to the target, so it is read again only when the unfinished `jobs` change. */
+function Stored({ target, targets, jobs }: { target: string; targets: string[]; jobs: string }) {
+  const [cursors, setCursors] = useState<string[]>([]);
+  const params = { path: { name: target }, query: { cursor: cursors.at(-1), limit: 50 } };
+  const read = () => call(api.GET("/backup-targets/{name}/backups", { params }));
+  const query = useQuery({ ...live(["backups", params, jobs], [], read), placeholderData: (last) => last });
+  const next = query.data?.next_cursor;
+  const aside = (
+    <>
+      {targets.length > 1 &&
+        targets.map((name) => (
+          <Button key={name} primary={name === target} onClick={() => setParameters({ target: name })}>
+            {name}
+          </Button>
+        ))}
+      {cursors.length > 0 && <Button onClick={() => setCursors(cursors.slice(0, -1))}>Newer</Button>}
+      {next && <Button onClick={() => setCursors([...cursors, next])}>Older</Button>}
+    </>
+  );
+  const empty = <Empty title="No backups">Back a volume up, or create a policy that does so on a schedule.</Empty>;
+  return (
+    <Panel title={`Backups on ${target}`} aside={aside}>
+      <Loaded query={query}>
+        {({ items }) => (
+          <Table label="Backups" columns={columnsOf(target)} rows={items} rowKey={({ id }) => id} empty={empty} />
+        )}
+      </Loaded>
+    </Panel>
+  );
+}
+
+function CreateBackup({ targets, first }: { targets: string[]; first: string }) {
+  const target = useField(first);
+  const names = useField("");
+  const tagged = useField("");
+  const full = useField(false);
+  const body = { volumes: parseList(names.value), tags: parseList(tagged.value), full: full.value };
+  return (
+    <ActionDialog
+      title="Back up volumes"
+      submit="Back up"
+      blocked={body.volumes.length + body.tags.length === 0 && "Name a volume or a tag."}
+      command={cairn("backup create", body.volumes, { tag: body.tags, target: target.value, full: full.value })}
+      run={async () => {
+        const params = { path: { name: target.value } };
+        const { jobs } = await call(api.POST("/backup-targets/{name}/backups", { params, body }));
+        return `Started ${plural(jobs.length, "backup")}.`;
+      }}
+    >
+      <TextField label="Volumes" hint="Names, or VOLUME@SNAPSHOT. All are cut at one instant." {...names} />
+      <Fields>
+        <TextField label="And those with these tags" placeholder="vm=web" {...tagged} />
+        <SelectField label="Target" options={targets} {...target} />
+      </Fields>
+      <Checkbox label="Send all data, not only what has changed" {...full} />
+    </ActionDialog>
+  );
+}
+
+interface Subject {
+  target: string;
+  backup: Backup;
+}
+
+function Restore({ target, backup }: Subject) {
+  const name = useField(backup.volume);
+  const replicas = useField("");
+  const body = { backups: [backup.id], name: name.value, replicas: replicas.value || undefined };
+  return (
+    <ActionDialog
+      title={`Restore ${backup.volume}`}
+      submit="Restore"
+      blocked={name.value === "" && "Enter a name."}
+      command={cairn("backup restore", [backup.id], { target, name: name.value, replicas: replicas.value })}
+      run={async () => {
+        await call(api.POST("/backup-targets/{name}/restore", { params: { path: { name: target } }, body }));
+        return `Started to restore ${name.value}.`;
+      }}
+    >
+      <p>The backup becomes a new volume, with the tags and settings that it had. No existing volume is changed.</p>
+      <Fields>
+        <TextField label="Name" {...name} />
+        <TextField label="Replicas" placeholder="As it had" {...replicas} />
+      </Fields>
+    </ActionDialog>
+  );
+}
+
+function Verify({ target, backup: { id, data_bytes } }: Subject) {
+  return (
+    <ActionDialog
+      title={`Verify backup ${id}`}
+      submit="Verify"
+      command={cairn("backup verify", [id], { target })}
+      run={async () => {
+        await call(api.POST("/backup-targets/{name}/backups/{id}/verify", { params: { path: { name: target, id } } }));
+        return "Started the verification. An alert reports any damage.";
+      }}
+    >
+      <p>{`Its ${bytes(data_bytes)} of data are read from the target and checked.`}</p>
+    </ActionDialog>
+  );
+}
+
+function Delete({ target, backup: { id, own, cluster } }: Subject) {
+  const params = { path: { name: target, id }, query: { foreign: !own } };
+  return (
+    <ActionDialog
+      title={`Delete backup ${id}`}
+      submit="Delete"
+      loses={`This backup${own ? "" : ` of the other cluster ${cluster}`} is lost for good. All others stay complete.`}
+      confirmWord={own ? undefined : cluster}
+      command={cairn("backup delete", [id], { target, foreign: !own })}
+      run={async () => {
+        await call(api.DELETE("/backup-targets/{name}/backups/{id}", { params }));
+        return "Started to delete the backup.";
+      }}
+    />
+  );
+}

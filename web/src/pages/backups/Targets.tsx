@@ -1,0 +1,146 @@
+// The buckets and directories that hold backups.
+
+import { type UseQueryResult, useQuery } from "@tanstack/react-query";
+import { type Schemas, api, call, everything, live } from "../../api/client";
+import { useKeys } from "../../api/queries";
+import { cairn } from "../../lib/command";
+import { bandwidth, exactSize, parseRate } from "../../lib/format";
+import { Action, ActionDialog } from "../../ui/dialogs";
+import { None } from "../../ui/display";
+import { Checkbox, Fields, SelectField, TextField, useField } from "../../ui/fields";
+import { Empty, Loaded, Panel } from "../../ui/layout";
+import { type Columns, Table } from "../../ui/Table";
+import { POLLED } from "../protection/shared";
+
+type Target = Schemas["BackupTarget"];
+
+export const useTargets = () =>
+  useQuery(live(["backup-targets"], [], () => everything((page) => api.GET("/backup-targets", page)), POLLED));
+
+const COLUMNS: Columns<Target> = [
+  { title: "Name", width: 130, cell: ({ name }) => name },
+  { title: "Place", kind: "wrap", cell: ({ url, endpoint }) => (endpoint ? `${url} at ${endpoint}` : url) },
+  { title: "Key", width: 120, cell: ({ encryption_key }) => encryption_key ?? <None /> },
+  {
+    title: "Limit",
+    width: 110,
+    kind: "number",
+    cell: ({ bandwidth_limit }) => (bandwidth_limit ? bandwidth(bandwidth_limit) : <None />),
+  },
+  { title: "Metadata", width: 100, cell: ({ metadata }) => (metadata ? "Hourly" : <None />) },
+  {
+    title: "Actions",
+    kind: "actions",
+    width: 160,
+    cell: (target) => (
+      <>
+        <Action needs="admin" label={`Edit target ${target.name}`} dialog={<EditTarget target={target} />}>
+          Edit
+        </Action>
+        <Action needs="admin" danger label={`Remove ${target.name}`} dialog={<RemoveTarget name={target.name} />}>
+          Remove
+        </Action>
+      </>
+    ),
+  },
+];
+
+export function Targets({ query }: { query: UseQueryResult<Target[]> }) {
+  const empty = <Empty title="No targets">A target is a bucket of any S3 service, or a directory.</Empty>;
+  return (
+    <Panel title="Targets">
+      <Loaded query={query}>
+        {(rows) => <Table label="Targets" columns={COLUMNS} rows={rows} rowKey={({ name }) => name} empty={empty} />}
+      </Loaded>
+    </Panel>
+  );
+}
+
+export function EditTarget({ target }: { target?: Target }) {
+  const name = useField(target?.name ?? "");
+  const url = useField(target?.url ?? "");
+  const endpoint = useField(target?.endpoint ?? "");
+  const region = useField(target?.region ?? "");
+  const accessKey = useField(target?.access_key ?? "");
+  const secretKey = useField("");
+  const key = useField(target?.encryption_key ?? "");
+  const limit = useField(target?.bandwidth_limit ? exactSize(target.bandwidth_limit) : "");
+  const metadata = useField(target?.metadata ?? false);
+  const keys = useKeys().data?.map((it) => it.name) ?? [];
+
+  const isBucket = !/^\s*(\/|file:)/.test(url.value);
+  const ofBucket = ({ value }: { value: string }) => (isBucket && value.trim()) || undefined;
+  const rate = limit.value === "" ? 0 : parseRate(limit.value);
+  const body: Target = {
+    ...target,
+    name: name.value,
+    url: url.value,
+    endpoint: ofBucket(endpoint),
+    region: ofBucket(region),
+    access_key: ofBucket(accessKey),
+    secret_key: ofBucket(secretKey),
+    encryption_key: key.value || undefined,
+    bandwidth_limit: rate,
+    metadata: metadata.value,
+  };
+  const options = {
+    url: target && url.value !== target.url && url.value,
+    endpoint: body.endpoint,
+    region: body.region,
+    "access-key": (!target || body.secret_key) && body.access_key,
+    encrypt: key.value || (target?.encryption_key && "none"),
+    "bandwidth-limit": limit.value || (target?.bandwidth_limit ? "0" : ""),
+    metadata: metadata.value,
+    "metadata=false": !metadata.value && target?.metadata,
+  };
+  const operands = target ? [target.name] : [name.value || "NAME", url.value || "URL"];
+  return (
+    <ActionDialog
+      title={target ? `Edit target ${target.name}` : "Add a backup target"}
+      submit={target ? "Save" : "Add"}
+      blocked={!name.value || !url.value ? "Enter a name and a place." : rate === undefined && "Correct the limit."}
+      command={cairn(target ? "backup target set" : "backup target add", operands, options)}
+      run={async () => {
+        await (target
+          ? call(api.PUT("/backup-targets/{name}", { params: { path: { name: target.name } }, body }))
+          : call(api.POST("/backup-targets", { body })));
+        return `Saved target ${name.value}.`;
+      }}
+    >
+      {!target && <TextField label="Name" {...name} />}
+      <TextField label="Place" hint="s3://BUCKET/PREFIX, or a directory such as /mnt/backup." {...url} />
+      {isBucket && (
+        <>
+          <Fields>
+            <TextField label="Endpoint" placeholder="https://s3.example.com" {...endpoint} />
+            <TextField label="Region" placeholder="us-east-1" {...region} />
+          </Fields>
+          <Fields>
+            <TextField label="Access key" {...accessKey} />
+            <TextField label="Secret key" type="password" placeholder={target && "Unchanged"} {...secretKey} />
+          </Fields>
+        </>
+      )}
+      <Fields>
+        <SelectField label="Encrypt with" options={[["", "Only encrypted volumes"], ...keys]} {...key} />
+        <TextField label="Bandwidth limit" hint="Bytes per second, such as 100M." {...limit} />
+      </Fields>
+      <Checkbox label="Send a backup of the metadata every hour" {...metadata} />
+    </ActionDialog>
+  );
+}
+
+function RemoveTarget({ name }: { name: string }) {
+  return (
+    <ActionDialog
+      title={`Remove target ${name}`}
+      submit="Remove"
+      loses="The cluster forgets the target and its keys. The backups stay on it."
+      command={cairn("backup target remove", [name])}
+      run={async () => {
+        await call(api.DELETE("/backup-targets/{name}", { params: { path: { name } } }));
+        return `Removed target ${name}.`;
+      }}
+    />
+  );
+}
