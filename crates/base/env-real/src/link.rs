@@ -1,10 +1,10 @@
 //! Links: sockets between processes, from handshake to end.
 //!
-//! Each link has one task that reads; writing happens in the turn, straight to the socket. Only when a socket is full
-//! does a second task wait for room. A link has one entry in [`Links`] from its [`Connect`](cairn_wire::NetEffect)
-//! (or, if accepted, from its `Up`) until it ends, and whoever removes the entry ends its tasks: so nothing happens on
-//! a link after its `Down`, and nothing at all after a `Close`. Until the turn that carries a `Close` out, [`Closing`]
-//! keeps from the process what still comes.
+//! Each link has one task that reads; writing happens in the turn, straight to the socket. Only when a socket is full,
+//! or the link has had its time, does a second task write the rest. A link has one entry in [`Links`] from its
+//! [`Connect`](cairn_wire::NetEffect) (or, if accepted, from its `Up`) until it ends, and whoever removes the entry
+//! ends its tasks: so nothing happens on a link after its `Down`, and nothing at all after a `Close`. Until the turn
+//! that carries a `Close` out, [`Closing`] keeps from the process what still comes.
 
 mod admission;
 
@@ -32,6 +32,9 @@ use tokio::task::AbortHandle;
 
 /// Bytes one link may read before the others have their turn.
 const READ_BUDGET: usize = 1 << 20;
+/// How long one link may write before the others and the timers have their turn. A sender that encrypts more slowly
+/// than its peer reads never finds the socket full.
+const WRITE_TIME: cairn_types::Duration = cairn_types::Duration::from_millis(2);
 /// After an accept that failed for want of descriptors or memory.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// A refused peer has this long to read why.
@@ -50,7 +53,7 @@ struct Link {
     output: Output,
     is_dirty: bool,
     reader: Option<AbortHandle>,
-    /// Waits for room in the socket; while it does the turn leaves the link alone.
+    /// Writes what a turn has left; while it does the turn leaves the link alone.
     writer: Option<AbortHandle>,
 }
 
@@ -69,14 +72,31 @@ pub(crate) struct Links {
     accepted: u64,
 }
 
+#[derive(Debug, PartialEq)]
 enum Flush {
     Done,
     Full,
+    /// The socket may take more.
+    Paused,
     Failed(LinkError),
 }
 
-fn flush(socket: &WriteHalf, output: &mut Output) -> Flush {
+/// Writes for about [`WRITE_TIME`] at most. One write needs no look at the clock.
+fn flush_briefly(socket: &WriteHalf, output: &mut Output) -> Flush {
+    let mut begun = None;
+    flush(socket, output, |_| {
+        let now = clock::monotonic();
+        now.saturating_since(*begun.get_or_insert(now)) > WRITE_TIME
+    })
+}
+
+/// Writes until nothing is left, the socket is full, or `pauses` says so between two writes.
+fn flush(socket: &WriteHalf, output: &mut Output, mut pauses: impl FnMut(&Output) -> bool) -> Flush {
+    let mut is_first = true;
     while !output.is_empty() {
+        if !std::mem::take(&mut is_first) && pauses(output) {
+            return Flush::Paused;
+        }
         let mut slices = [IoSlice::new(&[]); SLICES_MAX];
         let count = output.slices(&mut slices);
         match socket.try_write_vectored(&slices[..count]) {
@@ -112,7 +132,7 @@ impl Links {
         if let Some(mut entry) = self.table.remove(&link) {
             entry.end();
             if let Some(socket) = &entry.socket {
-                let _ = flush(socket, &mut entry.output);
+                let _ = flush(socket, &mut entry.output, |_| false);
             }
         }
     }
@@ -412,7 +432,13 @@ impl<P: Process + 'static> Inner<P> {
         let reader = crate::spawn_local(async move {
             let (mut read, mut cutter) = (read, cutter);
             let reason = match inner.step_kept(link, &mut cutter) {
-                Ok(()) => poll_fn(|cx| inner.poll_link(cx, link, &mut read, &mut cutter)).await,
+                Ok(()) => loop {
+                    match poll_fn(|cx| inner.poll_link(cx, link, &mut read, &mut cutter)).await {
+                        Some(reason) => break reason,
+                        // A task that only wakes itself runs dozens of times before timers and sockets are looked at.
+                        None => tokio::task::yield_now().await,
+                    }
+                },
                 Err(reason) => reason,
             };
             inner.link_down(link, reason);
@@ -442,14 +468,15 @@ impl<P: Process + 'static> Inner<P> {
         cut_and_step(&mut self.state(), clock::now(), link, cutter, &kept[..held])
     }
 
-    /// Reads what the socket holds and steps the process with each frame. Ready when the link has ended.
+    /// Reads what the socket holds and steps the process with each frame. Ready with a reason when the link has ended,
+    /// and without one when it has used up its budget.
     fn poll_link(
         &self,
         cx: &mut Context<'_>,
         link: LinkId,
         read: &mut ReadHalf,
         cutter: &mut Cutter,
-    ) -> Poll<LinkError> {
+    ) -> Poll<Option<LinkError>> {
         let state = &mut *self.state();
         let mut now = None;
         let mut budget = READ_BUDGET;
@@ -468,9 +495,9 @@ impl<P: Process + 'static> Inner<P> {
             let polled = Pin::new(&mut *read).poll_read(cx, &mut buffer);
             let count = buffer.filled().len();
             match polled {
-                Poll::Ready(Ok(())) if count == 0 => return Poll::Ready("the peer closed the link".into()),
+                Poll::Ready(Ok(())) if count == 0 => return Poll::Ready(Some("the peer closed the link".into())),
                 Poll::Ready(Ok(())) => {}
-                Poll::Ready(Err(error)) => return Poll::Ready(format!("receive: {error}").into()),
+                Poll::Ready(Err(error)) => return Poll::Ready(Some(format!("receive: {error}").into())),
                 Poll::Pending => {
                     if !is_direct {
                         cutter.keep(&state.scratch[..held]);
@@ -483,7 +510,7 @@ impl<P: Process + 'static> Inner<P> {
                 if let Some(frame) = cutter.direct_filled(count)
                     && let Err(reason) = step_frame(state, now, link, frame)
                 {
-                    return Poll::Ready(reason);
+                    return Poll::Ready(Some(reason));
                 }
             } else {
                 // Taken out so that the process can be stepped while its frames are cut.
@@ -491,14 +518,13 @@ impl<P: Process + 'static> Inner<P> {
                 let outcome = cut_and_step(state, now, link, cutter, &scratch[..held + count]);
                 state.scratch = scratch;
                 if let Err(reason) = outcome {
-                    return Poll::Ready(reason);
+                    return Poll::Ready(Some(reason));
                 }
             }
             self.schedule_turn();
             budget = budget.saturating_sub(count);
             if budget == 0 {
-                cx.waker().wake_by_ref();
-                return Poll::Pending;
+                return Poll::Ready(None);
             }
         }
     }
@@ -521,27 +547,29 @@ impl<P: Process + 'static> Inner<P> {
     fn flush_link(self: &Rc<Self>, state: &mut State<P>, link: LinkId) {
         let Some(entry) = state.links.table.get_mut(&link) else { return };
         let Some(socket) = &entry.socket else { return };
-        match flush(socket, &mut entry.output) {
+        match flush_briefly(socket, &mut entry.output) {
             Flush::Done => {}
-            Flush::Full => {
+            stopped @ (Flush::Full | Flush::Paused) => {
                 let (inner, socket) = (Rc::clone(self), Rc::clone(socket));
-                let writer = crate::spawn_local(async move { inner.write_when_writable(link, socket).await });
+                let writer = crate::spawn_local(async move { inner.write_rest(link, socket, stopped).await });
                 entry.writer = Some(writer.abort_handle());
             }
             Flush::Failed(reason) => self.fail_link(state, link, reason),
         }
     }
 
-    async fn write_when_writable(self: Rc<Self>, link: LinkId, socket: Rc<WriteHalf>) {
+    async fn write_rest(self: Rc<Self>, link: LinkId, socket: Rc<WriteHalf>, mut stopped: Flush) {
         loop {
-            if socket.writable().await.is_err() {
+            if stopped == Flush::Paused {
+                tokio::task::yield_now().await;
+            } else if socket.writable().await.is_err() {
                 // An error of the link shows itself in the write that follows; a descriptor that is missing comes back.
                 tokio::time::sleep(std::time::Duration::from_millis(10)).await;
             }
             let state = &mut *self.state();
             let Some(entry) = state.links.table.get_mut(&link) else { return };
-            match flush(&socket, &mut entry.output) {
-                Flush::Full => {}
+            match flush_briefly(&socket, &mut entry.output) {
+                again @ (Flush::Full | Flush::Paused) => stopped = again,
                 Flush::Done => {
                     entry.writer = None;
                     return;
@@ -557,6 +585,12 @@ impl<P: Process + 'static> Inner<P> {
     /// A peer that does not read must not fill our memory.
     fn check_output(&self, state: &mut State<P>, link: LinkId) {
         let max = state.options.output_max;
+        // The peer is not to blame for what a pause has left. The link's writer meets a failure again.
+        if let Some(Link { socket: Some(socket), output, .. }) = state.links.table.get_mut(&link)
+            && output.len() > max
+        {
+            let _ = flush(socket, output, |output| output.len() <= max);
+        }
         if let Some(size) = state.links.table.get(&link).map(|entry| entry.output.len()).filter(|size| *size > max) {
             self.fail_link(
                 state,
@@ -603,4 +637,26 @@ fn step_frame<P: Process>(state: &mut State<P>, now: Now, link: LinkId, frame: F
     state.stats.frames_in += 1;
     state.step(now, Event::Net(NetEvent::Frame { link, frame }));
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::io::Read;
+
+    #[test]
+    fn a_write_pauses_although_the_socket_has_room_and_goes_on_where_it_was() {
+        let test = async {
+            let (near, mut far) = std::os::unix::net::UnixStream::pair().unwrap();
+            near.set_nonblocking(true).unwrap();
+            let (_, socket) = Socket::Unix(tokio::net::UnixStream::from_std(near).unwrap()).prepare().unwrap();
+            let (mut output, mut sent) = (Output::default(), [0; 2 * SLICES_MAX]);
+            (0..sent.len() as u8).for_each(|byte| output.put_buf(Buf::copy_from(&[byte]), 0));
+            assert_eq!((flush(&socket, &mut output, |_| true), output.len()), (Flush::Paused, SLICES_MAX));
+            assert_eq!(flush(&socket, &mut output, |_| true), Flush::Done);
+            far.read_exact(&mut sent).unwrap();
+            assert!(sent.into_iter().eq(0..sent.len() as u8));
+        };
+        crate::block_on_local(test).unwrap();
+    }
 }

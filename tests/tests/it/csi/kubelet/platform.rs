@@ -100,8 +100,6 @@ fn enter_network(dir: &Path) -> Network {
 fn start_cairn(dir: &Path) -> Node {
     let mut node = Node::new(dir, "etc");
     by_hand::first_mds(&mut node, HOST);
-    // On a busy machine, the emulated node takes longer than a lease to encrypt the journal of a new file system.
-    node.done(&["node", "tls", "off"]);
     for number in 1..=3 {
         let (name, address, host) = (format!("cs{number}"), format!("{HOST}:300{number}"), format!("{number:032x}"));
         node.done(&["make-cs", "-r", &name, "-a", &address, "--size", "512M", "--host-id", &host]);
