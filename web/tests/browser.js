@@ -446,6 +446,7 @@ const PAGES = [
   ["Events and audit", "Audit"],
   ["Users and tokens"],
   ["Users and tokens", "Tokens"],
+  ["Users and tokens", "Single sign-on"],
   ["Settings"],
 ];
 

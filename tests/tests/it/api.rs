@@ -1,6 +1,6 @@
 //! The REST API.
 
-mod access;
+pub mod access;
 mod audit;
 mod bad_input;
 mod cluster;

@@ -64,6 +64,7 @@ mod settings;
 mod shared_files;
 mod simulator;
 mod snapshots;
+mod sso;
 mod stopped;
 mod tools;
 mod units;

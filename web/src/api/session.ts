@@ -31,7 +31,7 @@ export async function readSession(): Promise<Session | null> {
   }
 }
 
-export async function logIn(body: { user: string; password: string } | { token: string }): Promise<void> {
+export async function logIn(body: Schemas["Login"]): Promise<void> {
   await adopt(await call(api.POST("/session", { body })));
 }
 

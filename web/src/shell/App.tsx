@@ -5,6 +5,7 @@ import { useEffect } from "react";
 import { messageOf, refusals, useError } from "../api/client";
 import { isAtManager, managedCluster } from "../api/manager";
 import { SessionContext, logIn, readSession, takeLinkToken } from "../api/session";
+import { finishSso } from "../api/sso";
 import { Store, useStore } from "../lib/store";
 import { Failure, Panel } from "../ui/layout";
 import { Login } from "./Login";
@@ -13,19 +14,24 @@ import { Shell } from "./Shell";
 
 const RETRY_MS = 3000;
 
-/** The state of a login by link. */
+/** The state of a login by link or through a provider. */
 const link = new Store<{ isPending: boolean; error?: string }>({ isPending: false });
 
 function followLink(): void {
   const token = takeLinkToken();
-  if (token === undefined) return;
+  if (token !== undefined) follow(logIn({ token }), "This link did not log you in.");
+}
+
+function follow(login: Promise<void> | undefined, failed: string): void {
+  if (login === undefined) return;
   link.set({ isPending: true });
-  logIn({ token }).then(
+  login.then(
     () => link.set({ isPending: false }),
-    (error) => link.set({ isPending: false, error: `This link did not log you in. ${messageOf(error)}` }),
+    (error) => link.set({ isPending: false, error: `${failed} ${messageOf(error)}` }),
   );
 }
 
+follow(finishSso(), "Single sign-on failed.");
 followLink();
 // A link that is opened in a tab which already shows the console does not load the page again.
 addEventListener("hashchange", followLink);

@@ -1,11 +1,12 @@
 // The login page. The address stays as it is, so the user lands on the view that was asked for.
 
 import { type FormEvent, useEffect, useState } from "react";
-import { messageOf, queryClient, servedByManager } from "../api/client";
+import { api, call, messageOf, queryClient, servedByManager } from "../api/client";
 import { logIn } from "../api/session";
+import { startSso } from "../api/sso";
 import { ICON } from "../lib/root";
 import { useStore } from "../lib/store";
-import { Segments } from "../ui/Button";
+import { Button, Segments } from "../ui/Button";
 import { TextField, useField } from "../ui/fields";
 
 export function Login({ notice }: { notice?: string }) {
@@ -19,6 +20,15 @@ export function Login({ notice }: { notice?: string }) {
     document.title = "Log in · Cairn";
     queryClient.removeQueries({ predicate: ({ queryKey }) => queryKey[0] !== "session" });
   }, []);
+  const [provider, setProvider] = useState<string | null>();
+  useEffect(() => {
+    // Passwords must work whatever becomes of this request.
+    if (!isManager)
+      call(api.GET("/session/sso")).then(
+        ({ label }) => setProvider(label),
+        () => undefined,
+      );
+  }, [isManager]);
 
   const submit = (event: FormEvent) => {
     event.preventDefault();
@@ -36,6 +46,11 @@ export function Login({ notice }: { notice?: string }) {
         <h1>{isManager ? "Log in to the manager" : "Log in to Cairn"}</h1>
       </div>
       <form className="panel stack" onSubmit={submit}>
+        {provider && (
+          <Button primary onClick={() => void startSso().catch((failure) => setError(messageOf(failure)))}>
+            Log in with {provider}
+          </Button>
+        )}
         {!isManager && (
           <Segments
             label="Log in with"
@@ -57,7 +72,7 @@ export function Login({ notice }: { notice?: string }) {
             {error}
           </p>
         )}
-        <button className="button primary">{isRunning ? "Logging in…" : "Log in"}</button>
+        <button className={provider ? "button" : "button primary"}>{isRunning ? "Logging in…" : "Log in"}</button>
       </form>
       {isManager ? (
         <p className="muted">

@@ -110,7 +110,7 @@ export function Account({ session }: { session: Session }) {
         <Button quiet onClick={leave}>
           Log out
         </Button>
-        {!session.token && (
+        {!session.token && !session.user.startsWith("sso:") && (
           <Button quiet label="Change password" onClick={() => openDialog(<ChangeOwnPassword user={session.user} />)}>
             Password
           </Button>

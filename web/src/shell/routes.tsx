@@ -2,6 +2,7 @@
 
 import { Link, Redirect, Route, Switch } from "wouter";
 import { useSeesCluster } from "../api/session";
+import { SingleSignOn } from "../pages/access/SingleSignOn";
 import { Tokens } from "../pages/access/Tokens";
 import { Users } from "../pages/access/Users";
 import { Alerts, Catalogue } from "../pages/alerts/Alerts";
@@ -70,7 +71,7 @@ export const SECTIONS: Section[][] = [
     { href: "/events", title: "Events and audit", key: "e", also: ["/audit"] },
   ],
   [
-    { href: "/users", title: "Users and tokens", key: "u", also: ["/tokens"], audience: "admins" },
+    { href: "/users", title: "Users and tokens", key: "u", also: ["/tokens", "/sso"], audience: "admins" },
     { href: "/security", title: "Security", key: "y" },
     { href: "/settings", title: "Settings", key: "s" },
   ],
@@ -128,6 +129,7 @@ export function Routes() {
       <Route path="/events">{() => <Events audit={false} />}</Route>
       <Route path="/audit">{() => <Events audit />}</Route>
       <Route path="/users" component={Users} />
+      <Route path="/sso" component={SingleSignOn} />
       <Route path="/tokens" component={Tokens} />
       <Route path="/security" component={Security} />
       <Route path="/settings" component={Settings} />

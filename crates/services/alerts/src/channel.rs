@@ -2,6 +2,7 @@
 
 use crate::records::Delivery;
 use crate::{Error, Severity};
+use cairn_admin::outbound::{certificates, is_loopback};
 use lettre::message::Mailbox;
 use serde::{Deserialize, Serialize};
 use ureq::http::Uri;
@@ -162,10 +163,6 @@ pub(crate) fn check_name(name: &str) -> Result<(), Error> {
     require(is_valid, "a channel name has 1 to 63 of a-z A-Z 0-9 - _ . and starts with a letter or a digit")
 }
 
-pub(crate) fn is_loopback(host: &str) -> bool {
-    host == "localhost" || host.trim_matches(['[', ']']).parse::<std::net::IpAddr>().is_ok_and(|ip| ip.is_loopback())
-}
-
 pub(crate) fn is_host_name(text: &str) -> bool {
     !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c))
 }
@@ -228,7 +225,7 @@ impl Channel {
         let is_plain = |text: &String| text.len() <= FIELD_SIZE_MAX && !text.contains(char::is_control);
         require(fields.all(is_plain), "a setting has a control character or is longer than 4096 bytes")?;
         if let Some(pem) = &self.ca_certificate {
-            let is_valid = pem.len() <= CERTIFICATES_SIZE_MAX && crate::deliver::certificates(pem).is_some();
+            let is_valid = pem.len() <= CERTIFICATES_SIZE_MAX && certificates(pem).is_some();
             require(is_valid, "the CA certificate must be PEM certificates, without a key, of at most 64 KiB")?;
         }
         if self.kind == ChannelKind::Mail { self.check_mail() } else { self.check_http() }

@@ -11,6 +11,7 @@ pub mod http;
 mod member_api;
 mod routes;
 mod service_metrics;
+pub mod sso;
 mod tunnel;
 
 pub use app::{App, AppState, Core, ServeError, serve, serve_behind};

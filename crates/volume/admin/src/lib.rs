@@ -23,6 +23,7 @@ pub mod keys;
 pub mod license;
 pub mod locks;
 pub mod nodes;
+pub mod outbound;
 pub mod placement;
 pub mod protection;
 pub mod quotas;

@@ -10,7 +10,7 @@ use cairn_wire::mds::services::{Entry, Transaction, Write};
 use serde::{Deserialize, Serialize};
 
 /// The prefixes of the records that hold secrets.
-pub const PREFIXES: [&str; 7] = [
+pub const PREFIXES: [&str; 8] = [
     "alerts/channels/",
     "backup/credentials/",
     "bridge/identity",
@@ -18,6 +18,7 @@ pub const PREFIXES: [&str; 7] = [
     "s3/keys/",
     "s3/secrets/",
     "s3/users/",
+    "sso/",
 ];
 /// The key of the [`Wrapping`].
 pub const WRAPPING: &str = "encryption/secrets";

@@ -41,7 +41,7 @@ fn every_operation_needs_a_login_and_its_role() {
         send(&admin.anonymous()).expect_problem(401, "unauthenticated");
         send(&forged).expect_problem(401, "unauthenticated");
         let is_admins = match path[3] {
-            "users" | "tokens" => true,
+            "users" | "tokens" | "sso" => true,
             "servers" | "clients" | "config" | "channels" | "backup-policies" => method != "GET",
             "backup-targets" => method != "GET" && (path.len() <= 5 || method == "DELETE"),
             _ => false,
@@ -168,6 +168,11 @@ struct Raw(Value);
 
 impl Record for Raw {}
 
+pub fn store_records(cluster: &Cluster, records: serde_json::Map<String, Value>) {
+    let batch = records.into_iter().fold(Batch::new(), |batch, (key, data)| batch.put(key, &Raw(data)));
+    with_handle(cluster, async |handle| handle.store().commit(batch).await).expect("commit");
+}
+
 /// The hashes and the ciphertext of the fixture come from other implementations of Argon2 and ChaCha20-Poly1305.
 #[test]
 fn stored_records_are_read_and_an_interrupted_request_is_audited() {
@@ -175,8 +180,7 @@ fn stored_records_are_read_and_an_interrupted_request_is_audited() {
     let api = Api::of(&cluster);
     let records: serde_json::Map<_, _> =
         serde_json::from_str(include_str!("../../../fixtures/0.2.0/management.json")).expect("JSON");
-    let batch = records.into_iter().fold(Batch::new(), |batch, (key, data)| batch.put(key, &Raw(data)));
-    with_handle(&cluster, async |handle| handle.store().commit(batch).await).expect("commit");
+    store_records(&cluster, records);
     assert_eq!(log_in(&api, "sample", "correct horse").expect(200)["role"], "operator");
     let session = |owner, byte: &str| {
         api.anonymous()

@@ -8,7 +8,7 @@ import { Tabs } from "../../ui/layout";
 export const TITLE = "Users and tokens";
 
 export function AccessTabs() {
-  return <Tabs label={TITLE} tabs={{ "/users": "Users", "/tokens": "Tokens" }} />;
+  return <Tabs label={TITLE} tabs={{ "/users": "Users", "/tokens": "Tokens", "/sso": "Single sign-on" }} />;
 }
 
 export function useUsers() {

@@ -1,7 +1,7 @@
 //! Commands for alerts and explanations.
 
 mod alert;
-mod channel;
+pub(crate) mod channel;
 #[cfg(test)]
 mod tests;
 

@@ -1,6 +1,7 @@
 //! Commands for the management service, its users and its tokens.
 
 pub(crate) mod access;
+mod sso;
 
 use crate::context::Context;
 use crate::exit::usage;
@@ -31,6 +32,9 @@ pub enum ManageCommand {
     /// Manages the tokens of the API.
     #[command(subcommand)]
     Token(access::TokenCommand),
+    /// Sets up single sign-on by OpenID Connect.
+    #[command(subcommand)]
+    Sso(sso::SsoCommand),
     /// Sums the volumes by the value of a tag, for billing.
     Usage {
         /// The key of the tag, such as `customer`.
@@ -72,6 +76,7 @@ pub fn run(context: &Context, command: &ManageCommand) -> Result<()> {
         ManageCommand::Mgmt(args) => serve(context, args),
         ManageCommand::User(command) => access::user(context, command),
         ManageCommand::Token(command) => access::token(context, command),
+        ManageCommand::Sso(command) => sso::run(context, command),
         ManageCommand::Usage { tag } => print_usage(context, tag),
     }
 }

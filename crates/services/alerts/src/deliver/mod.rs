@@ -8,7 +8,6 @@ use crate::ChannelKind;
 use crate::channel::Channel;
 use std::time::Duration;
 
-pub(crate) use http::certificates;
 pub(crate) use message::Message;
 
 /// Longest wait for one step of a mail dialogue, or for a whole HTTP request.

@@ -4,14 +4,13 @@ use super::{Backend, Depth, REQUESTS_MAX, check_count};
 use crate::targets::BackupTarget;
 use crate::{Error, Result};
 use cairn_admin::Error::Invalid;
+use cairn_admin::outbound;
 use md5::{Digest, Md5};
 use rusty_s3::actions::ListObjectsV2;
 use rusty_s3::{Bucket, Credentials, S3Action, UrlStyle};
 use std::io::Read;
-use std::sync::Arc;
 use std::time::Duration;
 use ureq::http::{Response, StatusCode};
-use ureq::tls::{PemItem, RootCerts, TlsConfig};
 
 const REGION_DEFAULT: &str = "us-east-1";
 const SIGNATURE_LIFETIME: Duration = Duration::from_secs(900);
@@ -44,21 +43,15 @@ impl S3 {
         let region = target.region.clone().unwrap_or_else(|| REGION_DEFAULT.to_owned());
         let url = endpoint.parse().map_err(|error| wrong(format!("{error}")))?;
         let bucket = Bucket::new(url, style, bucket, region).map_err(|error| wrong(error.to_string()))?;
-        let tls = TlsConfig::builder()
-            .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::ring::default_provider()))
-            .root_certs(target.ca_certificate.as_deref().map_or(Ok(RootCerts::WebPki), roots)?);
-        let config = ureq::Agent::config_builder()
-            .tls_config(tls.build())
+        let unusable = || Invalid("the CA certificate must be certificates in PEM, and no key".to_owned());
+        let roots = target.ca_certificate.as_deref().map(|pem| outbound::certificates(pem).ok_or_else(unusable));
+        let config = outbound::config(bucket.base_url().host_str().unwrap_or_default(), roots.transpose()?.as_deref())
             .timeout_connect(Some(CONNECT_TIMEOUT))
             .timeout_recv_response(Some(RESPONSE_TIMEOUT))
             .timeout_global(Some(REQUEST_TIMEOUT))
             .max_idle_connections(REQUESTS_MAX)
-            .max_idle_connections_per_host(REQUESTS_MAX)
-            .max_redirects(0)
-            .http_status_as_error(false)
-            .user_agent(concat!("cairn/", env!("CARGO_PKG_VERSION")));
-        let is_local = matches!(bucket.base_url().host_str(), Some("localhost" | "127.0.0.1" | "[::1]"));
-        let agent = if is_local { config.proxy(None) } else { config }.build().new_agent();
+            .max_idle_connections_per_host(REQUESTS_MAX);
+        let agent = config.build().new_agent();
         Ok(Self { agent, bucket, credentials: Credentials::new(access.clone(), secret.clone()), prefix })
     }
 
@@ -102,14 +95,6 @@ impl S3 {
             Err(Error::refused(format!("{} refused to {action}: {why}", self.bucket.base_url())))
         }
     }
-}
-
-fn roots(pem: &str) -> Result<RootCerts> {
-    let certificate = |item| if let Ok(PemItem::Certificate(certificate)) = item { Some(certificate) } else { None };
-    let all: Option<Vec<_>> = ureq::tls::parse_pem(pem.as_bytes()).map(certificate).collect();
-    let all = all.filter(|all| !all.is_empty());
-    let all = all.ok_or_else(|| Invalid("the CA certificate must be certificates in PEM, and no key".to_owned()))?;
-    Ok(RootCerts::new_with_certs(&all))
 }
 
 /// The text of an element of an error document, made safe to show.

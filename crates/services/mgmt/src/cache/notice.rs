@@ -27,9 +27,10 @@ pub const TOPICS: [&str; 12] = [
 ];
 
 /// The topic of each prefix of the services' table. Other keys are not announced.
-const KEY_TOPICS: [(&str, &str); 7] = [
+const KEY_TOPICS: [(&str, &str); 8] = [
     ("alerts/", "alerts"),
     ("users/", "users"),
+    ("sso/", "users"),
     ("tokens/", "users"),
     ("iscsi/", "exports"),
     ("nvme/", "exports"),

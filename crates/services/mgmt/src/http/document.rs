@@ -41,7 +41,7 @@ fn complete_operation(method: &str, operation: &mut Value) {
         "description": "An error",
         "content": {"application/problem+json": {"schema": {"$ref": "#/components/schemas/Problem"}}},
     });
-    if operation["operationId"] == "log_in" {
+    if matches!(operation["operationId"].as_str(), Some("log_in" | "get_sso_offer" | "start_sso_login")) {
         operation["security"] = json!([]);
     } else if method == "post" {
         let mut parameters = operation["parameters"].as_array().cloned().unwrap_or_default();

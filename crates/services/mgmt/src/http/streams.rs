@@ -5,7 +5,7 @@ use crate::App;
 use axum::body::Body;
 use axum::http::header;
 use axum::response::Response;
-use cairn_admin::access::{Caller, sessions, tokens, users};
+use cairn_admin::access::{Caller, sessions, sso, tokens, users};
 use cairn_service::{Change, Changes};
 use futures::StreamExt;
 use std::sync::Arc;
@@ -44,7 +44,9 @@ impl Streams {
         }
         for (index, change) in &changes.changes {
             if let Change::Key(key) = change
-                && [users::PREFIX, tokens::PREFIX, sessions::PREFIX].iter().any(|prefix| key.starts_with(prefix))
+                && [users::PREFIX, tokens::PREFIX, sessions::PREFIX, sso::KEY]
+                    .iter()
+                    .any(|prefix| key.starts_with(prefix))
             {
                 let _ = self.revocations.send(Some((key.as_str().into(), *index)));
             }

@@ -27,6 +27,7 @@ mod servers;
 mod services;
 mod session;
 mod snapshots;
+mod sso;
 mod stream;
 mod templates;
 pub(crate) mod trash;
@@ -74,6 +75,7 @@ fn api() -> OpenApiRouter<App> {
         stream::routes(),
         config::routes(),
         users::routes(),
+        sso::routes(),
         metrics::routes(),
         alerts::routes(),
         iscsi::routes(),

@@ -4,22 +4,41 @@ use crate::http::auth::cookies;
 use crate::http::cookie::SetCookies;
 use crate::http::server::Peer;
 use crate::prelude::*;
+use crate::sso::{self, SsoReturn, SsoStart};
 use axum::Extension;
 use axum::http::HeaderMap;
 use cairn_admin::access::{Caller, Role, sessions, tokens, users};
 use cairn_service::Batch;
 
 pub fn routes() -> OpenApiRouter<App> {
-    OpenApiRouter::new().routes(routes!(log_in, get_session, log_out)).routes(routes!(change_password))
+    OpenApiRouter::new()
+        .routes(routes!(log_in, get_session, log_out))
+        .routes(routes!(change_password))
+        .routes(routes!(get_sso_offer, start_sso_login))
 }
 
-/// Either `user` and `password`, or `token`.
+/// Either `user` and `password`, or `token`, or `sso`.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct Login {
     user: Option<String>,
     password: Option<String>,
     token: Option<String>,
+    sso: Option<SsoReturn>,
+}
+
+/// Whether the login page offers single sign-on.
+#[derive(Serialize, ToSchema)]
+struct SsoOffer {
+    /// What to call the provider; null if there is none.
+    label: Option<String>,
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct NewSsoLogin {
+    /// Where the provider sends the browser back to. The provider must know this address.
+    redirect_uri: String,
 }
 
 #[derive(Deserialize, ToSchema)]
@@ -33,7 +52,7 @@ struct PasswordChange {
 /// Who is logged in.
 #[derive(Serialize, ToSchema)]
 struct Session {
-    /// The user, or `token:NAME` for a token that belongs to no user.
+    /// The user, `sso:NAME` after single sign-on, or `token:NAME` for a token that belongs to no user.
     user: String,
     role: Role,
     /// Name of the token, if one was used.
@@ -66,6 +85,34 @@ async fn verify(core: &Core, Peer(address): Peer, user: Option<&str>, secret: &s
     Ok(outcome?)
 }
 
+/// Runs a step of single sign-on within the rate limit. Only denials count: a provider that is down locks nobody out.
+async fn throttled<T>(core: &Core, peer: Peer, step: impl Future<Output = cairn_admin::Result<T>>) -> ApiResult<T> {
+    let attempt = core.logins.begin(cairn_env_real::clock::monotonic().0, peer.0, None)?;
+    let outcome = step.await;
+    if !matches!(outcome, Err(cairn_admin::Error::Forbidden(_))) {
+        core.logins.forgive(attempt);
+    }
+    Ok(outcome?)
+}
+
+/// Shows whether single sign-on is set up. It needs no login.
+#[utoipa::path(get, path = "/session/sso", tag = "session", responses((status = 200, body = SsoOffer)))]
+async fn get_sso_offer(app: App) -> ApiResult<Json<SsoOffer>> {
+    let provider = cairn_admin::access::sso::read(&app.store).await?;
+    Ok(Json(SsoOffer { label: provider.map(|it| it.value.settings.label) }))
+}
+
+/// Starts a login through the provider. `POST /session` ends it.
+#[utoipa::path(post, path = "/session/sso", tag = "session", request_body = NewSsoLogin,
+    responses((status = 200, body = SsoStart)))]
+async fn start_sso_login(
+    app: App,
+    Extension(peer): Extension<Peer>,
+    Json(new): Json<NewSsoLogin>,
+) -> ApiResult<Json<SsoStart>> {
+    throttled(&app, peer, sso::start(&app.store, new.redirect_uri)).await.map(Json)
+}
+
 /// Logs in. The session is a cookie that every instance accepts for 12 hours.
 #[utoipa::path(post, path = "/session", tag = "session", request_body = Login, responses((status = 200, body = Session)))]
 async fn log_in(
@@ -74,14 +121,17 @@ async fn log_in(
     headers: HeaderMap,
     Json(login): Json<Login>,
 ) -> ApiResult<(SetCookies, Json<Session>)> {
-    let (caller, wrong) = match (login.user, login.password, login.token) {
-        (Some(user), Some(password), None) => {
+    let (caller, wrong) = match (login.user, login.password, login.token, login.sso) {
+        (Some(user), Some(password), None, None) => {
             (verify(&app, peer, Some(&user), &password).await?, "wrong user or password")
         }
-        (None, None, Some(token)) => {
+        (None, None, Some(token), None) => {
             (verify(&app, peer, None, &token).await?, "the token is unknown, expired or deleted")
         }
-        _ => return Err(Problem::invalid("give either `user` and `password`, or `token`")),
+        (None, None, None, Some(returned)) => {
+            (Some(throttled(&app, peer, sso::finish(&app.store, returned)).await?), "")
+        }
+        _ => return Err(Problem::invalid("give either `user` and `password`, or `token`, or `sso`")),
     };
     let mut caller = caller.ok_or_else(|| Problem::unauthenticated(wrong))?;
     let value = sessions::open(&app.store, &mut caller).await?;
@@ -113,6 +163,9 @@ async fn change_password(
     Extension(peer): Extension<Peer>,
     Json(change): Json<PasswordChange>,
 ) -> ApiResult<StatusCode> {
+    if caller.is_from_provider() {
+        return Err(Problem::refused("you came through single sign-on; change your password at the provider"));
+    }
     let user = caller.user.ok_or_else(|| Problem::refused("this token belongs to no user"))?;
     if verify(&app, peer, Some(&user), &change.old_password).await?.is_none() {
         return Err(Problem::forbidden("the old password is wrong"));

@@ -81,7 +81,8 @@ async fn create_token(
     Json(new): Json<NewToken>,
 ) -> ApiResult<(StatusCode, Json<CreatedToken>)> {
     check_given(&app, new.keys.clone(), new.templates.clone()).await?;
-    let new = NewToken { user: new.user.or(caller.user), ..new };
+    let creator = caller.user.clone().filter(|_| !caller.is_from_provider());
+    let new = NewToken { user: new.user.or(creator), ..new };
     Ok((StatusCode::CREATED, Json(tokens::create(&app.store, Batch::new(), new).await?)))
 }
 

@@ -21,6 +21,8 @@ pub struct Caller {
     pub(super) id: String,
     /// The salt of the user's password, if that was presented. It changes with the password.
     pub(super) salt: Option<String>,
+    /// Set for somebody who came through single sign-on.
+    pub(super) person: Option<super::sso::Person>,
 }
 
 impl Caller {
@@ -35,7 +37,13 @@ impl Caller {
             records: Vec::new(),
             id: String::new(),
             salt: None,
+            person: None,
         }
+    }
+
+    /// True for somebody who came through single sign-on, and so is no user of the cluster.
+    pub fn is_from_provider(&self) -> bool {
+        self.person.is_some()
     }
 
     /// The user, or `token:NAME` for a token that belongs to no user.

@@ -9,6 +9,7 @@ mod caller;
 mod password;
 mod scope;
 pub mod sessions;
+pub mod sso;
 pub mod tokens;
 pub mod users;
 

@@ -1,6 +1,6 @@
 //! Sessions of browsers, written as `OWNER.SECRET`. The owner is the id of the user or token that logged in.
 
-use super::{Caller, digest, is_id, new_secret, now_ns, tokens, users};
+use super::{Caller, digest, is_id, new_secret, now_ns, sso, tokens, users};
 use crate::Result;
 use cairn_service::{Batch, Record, Store};
 use serde::{Deserialize, Serialize};
@@ -23,6 +23,7 @@ pub(super) struct SessionRecord {
 enum Login {
     Password { user: String, salt: String },
     Token { id: String },
+    Sso(sso::Person),
 }
 
 impl Record for SessionRecord {}
@@ -32,11 +33,11 @@ fn key_of(presented: &str) -> Option<String> {
     Some(format!("{PREFIX}{owner}/{}", digest(secret)))
 }
 
-/// Opens a session for a caller who has presented a password or a token, and returns its secret value.
+/// Opens a session for a caller who has just proved who it is, and returns its secret value.
 pub async fn open(store: &Store, caller: &mut Caller) -> Result<String> {
     let login = match (caller.user.clone(), caller.salt.clone()) {
         (Some(user), Some(salt)) => Login::Password { user, salt },
-        _ => Login::Token { id: caller.id.clone() },
+        _ => caller.person.clone().map_or_else(|| Login::Token { id: caller.id.clone() }, Login::Sso),
     };
     let expires_ns = (now_ns() + LIFETIME_SECONDS * 1_000_000_000).min(caller.expires_ns.unwrap_or(u64::MAX));
     let (prefix, secret) = (format!("{PREFIX}{}/", caller.id), new_secret());
@@ -62,6 +63,7 @@ pub async fn authenticate(store: &Store, presented: &str) -> Result<Option<Calle
             Some(token) => tokens::caller(store, token).await?,
             None => None,
         },
+        Login::Sso(person) => sso::read(store).await?.and_then(|provider| sso::caller(&provider, person)),
     };
     Ok(caller.map(|mut caller| {
         caller.expires_ns = Some(session.value.expires_ns);

@@ -143,6 +143,7 @@ pub(super) async fn caller(store: &Store, stored: Stored<TokenRecord>) -> Result
         id: key.trim_start_matches(PREFIX).to_owned(),
         records: vec![(key, revision)],
         salt: None,
+        person: None,
     };
     if let Some(owner) = token.owner {
         let user = users::read(store, &owner.name).await?.filter(|user| user.value.id == owner.id);

@@ -59,6 +59,7 @@ pub(super) fn caller(Stored { key, value: user, revision, .. }: Stored<UserRecor
         records: vec![(key, revision)],
         id: user.id,
         salt: Some(user.password.salt),
+        person: None,
     }
 }
 

@@ -188,7 +188,7 @@ async fn id_of(store: &Store, word: &str) -> cairn_admin::Result<String> {
     }
 }
 
-fn print(context: &Context, value: &impl serde::Serialize, as_text: impl FnOnce()) -> Result<()> {
+pub(super) fn print(context: &Context, value: &impl serde::Serialize, as_text: impl FnOnce()) -> Result<()> {
     match context.json() {
         true => println!("{}", serde_json::to_string_pretty(value)?),
         false => as_text(),

@@ -1,0 +1,120 @@
+//! Single sign-on by OpenID Connect: the authorization code flow with PKCE. Design: `docs/design/management.md`.
+//!
+//! An instance keeps nothing between the two halves of a login. The browser holds one secret, from which the state, the
+//! nonce and the PKCE verifier follow, so a code is of no use in another browser.
+
+mod provider;
+
+use cairn_admin::access::sso::{self, Provider, Sso, SsoChange};
+use cairn_admin::access::{Caller, hex};
+use cairn_admin::{Error, Local, Result};
+use cairn_service::{Batch, Store};
+use provider::Connection;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use tokio::sync::Semaphore;
+use utoipa::ToSchema;
+
+/// Anybody can start a login, and each exchange with the provider takes a thread.
+static EXCHANGES: Semaphore = Semaphore::const_new(16);
+
+/// A login that has begun.
+#[derive(Serialize, ToSchema)]
+pub(crate) struct SsoStart {
+    /// Where to send the browser.
+    url: String,
+    /// To keep until the browser returns.
+    secret: String,
+}
+
+/// What a browser has when it returns from the provider.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct SsoReturn {
+    /// From the query of the redirect.
+    code: String,
+    /// From the query of the redirect.
+    state: String,
+    /// From the start of the login.
+    secret: String,
+    /// As at the start of the login.
+    redirect_uri: String,
+}
+
+async fn with_provider<T: Send + 'static>(
+    provider: &Provider,
+    work: impl FnOnce(Connection) -> Result<T> + Send + 'static,
+) -> Result<T> {
+    let (provider, permit) = (provider.clone(), EXCHANGES.acquire().await);
+    let exchange = blocking::unblock(move || {
+        let _permit = permit;
+        work(Connection::discover(&provider)?)
+    });
+    exchange.await
+}
+
+/// Changes the settings. A new provider must answer; roles can be changed while it is down.
+///
+/// # Errors
+/// When the settings are malformed, or the provider does not describe itself.
+pub async fn set(local: &Local, change: SsoChange) -> Result<Sso> {
+    if !local.cluster.has_continuity().await? {
+        let why = "release 0.2 cannot read the sessions of single sign-on; run `cairn upgrade --finalize` first";
+        return Err(Error::Refused(why.to_owned()));
+    }
+    let store = cairn_service::Handle::attach(&local.client, &local.cluster).store();
+    let (old, revision) = sso::read(&store).await?.map_or((None, 0), |it| (Some(it.value), it.revision));
+    let new = change.apply(old.as_ref())?;
+    let Sso { issuer, ca_certificate, .. } = &new.settings;
+    if old.is_none_or(|old| old.settings.issuer != *issuer || old.settings.ca_certificate != *ca_certificate) {
+        with_provider(&new, |_| Ok(())).await?;
+    }
+    store.commit(Batch::new().expect(sso::KEY, revision).put(sso::KEY, &new)).await?;
+    Ok(new.settings)
+}
+
+pub(crate) async fn start(store: &Store, redirect_uri: String) -> Result<SsoStart> {
+    let secret = hex(&cairn_env_real::random_bytes::<32>());
+    let start = move |it: Connection| Ok(SsoStart { url: it.authorization_url(&secret, redirect_uri)?, secret });
+    with_provider(&sso::require(store).await?.value, start).await
+}
+
+pub(crate) async fn finish(store: &Store, returned: SsoReturn) -> Result<Caller> {
+    let provider = sso::require(store).await?;
+    let settings = &provider.value.settings;
+    let groups_claim = settings.groups_claim.clone();
+    let has_groups = move |claims: &Value| claim(claims, &groups_claim).is_some();
+    let claims = with_provider(&provider.value, move |it| it.claims(returned, has_groups)).await?;
+    let text = |name: &str| claim(&claims, name)?.as_str().filter(|it| !it.is_empty());
+    let subject = text("sub").ok_or_else(|| Error::Forbidden("the provider named nobody".to_owned()))?;
+    let name = text(&settings.name_claim).or_else(|| text("email")).unwrap_or(subject);
+    sso::admit(&provider, subject, name, &groups(claim(&claims, &settings.groups_claim)))
+}
+
+/// The claim with this name, or else the one that its dots lead to. Some providers name their claims with URLs.
+fn claim<'a>(claims: &'a Value, name: &str) -> Option<&'a Value> {
+    claims.get(name).or_else(|| name.split('.').try_fold(claims, |inner, part| inner.get(part)))
+}
+
+fn groups(claim: Option<&Value>) -> Vec<String> {
+    match claim {
+        Some(Value::String(one)) => vec![one.clone()],
+        Some(Value::Array(all)) => all.iter().filter_map(|it| it.as_str().map(str::to_owned)).collect(),
+        _ => Vec::new(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn groups_are_found_where_providers_put_them() {
+        let claims = serde_json::json!({
+            "groups": ["a", 7, "b"], "realm_access": {"roles": ["c"]}, "https://example.com/groups": "d,e",
+        });
+        let found = |name| groups(claim(&claims, name)).join("|");
+        let names = ["groups", "realm_access.roles", "https://example.com/groups", "realm_access", "roles"];
+        assert_eq!(names.map(found), ["a|b", "c", "d,e", "", ""]);
+    }
+}

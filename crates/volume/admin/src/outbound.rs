@@ -1,0 +1,31 @@
+//! The rules for HTTP requests to servers outside the cluster: which certificates count, and when a proxy is used.
+
+use std::sync::Arc;
+use ureq::config::ConfigBuilder;
+use ureq::tls::{Certificate, PemItem, RootCerts, TlsConfig};
+use ureq::typestate::AgentScope;
+
+/// The certificates in `pem`; `None` if it has none, or holds anything else.
+pub fn certificates(pem: &str) -> Option<Vec<Certificate<'static>>> {
+    let certificate = |item| if let Ok(PemItem::Certificate(certificate)) = item { Some(certificate) } else { None };
+    let all: Option<Vec<_>> = ureq::tls::parse_pem(pem.as_bytes()).map(certificate).collect();
+    all.filter(|all| !all.is_empty())
+}
+
+/// True when the host of a URL is this machine.
+pub fn is_loopback(host: &str) -> bool {
+    host == "localhost" || host.trim_matches(['[', ']']).parse::<std::net::IpAddr>().is_ok_and(|ip| ip.is_loopback())
+}
+
+/// The settings of a client for `host`, which follows no redirects. It trusts `roots`, or else the public authorities.
+pub fn config(host: &str, roots: Option<&[Certificate<'static>]>) -> ConfigBuilder<AgentScope> {
+    let tls = TlsConfig::builder()
+        .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::ring::default_provider()))
+        .root_certs(roots.map_or(RootCerts::WebPki, RootCerts::new_with_certs));
+    let config = ureq::Agent::config_builder()
+        .tls_config(tls.build())
+        .max_redirects(0)
+        .http_status_as_error(false)
+        .user_agent(concat!("cairn/", env!("CARGO_PKG_VERSION")));
+    if is_loopback(host) { config.proxy(None) } else { config }
+}

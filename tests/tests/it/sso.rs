@@ -1,0 +1,47 @@
+//! Single sign-on: `web/tests/sso.js` with a real provider, and the stored records.
+
+use crate::console::{has_packages, web};
+use crate::needs;
+use cairn_tests::api::Api;
+use cairn_tests::cluster::Cluster;
+use cairn_tests::process::{self, HANGS};
+use serde_json::Value;
+use std::process::Command;
+
+#[test]
+fn people_log_in_through_a_provider_and_their_groups_give_the_role() {
+    needs!("node", "chromium", "openssl");
+    if !has_packages() {
+        return;
+    }
+    let cluster = Cluster::start(HANGS);
+    let dir = cluster.beside("provider");
+    std::fs::create_dir(&dir).expect("make a directory");
+    for names in [
+        "-subj /CN=authority -keyout ca-key -out ca",
+        "-subj /CN=provider -keyout key -out crt -CA ca -CAkey ca-key -addext subjectAltName=IP:127.0.0.1 \
+         -addext basicConstraints=CA:FALSE",
+    ] {
+        let request = format!("req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes {names}");
+        process::run(Command::new("openssl").args(request.split(' ')).current_dir(&dir), HANGS).must_succeed("openssl");
+    }
+    let token = std::fs::read_to_string(cluster.dir().join("etc/api-token")).expect("read quickstart's token");
+    let api = Api::of(&cluster);
+    let mut node = cluster.command("node");
+    node.arg("tests/sso.js")
+        .current_dir(web())
+        .env("CHROMIUM", process::find_tool("chromium").expect("it was found above"))
+        .env("CAIRN_API", &api.url)
+        .env("CAIRN_API_TOKEN", token.trim())
+        .env("CAIRN_TEST_DIR", &dir);
+    process::die_with_test(&mut node, libc::SIGTERM);
+    process::run(&mut node, HANGS).must_succeed("sso.js");
+
+    let records: serde_json::Map<String, Value> =
+        serde_json::from_str(include_str!("../../fixtures/sso-1.json")).expect("JSON");
+    crate::api::access::store_records(&cluster, records);
+    assert_eq!(api.get("/sso").expect(200)["operator_groups"][0], "storage");
+    let cookie = format!("cairn_session=00000000000000c3.{}", "cd".repeat(32));
+    let session = api.anonymous().with_header("cookie", &cookie).get("/session").expect(200);
+    assert_eq!((&session["user"], &session["role"]), (&"sso:sample".into(), &"operator".into()));
+}
