@@ -2,6 +2,9 @@
 //!
 //! A command counts as a change unless it is listed here, so a new one cannot be forgotten.
 
+#[cfg(test)]
+mod routes;
+
 use crate::Cli;
 use cairn_command::audit::{self, Change};
 use clap::parser::ValueSource;
@@ -40,16 +43,20 @@ pub fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<Cli, clap:
     Cli::from_arg_matches(&matches)
 }
 
+fn is_reading(command: &str) -> bool {
+    READING_WORDS.split_whitespace().any(|word| command.rsplit(' ').next() == Some(word))
+        || READING_COMMANDS.split(',').any(|other| other.trim() == command)
+}
+
 fn change_of(arguments: &[OsString], matches: &ArgMatches) -> Option<Change> {
     let (mut path, mut leaf) = (Vec::new(), matches);
     while let Some((name, inner)) = leaf.subcommand() {
         path.push(name);
         leaf = inner;
     }
-    let (command, last) = (path.join(" "), *path.last()?);
+    let command = Some(path.join(" ")).filter(|it| !it.is_empty())?;
     let is_given = |id: &str| leaf.ids().any(|it| it == id) && leaf.value_source(id) == Some(ValueSource::CommandLine);
-    let only_reads = READING_WORDS.split_whitespace().any(|word| word == last)
-        || READING_COMMANDS.split(',').any(|other| other.trim() == command)
+    let only_reads = is_reading(&command)
         || CHANGING_ARGUMENTS.iter().any(|(other, ids)| *other == command && !ids.split(' ').any(is_given))
         || is_given("dry_run");
     if only_reads {

@@ -265,7 +265,7 @@ fn dispatch(cli: &Cli) -> anyhow::Result<i32> {
     match &cli.verb {
         Verb::Quickstart(args) => return quickstart::run(args),
         Verb::MakeMds(args) => verbs::mds::make(&context, args)?,
-        Verb::ConfigureMds(args) => verbs::mds::configure(args)?,
+        Verb::ConfigureMds(args) => verbs::mds::configure(&context, args)?,
         Verb::RmMds(args) => verbs::mds::remove(&context, args)?,
         Verb::Mds(verb) => verbs::mds::run(verb)?,
         Verb::Discover => verbs::discover::run(&context)?,

@@ -12,11 +12,7 @@ const TRIED_AT_ONCE_MAX: usize = 64;
 /// A server's name and address.
 pub type Named = (String, SocketAddr);
 
-/// True when a connection to `addr` is accepted.
-pub async fn accepts(addr: SocketAddr) -> bool {
-    let connected = tokio::time::timeout(CONNECT_PATIENCE, tokio::net::TcpStream::connect(addr)).await;
-    connected.is_ok_and(|stream| stream.is_ok())
-}
+pub use cairn_admin::cluster::accepts;
 
 /// A line for each address that does not accept a connection.
 pub fn unreachable(servers: &[Named]) -> Vec<String> {

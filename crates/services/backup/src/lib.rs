@@ -12,6 +12,7 @@ pub mod format;
 pub mod health;
 mod keys;
 pub mod metadata;
+pub mod metadata_file;
 mod objects;
 pub mod policies;
 mod repository;

@@ -35,7 +35,8 @@ impl Error {
     }
 
     /// True when repeating the call may succeed.
-    pub(crate) fn may_pass(&self) -> bool {
+    /// True when a repetition of the call may succeed.
+    pub fn may_pass(&self) -> bool {
         matches!(self.code(), Code::Unavailable | Code::Aborted)
     }
 

@@ -81,6 +81,13 @@ fn loop_over(nodes: &[PathBuf]) -> Option<String> {
     entries("/sys/block").into_iter().find(is_over).map(|dir| format!("/dev/{}", file_name(&dir)))
 }
 
+/// Another process or a loop device that has a device or one of its partitions open.
+pub fn user_of(device: &Path) -> Option<String> {
+    let sys = Path::new("/sys/class/block").join(file_name(device));
+    let nodes: Vec<PathBuf> = [device.to_owned()].into_iter().chain(partitions(&sys)).collect();
+    opener(&nodes).or_else(|| loop_over(&nodes))
+}
+
 fn probe(node: &Path, tag: &str) -> Result<String, ToolError> {
     // It exits with 2 when it finds nothing.
     let output = BLKID.output(&[&"--probe", &"--output=value", &"--match-tag", &tag, &node], "")?;

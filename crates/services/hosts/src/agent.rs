@@ -2,6 +2,7 @@
 
 mod naming;
 
+use crate::disk_tasks::{self, Worker};
 use crate::services::runner::Runner;
 use crate::services::{self, Kind, Report, State};
 use crate::tasks::{Inbox, REQUESTS, Reply, Task};
@@ -47,6 +48,8 @@ pub struct Agent {
     units: Option<Units>,
     inbox: Inbox,
     runner: Runner,
+    /// Does the tasks about disks where no unit can.
+    disk_worker: Option<Worker>,
     /// The name and the address that all records are known to have.
     settled: Option<(String, Option<IpAddr>)>,
 }
@@ -62,7 +65,21 @@ impl Agent {
             tracing::error!("could not start a thread: {error}");
         }
         let key = format!("{PREFIX}{host_id}/{}", cairn_admin::access::new_id());
-        Self { inbox: Inbox::new(host_id.clone()), host_id, key, units, runner: Runner::default(), settled: None }
+        Self {
+            inbox: Inbox::new(host_id.clone()),
+            host_id,
+            key,
+            units,
+            runner: Runner::default(),
+            disk_worker: None,
+            settled: None,
+        }
+    }
+
+    /// Lets an agent that does not run under systemd answer the tasks about disks itself.
+    #[must_use]
+    pub fn with_disk_worker(self, worker: Worker) -> Self {
+        Self { disk_worker: Some(worker), ..self }
     }
 
     /// Works for as long as it is polled, also through outages. `route` gives the address that leads to the cluster.
@@ -216,6 +233,17 @@ impl Agent {
                 let _ = blocking(start).await;
                 return Ok(());
             }
+            (Task::Disk { .. }, Some(units)) => {
+                match blocking(move || units.run(&["start", "--no-block"], &[units.named("disks")])).await {
+                    // The helper answers.
+                    Ok(()) => return Ok(()),
+                    Err(error) => Err(error),
+                }
+            }
+            (Task::Disk { work }, None) => match &self.disk_worker {
+                Some(worker) => disk_tasks::work(worker, work).await.0,
+                None => return Ok(()),
+            },
             (Task::ListOutdated | Task::Restart { .. } | Task::Unknown, _) => return Ok(()),
             (_, None) => Ok(Reply { address, ..Reply::default() }),
             (Task::Report, Some(units)) => blocking(move || misplaced(&units)).await.map(|misplaced| Reply {

@@ -3,17 +3,21 @@
 //! - [`units`], [`mounts`], [`network`] and [`disks`] look at this host. Only [`units`] runs `systemctl`.
 //! - [`inventory`] lists the hosts of the cluster, and [`removal`] checks that one can leave.
 //! - [`services`] keeps which services run where, and the [`agent`] of each host makes it so.
-//! - [`tasks`] asks other hosts to do something once; [`upgrade`] and [`power`] are built on it.
+//! - [`tasks`] asks other hosts to do something once; [`upgrade`], [`power`] and [`disk_tasks`] are built on it.
+//! - [`drives`] finds the unused drives of this host, and [`report`] collects the support bundle.
 //!
 //! Nothing here prints or asks. A host acts only on units of the cluster that gave the order.
 
 pub mod agent;
+pub mod disk_tasks;
 pub mod disks;
+pub mod drives;
 pub mod inventory;
 pub mod mounts;
 pub mod network;
 pub mod power;
 pub mod removal;
+pub mod report;
 pub mod services;
 pub mod tasks;
 pub mod units;

@@ -5,7 +5,8 @@ use crate::units::{Role, Units, names};
 use crate::{Error, Result, services};
 use cairn_admin::nodes::records::{KNOWN, KnownHost};
 use cairn_admin::placement::Placement;
-use cairn_admin::servers::{Lost, Removal};
+use cairn_admin::servers::{self, Lost, Removal};
+use cairn_ha::maintenance;
 use cairn_service::{Local, Store};
 use cairn_types::{CsId, FailureDomain, InodeId};
 use cairn_wire::mds::Severity;
@@ -75,6 +76,42 @@ async fn check_places(local: &Local, inventory: &Inventory, host: &Host, chunks:
         )));
     }
     Ok(())
+}
+
+/// Does the steps of a removal that need no waiting. Returns what the next ones wait for, or nothing at the end. The
+/// agent of the host then disables its units.
+pub async fn advance(local: &Local, inventory: &Inventory, host: &Host, lose_data: bool) -> Result<Vec<String>> {
+    let found = HostRemoval::examine(local, inventory, host).await?;
+    if !found.lost.is_empty() && !lose_data {
+        let lost = Vec::from_iter(found.lost.iter().map(ToString::to_string)).join("\n");
+        return Err(Error::Refused(format!("{lost}\nnothing was changed, because this data would be lost")));
+    }
+    let (client, store) = (&local.client, crate::store(local));
+    let steps = async {
+        if let Some(node) = &host.ha_node {
+            maintenance::drain(local, node, 0, true).await?;
+            let left = maintenance::evacuation(&store, node).await?;
+            if !left.is_empty() {
+                return Ok(left.iter().map(|group| format!("{group} is moving to another host")).collect());
+            }
+            cairn_ha::operations::leave(&store, node).await?;
+        }
+        for cs in &found.dropped {
+            Removal::examine(client, *cs).await?.drop_server(client, lose_data).await?;
+        }
+        if !found.drained.is_empty() {
+            let obstacles = servers::drain_all(client, &found.drained).await?;
+            return Ok(found.drained.iter().map(|cs| format!("{cs} is being drained")).chain(obstacles).collect());
+        }
+        for server in &host.metadata_servers {
+            cairn_admin::metadata_servers::remove(client, server.mds).await?;
+        }
+        if !host.is_removed && !host.id.is_empty() {
+            record(&store, host, None).await?;
+        }
+        Ok::<Vec<String>, Error>(Vec::new())
+    };
+    steps.await.map_err(|error| Error::Partial(Box::new(error)))
 }
 
 /// Records that a host was removed, which makes its agent disable its units. Its services pass to `heir`, if any.

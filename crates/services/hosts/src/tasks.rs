@@ -1,6 +1,7 @@
 //! Asks other hosts to do something once, through ephemeral records. A request ends with the session that made it.
 
 use crate::Result;
+use crate::disk_tasks::{DiskAnswer, DiskTask};
 use cairn_admin::access::new_id;
 use cairn_env_real::clock::wall_ns;
 use cairn_service::{Batch, Record, Store};
@@ -41,6 +42,11 @@ pub enum Task {
         /// Its name.
         unit: String,
     },
+    /// List, plan or add disks.
+    Disk {
+        /// Which of those.
+        work: DiskTask,
+    },
     /// That of a later release.
     #[serde(other)]
     Unknown,
@@ -76,6 +82,8 @@ pub struct Reply {
     pub misplaced: Vec<(String, IpAddr)>,
     /// Its address in the cluster's network.
     pub address: Option<IpAddr>,
+    /// The answer to [`Task::Disk`].
+    pub disk: Option<DiskAnswer>,
     /// Its clock, in nanoseconds since 1970.
     pub clock_ns: u64,
     /// By how many seconds its clock is at least ahead of the asking host's; negative when behind.
@@ -168,5 +176,10 @@ mod tests {
         let task = |json: &str| serde_json::from_str::<Request>(json).unwrap().task;
         assert_eq!(task(r#"{"host":"01","task":"restart","unit":"a"}"#), Task::Restart { unit: "a".into() });
         assert_eq!(task(r#"{"host":null,"task":"dance","steps":2}"#), Task::Unknown);
+        assert_eq!(task(r#"{"host":"01","task":"disk","work":"list"}"#), Task::Disk { work: DiskTask::List });
+        let add = task(r#"{"host":"01","task":"disk","work":{"add":{"path":"/dev/sdc","fingerprint":"ab"}}}"#);
+        assert!(matches!(add, Task::Disk { work: DiskTask::Add(new) } if new.path == "/dev/sdc" && !new.force));
+        let later = task(r#"{"host":"01","task":"disk","work":{"add":{"path":"/dev/sdc","keep":true}}}"#);
+        assert!(matches!(later, Task::Disk { work: DiskTask::Unknown(_) }));
     }
 }

@@ -12,6 +12,8 @@ use serde::Serialize;
 use std::collections::BTreeMap;
 use utoipa::ToSchema;
 
+const CONNECT_PATIENCE: std::time::Duration = std::time::Duration::from_secs(2);
+
 /// A chunk server.
 #[derive(Clone, Debug, Serialize, ToSchema)]
 pub struct Server {
@@ -187,6 +189,12 @@ pub async fn topology(client: &LocalClient) -> Result<(Vec<MdsInfo>, Vec<CsInfo>
         }
         (other, _) => Err(Error::unexpected(&other?)),
     }
+}
+
+/// True when a connection to `addr` is accepted now. The cluster's view of a server lags by some seconds.
+pub async fn accepts(addr: std::net::SocketAddr) -> bool {
+    let connected = tokio::time::timeout(CONNECT_PATIENCE, tokio::net::TcpStream::connect(addr)).await;
+    connected.is_ok_and(|stream| stream.is_ok())
 }
 
 /// The name of a chunk server's state.

@@ -67,7 +67,7 @@ pub struct RemovedTree {
     pub removed: u64,
 }
 
-fn names_of(path: &str) -> Result<Vec<&str>> {
+pub(crate) fn names_of(path: &str) -> Result<Vec<&str>> {
     let names: Vec<&str> = path.split('/').filter(|name| !matches!(*name, "" | ".")).collect();
     let problem = match () {
         () if path.is_empty() => "the path is empty; the root of the cluster is `/`".to_owned(),
@@ -80,7 +80,7 @@ fn names_of(path: &str) -> Result<Vec<&str>> {
     Err(Error::Invalid(problem))
 }
 
-fn joined(names: &[&str]) -> String {
+pub(crate) fn joined(names: &[&str]) -> String {
     format!("/{}", names.join("/"))
 }
 
@@ -122,7 +122,7 @@ fn mkdir(parent: InodeId, name: &str, (mode, uid, gid): (u32, u32, u32)) -> MdsR
 }
 
 /// The directory at the end of `names`. With `creates`, those that are missing are made.
-async fn walk(local: &Local, names: &[&str], creates: bool) -> Result<Attr> {
+pub(crate) async fn walk(local: &Local, names: &[&str], creates: bool) -> Result<Attr> {
     let mut at = attr(local, MdsRequest::GetAttr { inode: InodeId::ROOT }).await?;
     for (depth, name) in names.iter().enumerate() {
         let (path, lookup) = (joined(&names[..=depth]), MdsRequest::Lookup { parent: at.inode, name: (*name).into() });

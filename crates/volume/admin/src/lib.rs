@@ -6,6 +6,7 @@
 
 pub mod access;
 pub mod attachments;
+pub mod attributes;
 pub mod audit;
 pub mod backup_jobs;
 pub mod clients;
@@ -15,13 +16,17 @@ pub mod dependents;
 pub mod directories;
 mod error;
 pub mod events;
+pub mod file_clones;
+pub mod files;
 pub mod images;
 pub mod inheritance;
 pub mod invitations;
 pub mod jobs;
 pub mod keys;
+pub mod kv;
 pub mod license;
 pub mod locks;
+pub mod metadata_servers;
 pub mod nodes;
 pub mod placement;
 pub mod protection;
@@ -37,6 +42,7 @@ mod table;
 pub mod templates;
 pub mod transfer;
 pub mod trash;
+pub mod upgrade;
 pub mod usage;
 pub mod volumes;
 

@@ -176,6 +176,14 @@ impl Layout {
     }
 }
 
+/// A warning if the placement of `inode` cannot be met. It follows a change that is already made, so it never fails.
+pub async fn unmet(client: &LocalClient, inode: InodeId) -> Option<String> {
+    let check = async { Result::Ok(Layout::fetch(client).await?.shortfall(Placement::of_inode(client, inode).await?)) };
+    check.await.unwrap_or_else(|error: crate::Error| {
+        Some(format!("could not check whether the replicas can be placed: {error}"))
+    })
+}
+
 /// Identifies the failure domain of a server. A rack is named within its row, a row within its room, and so on.
 fn domain_of(cs: &CsInfo, level: FailureDomain) -> Vec<String> {
     let at = &cs.location;

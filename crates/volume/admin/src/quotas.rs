@@ -31,6 +31,21 @@ pub struct Quota {
     pub counting: bool,
 }
 
+impl Quota {
+    /// Its limits and its usage as attributes.
+    pub fn pairs(&self) -> Vec<(String, String)> {
+        let limit = |limit: Option<u64>| limit.map_or("none".to_owned(), |limit| limit.to_string());
+        let all = [
+            ("quota-bytes", limit(self.quota_bytes)),
+            ("quota-files", limit(self.quota_files)),
+            ("used-bytes", self.used_bytes.to_string()),
+            ("used-files", self.used_files.to_string()),
+        ];
+        let counting = self.counting.then(|| ("quota-counting", "true".to_owned()));
+        all.into_iter().chain(counting).map(|(key, value)| (key.to_owned(), value)).collect()
+    }
+}
+
 /// A change to the limits of a directory. An absent limit stays as it is. Without limits, the quota is removed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]

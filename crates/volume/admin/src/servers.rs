@@ -238,6 +238,42 @@ pub async fn cancel_drain(client: &LocalClient, cs: CsId) -> Result<()> {
     Ok(())
 }
 
+/// Gives a dropped server a new store, and returns when the replicas of the old one are forgotten. `waiting` hears how
+/// many are left.
+pub async fn replace_store(client: &LocalClient, cs: CsId, store: [u8; 16], waiting: impl Fn(u64)) -> Result<()> {
+    loop {
+        match client.call(MdsRequest::CsReplace { cs, store }).await? {
+            MdsReply::CsReplaced { left: 0 } => return Ok(()),
+            MdsReply::CsReplaced { left } => waiting(left),
+            other => return Err(Error::unexpected(&other)),
+        }
+        tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+    }
+}
+
+/// Drains servers together, and returns what they will wait for. If one cannot begin, none is left draining that was
+/// not before.
+pub async fn drain_all(client: &LocalClient, all: &[CsId]) -> Result<Vec<String>> {
+    let (mut begun, mut waits_for) = (Vec::new(), Vec::new());
+    for cs in all {
+        let before = find(client, *cs).await?;
+        if before.draining || before.state == CsState::Dropped {
+            continue;
+        }
+        match drain(client, *cs).await {
+            Ok(lines) => waits_for.extend(lines),
+            Err(error) => {
+                for cs in begun {
+                    let _ = cancel_drain(client, cs).await;
+                }
+                return Err(error);
+            }
+        }
+        begun.push(*cs);
+    }
+    Ok(waits_for)
+}
+
 /// Puts the files of each pack behind it, with no chunks of their own.
 async fn with_packed_files(client: &LocalClient, found: Vec<LostChunks>) -> Vec<LostChunks> {
     let mut all = Vec::new();

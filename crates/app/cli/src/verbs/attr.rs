@@ -5,12 +5,12 @@ use super::directory;
 use crate::context::{Context, unexpected};
 use crate::exit::usage;
 use anyhow::{Context as _, Result, bail};
-use cairn_admin::protection::Protection;
+use cairn_admin::attributes::{self, AttributeChange};
 use cairn_admin::quotas;
 use cairn_client::LocalClient;
 use cairn_fuse::MountEntry;
 use cairn_types::InodeId;
-use cairn_wire::mds::{DirEntry, InodeKind, MdsError, MdsReply, MdsRequest};
+use cairn_wire::mds::{MdsReply, MdsRequest};
 use clap::Args;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -104,13 +104,7 @@ pub(super) async fn inode_of(client: &LocalClient, known: Option<InodeId>, path:
 pub fn get(context: &Context, args: &GetAttrArgs) -> Result<()> {
     let Target { context, inode } = target_of(context, &args.path, args.in_cluster)?;
     let pairs = context.with_local(async |local| {
-        let inode = inode_of(&local.client, inode, &args.path).await?;
-        match local.client.call(MdsRequest::AttributesGet { inode }).await? {
-            MdsReply::Pairs(pairs) => {
-                Ok([with_key_names(&local.client, pairs).await, directory::quota_pairs(local, inode).await?].concat())
-            }
-            other => Err(unexpected(&other)),
-        }
+        Ok(attributes::get(local, inode_of(&local.client, inode, &args.path).await?).await?)
     })?;
     if context.json() {
         let map: std::collections::BTreeMap<_, _> = pairs.into_iter().collect();
@@ -122,19 +116,13 @@ pub fn get(context: &Context, args: &GetAttrArgs) -> Result<()> {
     Ok(())
 }
 
-/// Replaces the id of a key by its name, if the cluster has that key.
-async fn with_key_names(client: &LocalClient, mut pairs: Vec<(String, String)>) -> Vec<(String, String)> {
-    for (_, value) in pairs.iter_mut().filter(|(key, _)| key == "encryption") {
-        let local = cairn_admin::Local { client: client.clone(), cluster: cairn_export::attach(client) };
-        if let Ok(key) = cairn_admin::keys::find(&local, value).await {
-            *value = key.name;
-        }
-    }
-    pairs
-}
-
 /// Runs `set-attr`.
 pub fn set(context: &Context, args: &SetAttrArgs) -> Result<()> {
+    super::print_if_json(context, serde_json::json!(set_all(context, args)?));
+    Ok(())
+}
+
+fn set_all(context: &Context, args: &SetAttrArgs) -> Result<AttributeChange> {
     let (Some(limits), others) = directory::split_limits(&args.pairs)? else {
         return set_storage(context, args, &args.pairs);
     };
@@ -151,124 +139,37 @@ pub fn set(context: &Context, args: &SetAttrArgs) -> Result<()> {
             path.with_context(|| format!("set a quota on {}", crate::quote::escape(&args.path.to_string_lossy())))?,
         ))
     })?;
-    if !others.is_empty() {
-        set_storage(context, args, &others)?;
-    }
-    target.context.with_local(async |local| directory::set_limits(local, inode, &path, limits).await)
+    let change = match others.is_empty() {
+        true => AttributeChange { changed: 1, ..AttributeChange::default() },
+        false => set_storage(context, args, &others)?,
+    };
+    target.context.with_local(async |local| directory::set_limits(local, inode, &path, limits).await)?;
+    Ok(change)
 }
 
 /// Sets the attributes that say how data is stored.
-fn set_storage(context: &Context, args: &SetAttrArgs, words: &[String]) -> Result<()> {
-    let pairs = parse(words)?;
-    let Target { context, inode } = target_of(context, &args.path, args.in_cluster)?;
-    let changed = context.block_on(async |client| {
-        let pairs = with_key_ids(&client, pairs, words).await?;
-        let mut queue = vec![inode_of(&client, inode, &args.path).await?];
-        let (mut changed, mut lowered) = (0u64, false);
-        let may_lower = pairs.iter().any(|(key, _)| ["replicas", "encoding", "failure-domain"].contains(&key.as_str()));
-        while let Some(inode) = queue.pop() {
-            let before = if may_lower && !lowered { Protection::of_inode(&client, inode).await.ok() } else { None };
-            let outcome = client.call(MdsRequest::AttributesSet { inode, pairs: pairs.clone() }).await;
-            // The first one is the path that was given; what was below it may be removed meanwhile.
-            if changed > 0 && matches!(outcome, Err(MdsError::Posix(libc::ENOENT))) {
-                continue;
-            }
-            outcome.with_context(|| {
-                if changed == 0 {
-                    "nothing was changed".to_owned()
-                } else {
-                    format!("{changed} files and directories were changed, then {inode} was refused")
-                }
-            })?;
-            if changed == 0 {
-                super::placement::warn_if_unmet(&client, inode).await;
-                note_reach(&client, inode, &pairs, args.recursive).await?;
-            }
-            if let Some(before) = before
-                && let Ok(after) = Protection::of_inode(&client, inode).await
-            {
-                let subject = format!("{}{}", if changed == 0 { "" } else { "data below " }, args.path.display());
-                let warnings = after.warnings(before, &subject);
-                lowered = !warnings.is_empty();
-                super::volume::warn(warnings);
-            }
-            changed += 1;
-            if args.recursive {
-                queue.extend(children(&client, inode).await?);
-            }
+fn set_storage(context: &Context, args: &SetAttrArgs, words: &[String]) -> Result<AttributeChange> {
+    let mut pairs = parse(words)?;
+    for ((key, value), word) in pairs.iter_mut().zip(words) {
+        // The name of a key keeps its case.
+        if key == "encryption" && value != "none" {
+            *value = word.split_once('=').map_or("", |(_, name)| name.trim()).to_owned();
         }
-        Ok(changed)
-    })?;
+    }
+    let (Target { context, inode }, mut change) =
+        (target_of(context, &args.path, args.in_cluster)?, AttributeChange::default());
+    let outcome = context.with_local(async |local| {
+        let (inode, name) = (inode_of(&local.client, inode, &args.path).await?, args.path.to_string_lossy());
+        Ok(attributes::set(local, (inode, &name), pairs, args.recursive, &mut change).await?)
+    });
+    super::volume::warn(change.warnings.clone());
+    change.notes.iter().for_each(|note| eprintln!("note: {note}"));
+    match change.extent() {
+        Some(extent) => outcome.context(extent)?,
+        None => outcome?,
+    }
     if args.recursive {
-        eprintln!("{changed} files and directories changed");
+        eprintln!("{} files and directories changed", change.changed);
     }
-    Ok(())
-}
-
-/// Says what a change of a directory does not reach.
-async fn note_reach(client: &LocalClient, inode: InodeId, pairs: &[(String, String)], recursive: bool) -> Result<()> {
-    if !recursive
-        && let Ok(MdsReply::Entries { entries, .. }) =
-            client.call(MdsRequest::ReadDir { inode, cookie: 0, limit: 3, attributes: false }).await
-        && entries.iter().any(|entry| !matches!(&entry.name[..], b"." | b".."))
-    {
-        eprintln!("note: what the directory holds already keeps its attributes; -R changes that too");
-    }
-    if inode != InodeId::ROOT {
-        return Ok(());
-    }
-    let (volumes, _) = cairn_admin::volumes::list(&cairn_export::attach(client)).await?;
-    let count = volumes.iter().filter(|it| !cairn_admin::volumes::is_internal(&it.name)).count();
-    if count > 0 {
-        eprintln!("note: new block volumes get this too, but {count} existing volume(s) stay as they are");
-    }
-    if let Some((key, _)) =
-        pairs.iter().find(|(key, value)| key == "encoding" || (key == "encryption" && value != "none"))
-    {
-        eprintln!(
-            "note: these do not get the {key} of the root directory: clones, replicas, volumes that are received or \
-             moved here, volumes of Kubernetes, and the S3 store"
-        );
-    }
-    Ok(())
-}
-
-/// Replaces the name of a key by its id. `typed` has the name in its own case.
-async fn with_key_ids(
-    client: &LocalClient,
-    mut pairs: Vec<(String, String)>,
-    typed: &[String],
-) -> Result<Vec<(String, String)>> {
-    for ((_, value), word) in
-        pairs.iter_mut().zip(typed).filter(|((key, value), _)| key == "encryption" && value != "none")
-    {
-        let local = cairn_admin::Local { client: client.clone(), cluster: cairn_export::attach(client) };
-        let name = word.split_once('=').map_or("", |(_, name)| name.trim());
-        *value = cairn_admin::keys::id_of(&local, name).await?.to_string();
-    }
-    Ok(pairs)
-}
-
-async fn children(client: &LocalClient, inode: InodeId) -> Result<Vec<InodeId>> {
-    let kinds = [InodeKind::File, InodeKind::Directory];
-    Ok(entries(client, inode, false).await?.iter().filter(|it| kinds.contains(&it.kind)).map(|it| it.inode).collect())
-}
-
-pub(super) async fn entries(client: &LocalClient, inode: InodeId, attributes: bool) -> Result<Vec<DirEntry>> {
-    let (mut found, mut cookie) = (Vec::new(), 0);
-    loop {
-        match client.call(MdsRequest::ReadDir { inode, cookie, limit: 1000, attributes }).await {
-            Ok(MdsReply::Entries { entries, end }) => {
-                cookie = entries.last().map_or(cookie, |entry| entry.cookie);
-                found.extend(entries);
-                if end {
-                    return Ok(found);
-                }
-            }
-            // A file, or a directory that was removed meanwhile.
-            Err(MdsError::Posix(libc::ENOTDIR | libc::ENOENT)) => return Ok(found),
-            Ok(other) => return Err(unexpected(&other)),
-            Err(error) => return Err(error.into()),
-        }
-    }
+    Ok(change)
 }

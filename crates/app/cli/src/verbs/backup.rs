@@ -3,19 +3,14 @@
 use crate::context::Context;
 use crate::exit::usage;
 use anyhow::{Context as _, Result, bail};
-use cairn_backup::metadata::StatePages;
-use cairn_client::LocalClient;
-use cairn_mds::backup_file::{self, BackupHeader, BackupWriter};
+use cairn_backup::metadata_file;
+use cairn_mds::backup_file;
 use cairn_types::ClusterId;
-use cairn_wire::mds::MdsError;
 use clap::Args;
 use std::fs::File;
-use std::io::{BufWriter, ErrorKind};
+use std::io::ErrorKind;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
-
-/// A change of leadership in the middle begins the backup anew, so many times.
-const TRIES: u32 = 3;
 
 /// Options of `backup-metadata`.
 #[derive(Args, Debug)]
@@ -32,16 +27,13 @@ pub fn run(context: &Context, args: &BackupArgs) -> Result<()> {
     let made = context.block_on(async |client| {
         let cluster = client.cluster().context("the cluster did not send its id")?;
         refuse_other_cluster(&file, cluster)?;
-        let mut tries = 0;
-        loop {
-            tries += 1;
-            match write(&client, cluster, &name, &temporary).await {
-                Err(error) if tries < TRIES && error.downcast_ref::<MdsError>().is_some() => {
-                    eprintln!("starting again: {error:#}");
-                }
-                outcome => return outcome,
-            }
-        }
+        // It holds names and attributes of everybody's files.
+        let created = File::options().write(true).create(true).truncate(true).mode(0o600).open(&temporary);
+        let created = created.with_context(|| format!("create {}", temporary.display()))?;
+        let retrying = |error: &cairn_wire::mds::MdsError| eprintln!("starting again: {error}");
+        let made = metadata_file::write(&client, (cluster, &name), &created, retrying).await?;
+        created.sync_all().context("sync the backup")?;
+        Ok(made)
     });
     let outcome = made.and_then(|made| {
         let placed = cairn_env_real::put_in_place(&temporary, &file);
@@ -51,6 +43,8 @@ pub fn run(context: &Context, args: &BackupArgs) -> Result<()> {
         let _ = std::fs::remove_file(&temporary);
     })?;
     eprintln!("the metadata of {name} at index {index} ({count} records) was written to {}", args.file.display());
+    let result = serde_json::json!({"file": args.file.to_string_lossy(), "index": index, "records": count});
+    super::print_if_json(context, result);
     Ok(())
 }
 
@@ -85,33 +79,10 @@ fn refuse_other_cluster(file: &Path, cluster: ClusterId) -> Result<()> {
     }
 }
 
-/// Writes the state, page by page. The file is made before anything is asked: who cannot write it begins nothing.
-async fn write(client: &LocalClient, cluster: ClusterId, name: &str, path: &Path) -> Result<(u64, u64)> {
-    // It holds names and attributes of everybody's files.
-    let how = File::options().write(true).create(true).truncate(true).mode(0o600).to_owned();
-    let mut file = Some(how.open(path).with_context(|| format!("create {}", path.display()))?);
-    let (mut writer, mut pages) = (None, StatePages::new(client));
-    loop {
-        let (index, term, pairs) = pages.read().await?;
-        if let Some(file) = file.take() {
-            let header =
-                BackupHeader { cluster, name: name.to_owned(), index, term, wall_ns: cairn_env_real::clock::wall_ns() };
-            writer = Some(BackupWriter::begin(BufWriter::new(file), &header).context("write the backup")?);
-        }
-        if pairs.is_empty() {
-            let writer = writer.take().expect("made with the first page");
-            let (file, count) = writer.end().context("write the backup")?;
-            let file = file.into_inner().map_err(|error| error.into_error()).context("write the backup")?;
-            file.sync_all().context("sync the backup")?;
-            return Ok((index, count));
-        }
-        writer.as_mut().expect("made above").pairs(&pairs).context("write the backup")?;
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use cairn_mds::backup_file::{BackupHeader, BackupWriter};
 
     #[test]
     fn only_a_regular_file_is_replaced_and_a_link_to_one_stays() {

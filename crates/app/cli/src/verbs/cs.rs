@@ -1,7 +1,7 @@
 //! Verbs of chunk servers: `make-cs`, `rm-cs`, `replace-cs`, `cs run`.
 
 use crate::address::advertised;
-use crate::context::{Context, key_of, topology, unexpected};
+use crate::context::{Context, key_of, topology};
 use crate::exit::{self, usage};
 use crate::quote;
 use crate::verbs::{cluster, preflight, removal, waits};
@@ -12,8 +12,9 @@ use cairn_cs::journal::JournalFileError;
 use cairn_cs::{CsIdentity, CsRunConfig, CsRunError, MakeCs, RepositoryError};
 use cairn_hosts::{mounts, network};
 use cairn_types::{CsId, HostId};
-use cairn_wire::mds::{CsInfo, CsState, MdsReply, MdsRequest};
+use cairn_wire::mds::{CsInfo, CsState, MdsRequest};
 use clap::{Args, Subcommand};
+use serde_json::json;
 use std::net::SocketAddr;
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
@@ -275,6 +276,7 @@ pub(super) fn adopt(
 pub fn make(context: &Context, args: &MakeCsArgs) -> Result<()> {
     create(context, args)?;
     eprintln!("run it with: cairn cs run -r {}", quote::shell(&args.store.repository));
+    super::print_if_json(context, json!({"repository": args.store.repository.to_string_lossy(), "tier": args.tier}));
     Ok(())
 }
 
@@ -340,6 +342,12 @@ pub(super) fn make_store(context: &Context, args: &StoreArgs, role: Role) -> Res
 ///
 /// Each step may be the last one before a crash; the same command goes on from there.
 pub fn replace(context: &Context, args: &ReplaceCsArgs) -> Result<()> {
+    replace_store(context, args)?;
+    super::print_if_json(context, json!({"id": args.id, "repository": args.store.repository.to_string_lossy()}));
+    Ok(())
+}
+
+fn replace_store(context: &Context, args: &ReplaceCsArgs) -> Result<()> {
     args.store.check_device()?;
     args.store.check_place()?;
     let (cs, dir) = (CsId(args.id), &args.store.repository);
@@ -391,16 +399,8 @@ pub fn replace(context: &Context, args: &ReplaceCsArgs) -> Result<()> {
 
 /// Gives a dropped server its new store.
 pub(super) fn finish_replacement(context: &Context, cs: CsId, store: [u8; 16]) -> Result<()> {
-    context.block_on(async |client| {
-        loop {
-            match client.call(MdsRequest::CsReplace { cs, store }).await? {
-                MdsReply::CsReplaced { left: 0 } => return Ok(()),
-                MdsReply::CsReplaced { left } => eprintln!("{left} replicas of the old store are being removed"),
-                other => return Err(unexpected(&other)),
-            }
-            tokio::time::sleep(Duration::from_secs(1)).await;
-        }
-    })
+    let waiting = |left| eprintln!("{left} replicas of the old store are being removed");
+    context.block_on(async |client| Ok(servers::replace_store(&client, cs, store, waiting).await?))
 }
 
 /// Makes the new store of a server, in its tier and place.
@@ -450,18 +450,17 @@ pub fn remove(context: &Context, args: &RmCsArgs) -> Result<i32> {
     }
     if args.wait && args.force {
         waits::until_copied(context, cs)?;
-        return Ok(exit::DONE);
-    }
-    if args.wait {
+    } else if args.wait {
         waits::until_drained(context, cs, false)?;
-        return Ok(exit::DONE);
-    }
-    if args.cancel {
+    } else if args.cancel {
         eprintln!("{cs} is no longer being removed; it keeps its remaining replicas");
     } else if !args.force {
         eprintln!(
             "{cs} is being drained: its replicas are moved to other servers first; `cairn stat` shows the progress"
         );
+    }
+    if context.json() {
+        println!("{:#}", cluster::cs_json(&server(context, cs)?));
     }
     Ok(exit::DONE)
 }
@@ -489,13 +488,13 @@ pub fn run(context: &Context, verb: &CsVerb) -> Result<()> {
             served
         }
         CsVerb::Set(args) => super::cs_settings::set(context, args),
-        CsVerb::Grow(args) => super::cs_settings::grow(args),
+        CsVerb::Grow(args) => super::cs_settings::grow(context, args),
         CsVerb::Scan(args) => super::recover::scan(context, args),
-        CsVerb::SetLocation { repository, place } => set_location(repository, place),
+        CsVerb::SetLocation { repository, place } => set_location(context, repository, place),
     }
 }
 
-fn set_location(repository: &Path, place: &PlaceArgs) -> Result<()> {
+fn set_location(context: &Context, repository: &Path, place: &PlaceArgs) -> Result<()> {
     if place.is_empty() {
         return Err(usage("give at least one of --rack, --row, --room and --site"));
     }
@@ -504,6 +503,8 @@ fn set_location(repository: &Path, place: &PlaceArgs) -> Result<()> {
     place.apply(&mut options.place);
     options.write(repository)?;
     eprintln!("the location takes effect at the next start of this chunk server; existing replicas are not moved");
+    let Place { rack, row, room, site } = options.place;
+    super::print_if_json(context, json!({"rack": rack, "row": row, "room": room, "site": site}));
     Ok(())
 }
 

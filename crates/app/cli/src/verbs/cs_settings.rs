@@ -76,13 +76,14 @@ pub fn set(context: &Context, args: &SetArgs) -> Result<()> {
 }
 
 /// Runs `cs grow`.
-pub fn grow(args: &GrowArgs) -> Result<()> {
+pub fn grow(context: &Context, args: &GrowArgs) -> Result<()> {
     let (old, new) = cairn_cs::growth::enlarge_file(&args.repository, args.size)?;
     eprintln!(
         "the store has grown from {} to {}; the server uses the new space within seconds, or from its next start",
         format_size(old),
         format_size(new)
     );
+    super::print_if_json(context, json!({"old_size": old, "size": new}));
     Ok(())
 }
 

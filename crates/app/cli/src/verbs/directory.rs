@@ -80,7 +80,7 @@ fn show(context: &Context, directory: &Directory) {
     }
     let Directory { path, inode, mode, uid, gid, quota } = directory;
     println!("{}:\n  inode={inode}\n  mode={mode}\n  uid={uid}\n  gid={gid}", escape(path));
-    quota.iter().flat_map(pairs).for_each(|(key, value)| println!("  {key}={value}"));
+    quota.iter().flat_map(Quota::pairs).for_each(|(key, value)| println!("  {key}={value}"));
 }
 
 fn list(context: &Context, quotas: &[Quota]) {
@@ -179,27 +179,6 @@ pub(super) async fn set_limits(local: &Local, inode: InodeId, path: &str, change
         eprintln!("note: what the directory holds is being counted; `cairn directory quotas` shows when that is done");
     }
     Ok(())
-}
-
-fn pairs(quota: &Quota) -> Vec<(String, String)> {
-    let limit = |limit: Option<u64>| limit.map_or("none".to_owned(), |limit| limit.to_string());
-    let all = [
-        ("quota-bytes", limit(quota.quota_bytes)),
-        ("quota-files", limit(quota.quota_files)),
-        ("used-bytes", quota.used_bytes.to_string()),
-        ("used-files", quota.used_files.to_string()),
-    ];
-    let counting = quota.counting.then(|| ("quota-counting", "true".to_owned()));
-    all.into_iter().chain(counting).map(|(key, value)| (key.to_owned(), value)).collect()
-}
-
-/// What `get-attr` shows of the innermost quota that applies to an inode.
-pub(super) async fn quota_pairs(local: &Local, inode: InodeId) -> Result<Vec<(String, String)>> {
-    let Some((directory, quota)) = quotas::covering(local, inode).await?.into_iter().next() else {
-        return Ok(Vec::new());
-    };
-    let above = (directory != inode).then(|| ("quota-directory".to_owned(), quota.path.clone()));
-    Ok(above.into_iter().chain(pairs(&quota)).collect())
 }
 
 #[cfg(test)]

@@ -8,6 +8,7 @@ mod disk;
 pub(super) mod identity;
 pub(super) mod leaving;
 pub(super) mod plan;
+pub(super) mod requested;
 pub(super) mod service;
 pub(super) mod site;
 

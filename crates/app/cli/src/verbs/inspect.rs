@@ -3,34 +3,18 @@
 use crate::context::Context;
 use crate::exit;
 use crate::quote::escape;
-use anyhow::{Context as _, Result, bail};
-use cairn_admin::placement::{Layout, Placement};
+use anyhow::{Context as _, Result};
+use cairn_hardware::devices;
 use cairn_hardware::facts::{Facts, Role, Storage};
 use cairn_hardware::preflight::{self, CLUSTER_CHECKS, DISK_CHECKS, Finding, Level, Policy};
-use cairn_hardware::survey::{self, Survey};
-use cairn_hardware::{devices, health};
-use cairn_service::Handle;
-use cairn_types::{FailureDomain, InodeId};
+use cairn_hardware::survey::Survey;
+use cairn_hosts::report::{self, Report};
 use clap::Args;
 use serde_json::json;
 use std::fs::File;
 use std::os::unix::fs::OpenOptionsExt;
-use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::path::PathBuf;
 use std::time::Duration;
-
-/// The commands whose JSON goes into a report. None of them prints a key or user data.
-const REPORTED: [&str; 9] = [
-    "stat",
-    "get-config",
-    "get-event -n 10000",
-    "list-services",
-    "upgrade",
-    "drives",
-    "job list",
-    "explain",
-    "ha status",
-];
 
 /// Options of `preflight`.
 #[derive(Args, Debug)]
@@ -57,25 +41,8 @@ pub struct ReportArgs {
 }
 
 fn inspect_cluster(context: &Context, with_files: bool, timeout: u64) -> Result<(Survey, Vec<Finding>)> {
-    context.with_cluster(async |client, cluster| {
-        let (handle, stat) = (Handle::attach(client, cluster), crate::context::stat(client).await?);
-        let survey = survey::ask(&handle, context.host()?, &stat, with_files, Duration::from_secs(timeout)).await?;
-        let (layout, root) = (Layout::fetch(client).await?, Placement::of_inode(client, InodeId::ROOT).await?);
-        let policy =
-            Policy { is_replicated: root.replicas() > 1, has_disk_domain: root.domain() == FailureDomain::Disk };
-        let mut found = preflight::check(&survey.hosts, Some(&health::list(&handle.store()).await?), policy);
-        let missing = (!survey.missing.is_empty())
-            .then(|| format!("No agent answered for {}. Start `cairn agent` there", survey.missing.join(", ")));
-        let more = [
-            ("failure-domains", Level::Error, layout.shortfall(root)),
-            ("failure-domains", Level::Warning, layout.lacks_spare_domain(root)),
-            ("rebuild-space", Level::Warning, layout.lacks_rebuild_space(root)),
-            ("coverage", Level::Warning, missing),
-        ];
-        found.extend(
-            more.into_iter().filter_map(|(check, level, text)| Some(Finding { check, level, text: text? + "." })),
-        );
-        Ok((survey, found))
+    context.with_local(async |local| {
+        Ok(report::inspect(local, context.host()?, with_files, Duration::from_secs(timeout)).await?)
     })
 }
 
@@ -133,54 +100,10 @@ pub fn make_report(context: &Context, args: &ReportArgs) -> Result<()> {
 }
 
 fn write_report(context: &Context, timeout: u64, archive: File) -> Result<()> {
-    let scratch = tempfile::tempdir().context("create a temporary directory")?;
-    let dir = scratch.path().join("cairn-report");
-    std::fs::create_dir(&dir)?;
-    let mut problems = Vec::new();
-    let hosts = match inspect_cluster(context, true, timeout) {
-        Ok((survey, found)) => {
-            std::fs::write(dir.join("preflight.json"), serde_json::to_vec_pretty(&found)?)?;
-            for command in REPORTED {
-                problems.extend(save_output(context, &dir, command)?);
-            }
-            problems.extend(survey.missing.iter().map(|host| format!("no agent answered for {host}")));
-            survey.hosts
-        }
-        Err(error) => {
-            problems.push(format!("the cluster could not be asked: {}", exit::in_words(&error)));
-            vec![Facts::of_this_host(context.host()?.to_string()).with_files()]
-        }
+    let report = match inspect_cluster(context, true, timeout) {
+        Ok((survey, found)) => Report::of_cluster(context.name()?, &context.mds()?, survey, &found)?,
+        Err(error) => Report::of_this_host(context.host()?, &exit::in_words(&error)),
     };
-    // The names come from other hosts.
-    let plain = |name: &str| name.replace(|c: char| !c.is_ascii_alphanumeric() && !".-".contains(c), "_");
-    for (number, mut facts) in (1u32..).zip(hosts) {
-        let dir = dir.join(format!("host{number}-{}", plain(&facts.name)));
-        std::fs::create_dir(&dir)?;
-        for (name, text) in std::mem::take(&mut facts.files) {
-            std::fs::write(dir.join(plain(&name)), text)?;
-        }
-        std::fs::write(dir.join("facts.json"), serde_json::to_vec_pretty(&facts)?)?;
-    }
-    problems.iter().for_each(|problem| eprintln!("warning: {problem}"));
-    std::fs::write(dir.join("problems.txt"), problems.join("\n"))?;
-    let mut tar = Command::new("tar");
-    tar.args(["-czf", "-", "cairn-report"]).current_dir(scratch.path()).stdout(archive);
-    if !tar.status().context("run tar")?.success() {
-        bail!("tar could not write the report");
-    }
-    Ok(())
-}
-
-/// Saves what a command prints. Returns its error if it printed nothing.
-fn save_output(context: &Context, dir: &Path, command: &str) -> Result<Option<String>> {
-    let servers: Vec<String> = context.mds()?.iter().map(ToString::to_string).collect();
-    let mut cairn = Command::new(std::env::current_exe()?);
-    cairn.arg(format!("--cluster={}", context.name()?)).args(["--mds-addr", &servers.join(","), "-o", "json"]);
-    let output = cairn.args(command.split(' ')).stdin(Stdio::null()).output().context("run cairn")?;
-    if output.stdout.is_empty() {
-        return Ok(Some(format!("`{command}` failed: {}", String::from_utf8_lossy(&output.stderr).trim())));
-    }
-    let name = command.split(" -").next().unwrap_or(command).replace(' ', "-");
-    std::fs::write(dir.join(format!("{name}.json")), output.stdout)?;
-    Ok(None)
+    report.problems.iter().for_each(|problem| eprintln!("warning: {problem}"));
+    Ok(report.write(archive)?)
 }

@@ -2,7 +2,8 @@
 
 use crate::context::{Context, unexpected};
 use crate::quote::escape;
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result};
+use cairn_admin::kv;
 use cairn_wire::mds::{KV_VALUE_MAX, MdsReply, MdsRequest};
 use clap::Subcommand;
 use serde_json::json;
@@ -52,25 +53,13 @@ pub fn run(context: &Context, verb: &KvVerb) -> Result<()> {
         KvVerb::Put { key, value, revision } => put(context, key, value.as_deref(), *revision),
         KvVerb::List { prefix } => list(context, prefix),
         KvVerb::Delete { key, revision } => {
-            // Deleting what is not there would look like success to whoever mistyped the key.
-            let Some((_, found)) = value_of(context, key)? else { bail!("there is no key `{key}`") };
-            let expected = revision.unwrap_or(found);
-            context.call(MdsRequest::KvDelete { key: key.clone().into_bytes(), expected: Some(expected) })?;
-            Ok(())
+            context.block_on(async |client| Ok(kv::delete(&client, key, *revision).await?))
         }
     }
 }
 
-/// The value of a key and its revision.
-fn value_of(context: &Context, key: &str) -> Result<Option<(Vec<u8>, u64)>> {
-    match context.call(MdsRequest::KvGet { key: key.to_owned().into_bytes() })? {
-        MdsReply::Kv { value } => Ok(value),
-        other => Err(unexpected(&other)),
-    }
-}
-
 fn get(context: &Context, key: &str) -> Result<()> {
-    let Some((value, revision)) = value_of(context, key)? else { bail!("there is no key `{key}`") };
+    let (value, revision) = context.block_on(async |client| Ok(kv::get(&client, key).await?))?;
     if context.json() {
         let value = String::from_utf8(value).context("the value is not UTF-8 text; get it without `-o json`")?;
         println!("{}", json!({ "key": key, "value": value, "revision": revision }));
@@ -89,10 +78,9 @@ fn put(context: &Context, key: &str, value: Option<&str>, expected: Option<u64>)
             value
         }
     };
-    match context.call(MdsRequest::KvPut { key: key.to_owned().into_bytes(), value, expected })? {
-        MdsReply::Kv { value: Some((_, revision)) } if context.json() => println!("{}", json!({"revision": revision})),
-        MdsReply::Kv { value: Some((_, revision)) } => println!("revision {revision}"),
-        other => return Err(unexpected(&other)),
+    match context.block_on(async |client| Ok(kv::put(&client, key, value, expected).await?))? {
+        revision if context.json() => println!("{}", json!({"revision": revision})),
+        revision => println!("revision {revision}"),
     }
     Ok(())
 }

@@ -1,23 +1,21 @@
 //! Verbs of metadata servers: `make-mds`, `rm-mds`, `mds run`.
 
 use crate::address::advertised;
-use crate::context::{Context, key_of, topology};
+use crate::context::{Context, key_of};
 use crate::exit::usage;
 use crate::password::Password;
 use crate::quote;
 use crate::verbs::preflight;
 use anyhow::{Context as _, Result, bail};
-use cairn_client::LocalClient;
 use cairn_client::cluster::MDS_PORT_DEFAULT;
 pub use cairn_command::metadata_server::{join, make_first};
 use cairn_mds::repository;
 use cairn_mds::shell::{RunConfig, run as run_daemon};
 use cairn_types::MdsId;
-use cairn_wire::mds::{MdsError, MdsRequest};
 use clap::{Args, Subcommand};
+use serde_json::json;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 /// Options of `make-mds`.
 #[derive(Args, Debug)]
@@ -44,10 +42,6 @@ pub struct MakeMdsArgs {
     #[arg(short = 'b', value_name = "ADDR", value_delimiter = ',')]
     pub(super) bootstrap: Vec<String>,
 }
-
-/// How often `rm-mds` looks whether a server has left, and how many times.
-const REMOVAL_LOOK_EVERY: Duration = Duration::from_millis(100);
-const REMOVAL_LOOKS_MAX: u32 = 300;
 
 /// Options of `rm-mds`.
 #[derive(Args, Debug)]
@@ -83,6 +77,8 @@ pub enum MdsVerb {
 pub fn make(context: &Context, args: &MakeMdsArgs) -> Result<()> {
     let dir = create(context, args)?;
     eprintln!("run it with: cairn mds run -r {}", quote::shell(&dir));
+    let id = cairn_hosts::units::mds_identity(&dir).map(|it| it.id);
+    super::print_if_json(context, json!({"id": id, "repository": dir.to_string_lossy()}));
     Ok(())
 }
 
@@ -213,7 +209,7 @@ fn check_space(dir: &Path, free: Option<u64>, little_will_do: bool) -> Result<()
 }
 
 /// Runs `configure-mds`: the metadata servers have other addresses when they start again.
-pub fn configure(args: &ConfigureMdsArgs) -> Result<()> {
+pub fn configure(context: &Context, args: &ConfigureMdsArgs) -> Result<()> {
     let mut repository = repository::Repository::open(&args.repository).context("stop the server first")?;
     let (name, own) = (repository.identity.cluster_name.clone(), repository.identity.id);
     let moved = args.moved.iter().map(|word| {
@@ -236,6 +232,8 @@ pub fn configure(args: &ConfigureMdsArgs) -> Result<()> {
         eprintln!("{} is at {}", info.mds, info.addr);
     }
     eprintln!("run the same command on the host of each metadata server before you start any of them");
+    let servers = repository.identity.servers().into_iter().map(|info| json!({"id": info.mds.0, "addr": info.addr}));
+    super::print_if_json(context, json!({"mds": Vec::from_iter(servers)}));
     Ok(())
 }
 
@@ -243,49 +241,13 @@ pub fn configure(args: &ConfigureMdsArgs) -> Result<()> {
 pub fn remove(context: &Context, args: &RmMdsArgs) -> Result<()> {
     remove_id(context, MdsId(args.id))?;
     eprintln!("metadata server {} has left the cluster; its process exits by itself", args.id);
+    super::print_if_json(context, json!({"id": args.id, "removed": true}));
     Ok(())
 }
 
 /// Removes a metadata server, and waits until it has left.
 pub(super) fn remove_id(context: &Context, id: MdsId) -> Result<()> {
-    context.block_on(async |client| {
-        begin_removal(&client, id).await?;
-        // Until it has left, its address is taken and its vote counts.
-        for _ in 0..REMOVAL_LOOKS_MAX {
-            let (servers, _) = topology(&client).await?;
-            if !servers.iter().any(|info| info.mds == id) {
-                return Ok(());
-            }
-            tokio::time::sleep(REMOVAL_LOOK_EVERY).await;
-        }
-        bail!(
-            "metadata server {} has not left yet and must keep running: it leaves as soon as a majority of the \
-             others is reachable; see `cairn stat`",
-            id.0
-        )
-    })
-}
-
-/// Asks for the removal. The leader refuses it while it does not hear a majority of the other servers. If those are
-/// running, they are stalled or have just started, so it is asked again.
-async fn begin_removal(client: &LocalClient, id: MdsId) -> Result<()> {
-    let request = MdsRequest::MdsRemove { mds: id };
-    let deadline = tokio::time::Instant::now() + REMOVAL_LOOK_EVERY * REMOVAL_LOOKS_MAX;
-    loop {
-        let may_wait = tokio::time::Instant::now() < deadline;
-        match client.call(request.clone()).await {
-            Err(MdsError::Refused(_)) if may_wait && majority_runs_without(client, id).await? => {}
-            answer => return Ok(answer.map(drop)?),
-        }
-        tokio::time::sleep(REMOVAL_LOOK_EVERY).await;
-    }
-}
-
-async fn majority_runs_without(client: &LocalClient, id: MdsId) -> Result<bool> {
-    let (servers, _) = topology(client).await?;
-    let others = servers.iter().filter(|info| info.voter && info.mds != id);
-    let accepted = futures::future::join_all(others.map(|info| preflight::accepts(info.addr))).await;
-    Ok(2 * accepted.iter().filter(|accepts| **accepts).count() > accepted.len())
+    context.block_on(async |client| Ok(cairn_admin::metadata_servers::remove(&client, id).await?))
 }
 
 /// Runs `mds run`.

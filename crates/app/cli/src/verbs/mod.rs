@@ -60,3 +60,10 @@ fn id<T: std::str::FromStr>(text: &str, prefix: &str, of: &str) -> Result<T, Str
     let digits = text.strip_prefix(prefix).unwrap_or(&text);
     digits.parse().map_err(|_| format!("expected the id of a {of}, a number that `cairn stat` shows"))
 }
+
+/// Prints the result of a command that has no output as text.
+fn print_if_json(context: &crate::context::Context, value: serde_json::Value) {
+    if context.json() {
+        println!("{value:#}");
+    }
+}

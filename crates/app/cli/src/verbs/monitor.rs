@@ -159,16 +159,9 @@ async fn change_settings(handle: &Handle, args: &RetentionArgs) -> Result<Settin
     if !args.reset && args.space.or(args.per_second).or(args.per_minute).is_none() {
         return Ok(Settings::load(&store).await?);
     }
-    let change = |old: Option<Settings>| {
-        let old = old.filter(|_| !args.reset).unwrap_or_default();
-        let new = Settings {
-            space_bytes: args.space.or(old.space_bytes),
-            per_second_seconds: args.per_second.or(old.per_second_seconds),
-            per_minute_seconds: args.per_minute.or(old.per_minute_seconds),
-        };
-        new.validate().map(|()| Some(new)).map_err(usage)
-    };
-    Ok(store.update(Settings::KEY, change).await?.unwrap_or_default())
+    let given =
+        Settings { space_bytes: args.space, per_second_seconds: args.per_second, per_minute_seconds: args.per_minute };
+    Settings::change(&store, &given, args.reset, usage).await
 }
 
 /// A shorter time deletes samples, and any number of months is possible.

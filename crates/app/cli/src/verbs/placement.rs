@@ -8,12 +8,7 @@ use cairn_types::InodeId;
 
 /// Prints a warning when the placement of `inode` cannot be met. The change is already made, so this never fails.
 pub async fn warn_if_unmet(client: &LocalClient, inode: InodeId) {
-    let check = async { anyhow::Ok(Layout::fetch(client).await?.shortfall(Placement::of_inode(client, inode).await?)) };
-    match check.await {
-        Ok(None) => {}
-        Ok(Some(shortfall)) => eprintln!("warning: {shortfall}"),
-        Err(error) => eprintln!("warning: could not check whether the replicas can be placed: {error:#}"),
-    }
+    super::volume::warn(cairn_admin::placement::unmet(client, inode).await);
 }
 
 /// Rewrites an attribute as it was typed into the one spelling that the metadata servers accept.

@@ -2,7 +2,7 @@
 
 use crate::prelude::*;
 use cairn_admin::cluster::{self, Client, Host, MetadataServer};
-use cairn_types::ClientId;
+use cairn_types::{ClientId, MdsId};
 use cairn_wire::mds::CsState;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,6 +11,7 @@ pub fn routes() -> OpenApiRouter<App> {
         .routes(routes!(get_cluster))
         .routes(routes!(list_hosts))
         .routes(routes!(list_metadata_servers))
+        .routes(routes!(remove_metadata_server))
         .routes(routes!(list_clients))
         .routes(routes!(revoke_client))
 }
@@ -118,6 +119,14 @@ async fn list_metadata_servers(
 ) -> ApiResult<Json<Page<MetadataServer>>> {
     let stat = app.cache.stat().await?;
     page.of(stat.mds.iter().map(|mds| MetadataServer::new(&stat, mds)).collect(), |mds| mds.id).map(Json)
+}
+
+/// Removes a metadata server, and answers when it has left. It is refused if the others would have no quorum.
+#[utoipa::path(delete, path = "/metadata-servers/{id}", tag = "servers", params(("id" = u64, Path)),
+    responses((status = 204)))]
+async fn remove_metadata_server(_: Admin, app: App, Path(id): Path<u64>) -> ApiResult<StatusCode> {
+    app.run(async move |local| cairn_admin::metadata_servers::remove(&local.client, MdsId(id)).await).await?;
+    Ok(StatusCode::NO_CONTENT)
 }
 
 /// Lists the client sessions.

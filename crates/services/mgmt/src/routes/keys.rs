@@ -2,11 +2,14 @@
 
 use crate::prelude::*;
 use cairn_admin::access::Caller;
-use cairn_admin::keys::{self, EncryptionKey};
+use cairn_admin::keys::{self, EncryptionKey, WrappedKey};
+use cairn_admin::secrets;
 use cairn_wire::mds::encryption::KEY_TAG;
 
 pub fn routes() -> OpenApiRouter<App> {
-    OpenApiRouter::new().routes(routes!(list_encryption_keys))
+    OpenApiRouter::new()
+        .routes(routes!(list_encryption_keys, import_encryption_key))
+        .routes(routes!(wrap_secrets, unwrap_secrets))
 }
 
 /// Lists the keys of encryption at rest. A tag-limited token sees those that it was given.
@@ -25,4 +28,55 @@ async fn list_encryption_keys(
     let mut keys = keys::list(&app.store, count).await?;
     keys.retain(|key| scope.allows_key(&key.name));
     page.of(keys, |key| key.name.clone()).map(Json)
+}
+
+/// What `cairn key export` prints. It is of no use without its secret.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct ExportedKey {
+    id: String,
+    /// The name that it gets in this cluster.
+    name: String,
+    wrapped: String,
+    created_ns: u64,
+    rotated_ns: Option<u64>,
+}
+
+/// Adds a key that was exported. Each host that will use it then runs `cairn key load`.
+#[utoipa::path(post, path = "/keys", tag = "security", request_body = ExportedKey, responses((status = 204)))]
+async fn import_encryption_key(_: Admin, app: App, Json(key): Json<ExportedKey>) -> ApiResult<StatusCode> {
+    let ExportedKey { id, name, wrapped, created_ns, rotated_ns } = key;
+    app.run(async move |local| keys::import(&local, &WrappedKey { id, name, wrapped, created_ns, rotated_ns }).await)
+        .await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct SecretsKey {
+    /// Name of the key. The host of this instance must have loaded it.
+    name: String,
+    /// Goes on although other hosts have not loaded it.
+    #[serde(default)]
+    force: bool,
+}
+
+#[derive(Serialize, ToSchema)]
+struct RewrittenSecrets {
+    /// Number of records with secrets.
+    records: usize,
+}
+
+/// Stores S3 keys, CHAP secrets, alert channels and the key for links to peers wrapped by a key.
+#[utoipa::path(put, path = "/security/secrets-key", tag = "security", request_body = SecretsKey,
+    responses((status = 200, body = RewrittenSecrets)))]
+async fn wrap_secrets(_: Admin, app: App, Json(key): Json<SecretsKey>) -> ApiResult<Json<RewrittenSecrets>> {
+    let records = app.run(async move |local| secrets::wrap(&local, &key.name, key.force).await).await?;
+    Ok(Json(RewrittenSecrets { records }))
+}
+
+/// Stores the secrets of services in plain again.
+#[utoipa::path(delete, path = "/security/secrets-key", tag = "security", responses((status = 200, body = RewrittenSecrets)))]
+async fn unwrap_secrets(_: Admin, app: App) -> ApiResult<Json<RewrittenSecrets>> {
+    Ok(Json(RewrittenSecrets { records: app.run(async |local| secrets::unwrap(&local).await).await? }))
 }

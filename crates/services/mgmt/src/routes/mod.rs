@@ -5,15 +5,20 @@ mod attachments;
 mod backups;
 mod cluster;
 mod config;
+mod csi;
 mod directories;
 mod drives;
 mod events;
+mod files;
 mod ha;
 mod health;
+mod hosts;
 mod images;
 pub(crate) mod iscsi;
 mod jobs;
 mod keys;
+mod kv;
+mod maintenance;
 pub(crate) mod metrics;
 mod mirrors;
 mod nfs;
@@ -22,6 +27,7 @@ pub(crate) mod nvme;
 mod peers;
 pub(crate) mod policies;
 pub(crate) mod replication;
+mod retention;
 mod s3;
 mod servers;
 mod services;
@@ -52,6 +58,12 @@ fn api() -> OpenApiRouter<App> {
         cluster::routes(),
         servers::routes(),
         drives::routes(),
+        hosts::routes(),
+        maintenance::routes(),
+        files::routes(),
+        kv::routes(),
+        retention::routes(),
+        csi::routes(),
         services::routes(),
         volume_list::routes(),
         volumes::routes(),

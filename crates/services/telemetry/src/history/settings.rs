@@ -41,6 +41,28 @@ impl Settings {
         Ok(store.get(Self::KEY).await?.map(|stored| stored.value).unwrap_or_default())
     }
 
+    /// Stores the values that `given` has. The others stay, or with `reset` return to their defaults.
+    ///
+    /// # Errors
+    /// What `invalid` makes of a rule that is broken, and as [`Store::update`].
+    pub async fn change<E: From<Error>>(
+        store: &Store,
+        given: &Self,
+        reset: bool,
+        invalid: impl Fn(String) -> E,
+    ) -> Result<Self, E> {
+        let change = |old: Option<Self>| {
+            let old = old.filter(|_| !reset).unwrap_or_default();
+            let new = Self {
+                space_bytes: given.space_bytes.or(old.space_bytes),
+                per_second_seconds: given.per_second_seconds.or(old.per_second_seconds),
+                per_minute_seconds: given.per_minute_seconds.or(old.per_minute_seconds),
+            };
+            new.validate().map(|()| Some(new)).map_err(&invalid)
+        };
+        Ok(store.update(Self::KEY, change).await?.unwrap_or_default())
+    }
+
     /// The space in force. With `CAIRN_METRICS_HISTORY=off` the default is zero.
     pub fn space(&self, allocatable_capacity: u64) -> u64 {
         match self.space_bytes {

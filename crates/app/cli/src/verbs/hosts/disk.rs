@@ -54,6 +54,9 @@ pub enum DiskCommand {
         #[command(flatten)]
         how: leaving::LeaveOptions,
     },
+    /// Lists and adds the disks of this host for the API. The unit cairn-disks@ runs it.
+    #[command(hide = true)]
+    Serve,
 }
 
 /// Options for a new disk.
@@ -71,6 +74,7 @@ pub struct NewArgs {
 pub fn run(context: &Context, command: &DiskCommand) -> Result<()> {
     match command {
         DiskCommand::List => show(context),
+        DiskCommand::Serve => super::requested::serve(context),
         DiskCommand::Add { disks, tier, new } => {
             let mut site = Site::new(context, &new.store, new.ip)?;
             let (disks, mut plan) = (site.examine(disks)?, Plan::default());
@@ -82,7 +86,10 @@ pub fn run(context: &Context, command: &DiskCommand) -> Result<()> {
                 None if cs::server_id(old).is_ok() => return Err(usage("name the new disk after the id")),
                 disk => disk.clone().unwrap_or_else(|| old.into()),
             };
-            replace(context, old, path, *lose_data, new)
+            let mut site = Site::new(context, &new.store, new.ip)?;
+            let (disk, mut plan) = (site.examine(&[path])?.remove(0), Plan::default());
+            plan_replacement(&site, &mut plan, (old, disk), *lose_data, new.plan.dry_run)?;
+            plan.run(context, new.plan.dry_run, new.store.yes)
         }
         DiskCommand::Remove { old, how } => {
             let (inventory, mut plan) = (inventory(context)?, Plan::default());
@@ -99,7 +106,7 @@ pub fn run(context: &Context, command: &DiskCommand) -> Result<()> {
 }
 
 /// Refuses a host that was removed, whose agent would disable a new server.
-fn inventory_of_member(context: &Context) -> Result<Inventory> {
+pub(super) fn inventory_of_member(context: &Context) -> Result<Inventory> {
     let inventory = inventory(context)?;
     if inventory.get(&context.host()?.to_string()).is_some_and(|host| host.is_removed) {
         bail!("this host was removed from the cluster; `cairn node join --disk DEV|DIR` brings it back");
@@ -179,10 +186,16 @@ fn condition(context: &Context, server: CsInfo, dry_run: bool) -> Result<(CsInfo
     Ok((server, is_working))
 }
 
-fn replace(context: &Context, old: &str, path: PathBuf, lose_data: bool, args: &NewArgs) -> Result<()> {
-    let mut site = Site::new(context, &args.store, args.ip)?;
-    let (disk, inventory) = (site.examine(&[path])?.remove(0), inventory_of_member(context)?);
-    let (mut usage, mut plan) = (site.judge(&disk, &inventory)?, Plan::default());
+/// Plans to put `disk` in the place of the server or disk that `old` names.
+pub(super) fn plan_replacement<'a>(
+    site: &'a Site<'a>,
+    plan: &mut Plan<'a>,
+    (old, disk): (&str, Disk),
+    lose_data: bool,
+    dry_run: bool,
+) -> Result<()> {
+    let (context, inventory) = (site.context, inventory_of_member(site.context)?);
+    let mut usage = site.judge(&disk, &inventory)?;
     let was_replaced = disk.directory.join(REPLACED).exists();
     let old = match (find(context, &inventory, old), &usage) {
         // The old name leads nowhere once the replacement is done.
@@ -193,7 +206,7 @@ fn replace(context: &Context, old: &str, path: PathBuf, lose_data: bool, args: &
         (found, _) => found?,
     };
     let is_same = matches!(&usage, Use::Keep(Some(it)) if it.cs == old.cs);
-    if is_same && args.store.force && !old.state.serves() {
+    if is_same && site.options.force && !old.state.serves() {
         usage = Use::Format(Some(format!("the old store of {}", old.cs)));
     } else if is_same {
         let is_sound = old.state != CsState::Failed && old.stats.flags == Default::default();
@@ -205,10 +218,9 @@ fn replace(context: &Context, old: &str, path: PathBuf, lose_data: bool, args: &
                 old.cs
             );
         }
-        site.plan_disk(&mut plan, Job { disk, usage, model: None, replaces: false, tier: old.tier })?;
-        return plan.run(context, args.plan.dry_run, args.store.yes);
+        return site.plan_disk(plan, Job { disk, usage, model: None, replaces: false, tier: old.tier });
     }
-    let (old, is_working) = condition(context, old, args.plan.dry_run)?;
+    let (old, is_working) = condition(context, old, dry_run)?;
     if is_same && is_working {
         bail!("{} is running again on {}, so nothing was erased; stop it first", old.cs, disk.path.display());
     }
@@ -217,17 +229,18 @@ fn replace(context: &Context, old: &str, path: PathBuf, lose_data: bool, args: &
     let is_own_store = matches!(&usage, Use::Orphan(it, _) if it.cs == old.cs);
     let replaces = is_own_store || (!is_working && is_whole && matches!(usage, Use::Format(_)));
     if !replaces && !is_working {
-        leaving::plan_removal(context, &mut plan, &inventory, &old, false, lose_data)?;
+        leaving::plan_removal(context, plan, &inventory, &old, false, lose_data)?;
     } else if replaces && old.location.host != context.host()? {
-        leaving::plan_disable(context, &mut plan, &inventory, &old)?;
+        leaving::plan_disable(context, plan, &inventory, &old)?;
     }
-    site.plan_disk(&mut plan, Job { disk, usage, model: Some(old.clone()), replaces, tier: old.tier })?;
+    site.plan_disk(plan, Job { disk, usage, model: Some(old.clone()), replaces, tier: old.tier })?;
     if is_working && !replaces {
         if site.units.is_none() && !inventory.stat.cs.iter().any(|cs| cs.state.serves() && cs.cs > old.cs) {
             plan.note("the old disk can be drained only once the new server runs; then repeat this command");
         }
-        leaving::plan_removal(context, &mut plan, &inventory, &old, true, lose_data)?;
+        plan.mark_slow();
+        leaving::plan_removal(context, plan, &inventory, &old, true, lose_data)?;
     }
     plan.ask(Consent::Needed);
-    plan.run(context, args.plan.dry_run, args.store.yes)
+    Ok(())
 }

@@ -125,28 +125,10 @@ pub fn plan_disable<'a>(
     Ok(())
 }
 
-/// Drains servers together. If one cannot begin, none is left draining that was not before.
+/// Drains servers together, and waits until they are empty.
 fn drain(context: &Context, all: &[CsId]) -> Result<()> {
-    context.block_on(async |client| {
-        let mut begun = Vec::new();
-        for cs in all {
-            let before = servers::find(&client, *cs).await?;
-            if before.draining || before.state == CsState::Dropped {
-                continue;
-            }
-            match servers::drain(&client, *cs).await {
-                Ok(waits_for) => waits_for.iter().for_each(|line| eprintln!("{line}")),
-                Err(error) => {
-                    for cs in begun {
-                        let _ = servers::cancel_drain(&client, cs).await;
-                    }
-                    return Err(error.into());
-                }
-            }
-            begun.push(*cs);
-        }
-        Ok(())
-    })?;
+    let waits_for = context.block_on(async |client| Ok(servers::drain_all(&client, all).await?))?;
+    waits_for.iter().for_each(|line| eprintln!("{line}"));
     all.iter().try_for_each(|cs| waits::until_drained(context, *cs, false))
 }
 

@@ -34,6 +34,10 @@ pub struct Plan<'a> {
     steps: Vec<(String, Action<'a>)>,
     notes: Vec<String>,
     consent: Consent,
+    /// What the steps erase, in words.
+    pub erases: Option<String>,
+    /// The index of the first step that may take hours.
+    slow: Option<usize>,
     /// Further fields of the JSON output, which the steps may fill.
     results: std::rc::Rc<std::cell::RefCell<serde_json::Map<String, serde_json::Value>>>,
 }
@@ -67,6 +71,21 @@ impl<'a> Plan<'a> {
     /// Asks the operator at least this insistently.
     pub fn ask(&mut self, consent: Consent) {
         self.consent = self.consent.max(consent);
+    }
+
+    /// Says that the next step may take hours.
+    pub fn mark_slow(&mut self) {
+        self.slow = Some(self.steps.len());
+    }
+
+    /// Takes the slow step and those after it out of the plan.
+    pub fn split_off_slow(&mut self) -> Option<Self> {
+        self.slow.take().map(|index| Self { steps: self.steps.split_off(index), ..Self::default() })
+    }
+
+    /// The steps and the notes.
+    pub fn texts(&self) -> (Vec<String>, Vec<String>) {
+        (self.steps.iter().map(|(text, _)| text.clone()).collect(), self.notes.clone())
     }
 
     /// Shows the plan and, unless it is a dry run, does it.

@@ -10,7 +10,7 @@ use cairn_admin::servers::Removal;
 use cairn_hosts::disks::{self, Content, Disk, Use};
 use cairn_hosts::inventory::Inventory;
 use cairn_hosts::units::{self, Units};
-use cairn_hosts::{mounts, network};
+use cairn_hosts::{drives, mounts, network};
 use cairn_wire::mds::{CsInfo, CsState};
 use clap::Args;
 use std::cell::Cell;
@@ -21,6 +21,7 @@ use std::path::{Path, PathBuf};
 const START_SECONDS_MAX: u64 = 120;
 /// Linux picks free ports from here on, so a lower one was chosen by somebody.
 const PICKED_PORT_MIN: u16 = 32_768;
+const STATE_DIR: &str = "/var/lib/cairn";
 /// A file in the directory of a server whose store has taken the place of another.
 pub const REPLACED: &str = "replaced";
 
@@ -34,7 +35,7 @@ pub struct StoreOptions {
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     first_port: Option<u16>,
     /// Directory for the metadata server, and for the files of chunk servers on block devices.
-    #[arg(long, value_name = "DIR", default_value = "/var/lib/cairn")]
+    #[arg(long, value_name = "DIR", default_value = STATE_DIR)]
     state_dir: PathBuf,
     /// Erases a disk that holds a file system, a partition table or another store.
     #[arg(long)]
@@ -49,6 +50,15 @@ pub struct StoreOptions {
     /// Does not ask for confirmation.
     #[arg(short, long)]
     pub yes: bool,
+}
+
+impl StoreOptions {
+    /// Those of a request through the API. A host with a configuration directory of its own keeps its state there too.
+    pub fn requested(size: Option<u64>, force: bool, has_units: bool) -> Self {
+        let config_dir = cairn_client::cluster::config_dir();
+        let state_dir = if config_dir == Path::new("/etc/cairn") { STATE_DIR.into() } else { config_dir.join("state") };
+        Self { size, first_port: None, state_dir, force, keep_data: false, no_units: !has_units, yes: true }
+    }
 }
 
 /// A disk, what is to be done with it, and for which server.
@@ -70,6 +80,8 @@ pub struct Site<'a> {
     pub units: Option<Units>,
     /// The directory of this cluster below `--state-dir`.
     pub state_dir: PathBuf,
+    /// The fingerprint that the disk must still have when it is formatted.
+    pub fingerprint: Option<String>,
     ip: Option<IpAddr>,
     listed: Vec<units::Unit>,
     /// The number of ports that were handed out.
@@ -83,15 +95,23 @@ impl<'a> Site<'a> {
         }
         let state_dir = mounts::resolve(&options.state_dir).join(context.name()?);
         mounts::check_mounted(&state_dir)?;
-        Ok(Self { context, options, units: None, state_dir, ip, listed: Vec::new(), port_count: Cell::new(0) })
+        Ok(Self {
+            context,
+            options,
+            units: None,
+            state_dir,
+            fingerprint: None,
+            ip,
+            listed: Vec::new(),
+            port_count: Cell::new(0),
+        })
     }
 
     /// Examines the disks, and then finds the units. A directory on the root file system needs an answer.
     pub fn examine(&mut self, paths: &[PathBuf]) -> Result<Vec<Disk>> {
         let units = (!self.options.no_units).then(|| Units::required(self.context.name().unwrap_or_default()));
         self.listed = units.iter().flatten().map(Units::list).next().transpose()?.unwrap_or_default();
-        let servers = self.listed.iter().filter(|unit| unit.role == units::Role::ChunkServer);
-        let (known, mut disks): (Vec<PathBuf>, Vec<Disk>) = (servers.map(|it| it.directory()).collect(), Vec::new());
+        let (known, mut disks) = (self.known_directories(), Vec::<Disk>::new());
         for path in paths {
             let disk = Disk::examine(path, &self.state_dir, &known)?;
             if disks.iter().any(|other| other.path == disk.path) {
@@ -104,6 +124,11 @@ impl<'a> Site<'a> {
         }
         self.units = units.transpose()?;
         Ok(disks)
+    }
+
+    /// The directories of the chunk servers that have units.
+    pub fn known_directories(&self) -> Vec<PathBuf> {
+        self.listed.iter().filter(|unit| unit.role == units::Role::ChunkServer).map(|it| it.directory()).collect()
     }
 
     /// The address of this host's servers.
@@ -270,9 +295,15 @@ impl<'a> Site<'a> {
         }
         let (port, made) = (self.port(replaced.as_ref()), dir.clone());
         let erasing = erased.as_ref().map(|what| format!(", erasing {what}")).unwrap_or_default();
+        plan.erases = erased.clone().or_else(|| disk.is_raw.then(|| "whatever data it has".to_owned()));
         let role = model.as_ref().map_or(Role::new(tier), |old| Role::like(old, replaces));
         plan.step(format!("create a chunk server on {path}{erasing}"), move || {
             disk.check_unchanged(&self.state_dir)?;
+            if let Some(expected) = &self.fingerprint
+                && *expected != drives::fingerprint(&disk)?
+            {
+                return Err(drives::changed(&disk).into());
+            }
             if has_old_dir && !disk.is_raw {
                 disks::erase_directory(&old_dir)?;
             }

@@ -1,9 +1,10 @@
 //! `cairn upgrade --rolling`: restarts the outdated units of one host after the other.
 
-use crate::context::{Context, stat, unexpected};
+use crate::context::Context;
 use crate::verbs::hosts::{list, poll};
 use anyhow::{Context as _, Result, bail};
 use cairn_admin::Local;
+use cairn_admin::upgrade::UpgradeMember;
 use cairn_env_real::release_level;
 use cairn_ha::maintenance;
 use cairn_hosts::inventory::{Host, Inventory};
@@ -11,8 +12,6 @@ use cairn_hosts::tasks::{self, Reply, Task};
 use cairn_hosts::units::Units;
 use cairn_hosts::upgrade::{self, Restarting};
 use cairn_service::{Handle, Store};
-use cairn_types::NodeId;
-use cairn_wire::mds::{MdsReply, MdsRequest, MemberLevel};
 use std::time::Duration;
 
 const RELEASE: &str = env!("CARGO_PKG_VERSION");
@@ -88,14 +87,11 @@ pub fn run(context: &Context, dry_run: bool, seconds: u64) -> Result<()> {
 
 impl Rollout<'_> {
     /// The processes below this release's level, and whether the cluster is.
-    async fn behind(&self) -> Result<(Vec<MemberLevel>, bool)> {
-        let (cluster, leader, mut members) = match self.local.client.call(MdsRequest::Levels).await? {
-            MdsReply::Levels { cluster, leader, members } => (cluster, leader, members),
-            other => return Err(unexpected(&other)),
-        };
-        members.extend(super::leader_member(&stat(&self.local.client).await?, leader));
-        members.retain(|member| member.level.is_some_and(|level| level < release_level()));
-        Ok((members, cluster < release_level()))
+    async fn behind(&self) -> Result<(Vec<UpgradeMember>, bool)> {
+        let status = cairn_admin::upgrade::status(&self.local.client).await?;
+        let is_behind = |member: &UpgradeMember| member.level.is_some_and(|level| level < release_level().0);
+        let behind = status.members.into_iter().chain(status.leader).filter(is_behind).collect();
+        Ok((behind, status.level < release_level().0))
     }
 
     /// What each host has to restart, with the leader's host last. It refuses unless all have the package.
@@ -113,15 +109,15 @@ impl Rollout<'_> {
         let mut replies = tasks::ask(&self.store, None, Task::ListOutdated, patience, is_enough).await?;
         let (behind, _) = self.behind().await?;
         for host in expected.iter().filter(|host| !has_answered(host, &replies)) {
-            let is_behind = |node: NodeId| behind.iter().any(|member| member.node == node);
+            let is_behind = |kind: &str, id: u64| behind.iter().any(|member| (member.kind, member.id) == (kind, id));
             let advice = format!(
                 "install the package of release {RELEASE} there, and start its agent or cairn-upgrade@{}",
                 inventory.stat.name
             );
             if replies.is_empty()
                 || (host.has_had_units && has_servers(host))
-                || host.chunk_servers.iter().any(|it| is_behind(NodeId::Cs(it.cs)))
-                || host.metadata_servers.iter().any(|it| is_behind(NodeId::Mds(it.mds)))
+                || host.chunk_servers.iter().any(|it| is_behind("CS", it.cs.0.into()))
+                || host.metadata_servers.iter().any(|it| is_behind("MDS", it.mds.0))
             {
                 bail!("nothing was restarted, because {} does not answer; {advice}", host.name);
             }
@@ -238,10 +234,9 @@ impl Rollout<'_> {
     async fn conclude(&self) -> Result<()> {
         match self.behind().await? {
             (behind, _) if !behind.is_empty() => {
-                let name =
-                    |it: &MemberLevel| format!("{} {} ({})", super::name(it.node).0, super::name(it.node).1, it.what);
+                let name = |it: &UpgradeMember| format!("{} {} ({})", it.kind, it.id, it.place);
                 eprintln!("these still run the previous release; restart them: {}", list(behind.iter().map(name)));
-                if behind.iter().any(|member| matches!(member.node, NodeId::Mds(_) | NodeId::Cs(_))) {
+                if behind.iter().any(|member| member.kind != "CLIENT") {
                     bail!("the upgrade is not complete: no packaged unit has restarted those servers");
                 }
             }

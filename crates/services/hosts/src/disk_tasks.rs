@@ -1,0 +1,197 @@
+//! Lists and adds the disks of another host: the task, the side that asks, and the side that answers.
+//!
+//! The agent's sandbox hides the devices. So under systemd the agent starts a helper, which answers in its place.
+
+use crate::drives::UnusedDrive;
+use crate::inventory::Inventory;
+use crate::tasks::{self, Inbox, REQUESTS, Reply, Task};
+use crate::{Error, Result, failed};
+use cairn_service::{Handle, Local};
+use serde::{Deserialize, Serialize};
+use std::sync::Arc;
+use std::thread::JoinHandle;
+use std::time::Duration;
+use utoipa::ToSchema;
+
+/// How long a host may take to look at its disks, and to put one into service.
+const LOOK_PATIENCE: Duration = Duration::from_secs(25);
+const ADD_PATIENCE: Duration = Duration::from_secs(300);
+/// How long the helper waits for another task before it ends.
+const LINGER: Duration = Duration::from_secs(60);
+const RETRY_PAUSE: Duration = Duration::from_secs(2);
+const PATH_SIZE_MAX: usize = 1024;
+
+/// A disk to put into service.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct NewDisk {
+    /// The absolute path of a block device, whose content is lost, or of the mount point of a disk.
+    #[schema(example = "/dev/sdc")]
+    pub path: String,
+    /// Tier of the chunk server, 0 to 3. Default: 0, or that of the disk that it replaces.
+    pub tier: Option<u8>,
+    /// Bytes to use in a directory. Default: 90 % of the free space.
+    pub size: Option<u64>,
+    /// Id of the chunk server whose disk it replaces.
+    pub replaces: Option<u32>,
+    /// Erases a disk that holds a file system, a partition table or another store.
+    #[serde(default)]
+    pub force: bool,
+    /// The `fingerprint` of the plan.
+    pub fingerprint: Option<String>,
+    /// The path again, if the plan `erases` something.
+    pub confirm: Option<String>,
+}
+
+impl NewDisk {
+    /// Refuses what is malformed. Both sides check it.
+    pub fn check(&self) -> Result<()> {
+        let problem = match () {
+            () if !self.path.starts_with('/') => "give the absolute path of a device or a directory".to_owned(),
+            () if self.path.len() > PATH_SIZE_MAX || self.path.contains(char::is_control) => {
+                format!("a path has at most {PATH_SIZE_MAX} bytes and no control characters")
+            }
+            () if self.tier > Some(3) => "a tier is 0 to 3".to_owned(),
+            () if self.tier.is_some() && self.replaces.is_some() => {
+                "a replacement has the tier of the old disk; give no tier".to_owned()
+            }
+            () => return Ok(()),
+        };
+        Err(Error::Invalid(problem))
+    }
+}
+
+/// What adding a disk takes, or has taken.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct DiskPlan {
+    /// The steps, in order. A disk that is in service already has none.
+    pub steps: Vec<String>,
+    /// What an administrator should know.
+    pub notes: Vec<String>,
+    /// The block device that the path leads to; null for a directory.
+    pub drive: Option<UnusedDrive>,
+    /// What is erased, in words; null if nothing is.
+    pub erases: Option<String>,
+    /// Names this disk in its present state. It lapses when the disk is written or renamed, or its host restarts.
+    pub fingerprint: String,
+}
+
+/// What a host is asked about its disks.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum DiskTask {
+    /// List the unused drives.
+    List,
+    /// Make the plan, and change nothing.
+    Plan(NewDisk),
+    /// Carry the plan out, if it still has its fingerprint. So a repetition is refused.
+    Add(NewDisk),
+    /// That of a later release.
+    #[serde(untagged)]
+    Unknown(serde_json::Value),
+}
+
+/// The answer of a host.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum DiskAnswer {
+    /// Its unused drives.
+    Drives(Vec<UnusedDrive>),
+    /// The plan that it has made or carried out. The drain of a replaced disk goes on.
+    Plan(DiskPlan),
+    /// A step has failed, for this reason.
+    Interrupted(String),
+}
+
+/// Does a task on a thread of its own. It answers once, with the cause if it refuses, and may work on after that.
+pub type Worker = Arc<dyn Fn(DiskTask, &dyn Fn(Result<DiskAnswer, String>)) + Send + Sync>;
+
+async fn ask(local: &Local, host: &str, work: DiskTask) -> Result<DiskAnswer> {
+    let inventory = Inventory::read(local).await?;
+    let host = inventory.find(host)?;
+    let (name, is_change) = (&host.name, matches!(work, DiskTask::Add(_)));
+    if host.is_removed || host.agents.is_empty() {
+        return Err(Error::Refused(format!(
+            "no agent of this cluster runs on {name}; start it, or use `cairn disk` there"
+        )));
+    }
+    if host.machines().len() > 1 {
+        return Err(Error::Refused(format!(
+            "several machines have the id of {name}; run `cairn node new-id` on the clone"
+        )));
+    }
+    let (store, patience) = (crate::store(local), if is_change { ADD_PATIENCE } else { LOOK_PATIENCE });
+    let replies = tasks::ask(&store, Some(&host.id), Task::Disk { work }, patience, |all| !all.is_empty()).await?;
+    match replies.into_iter().next() {
+        Some(Reply { disk: Some(DiskAnswer::Interrupted(why)), .. }) => {
+            Err(Error::Partial(Box::new(Error::Refused(format!("on {name}: {why}")))))
+        }
+        Some(Reply { disk: Some(answer), .. }) => Ok(answer),
+        Some(Reply { error, .. }) => Err(Error::Refused(format!("on {name}: {}", error.unwrap_or_default()))),
+        None => Err(failed(format!(
+            "{name} has not answered within {} s; see `journalctl -u 'cairn-disks@*'` there",
+            patience.as_secs()
+        ))),
+    }
+}
+
+/// The unused drives of a host, which is given by its name, address or id.
+pub async fn unused_drives(local: &Local, host: &str) -> Result<Vec<UnusedDrive>> {
+    match ask(local, host, DiskTask::List).await? {
+        DiskAnswer::Drives(drives) => Ok(drives),
+        _ => Err(failed("the host has answered another question")),
+    }
+}
+
+/// Has a host plan a new disk, and unless it is a dry run carry the plan out.
+pub async fn add(local: &Local, host: &str, new: NewDisk, dry_run: bool) -> Result<DiskPlan> {
+    new.check()?;
+    if !dry_run && new.fingerprint.is_none() {
+        return Err(Error::Invalid("get the plan first, and give its `fingerprint`".to_owned()));
+    }
+    match ask(local, host, if dry_run { DiskTask::Plan(new) } else { DiskTask::Add(new) }).await? {
+        DiskAnswer::Plan(plan) => Ok(plan),
+        _ => Err(failed("the host has answered another question")),
+    }
+}
+
+/// Runs a task until it has answered. The thread may go on.
+pub(crate) async fn work(worker: &Worker, task: DiskTask) -> (Result<Reply>, Option<JoinHandle<()>>) {
+    let (worker, (sender, mut answers)) = (worker.clone(), tokio::sync::mpsc::unbounded_channel());
+    let thread = std::thread::Builder::new().spawn(move || worker(task, &|answer| drop(sender.send(answer))));
+    let reply = match answers.recv().await {
+        Some(answer) => answer.map(|answer| Reply { disk: Some(answer), ..Reply::default() }).map_err(Error::Refused),
+        None => Err(failed("the task has ended without an answer; the log of the host has the cause")),
+    };
+    (reply, thread.ok())
+}
+
+/// The helper. It answers one task after the other, and returns when it has had nothing to do for a while.
+pub async fn help(handle: &Handle, host_id: String, worker: &Worker) -> Result<()> {
+    let (store, mut changes) = (handle.store(), handle.subscribe_keys(&[REQUESTS]).await?);
+    let (mut inbox, mut threads, mut is_idle) = (Inbox::new(host_id), Vec::<JoinHandle<()>>::new(), false);
+    loop {
+        // The requests are read again after each task, so that one which was withdrawn meanwhile is not done.
+        let open = match inbox.open(&store).await {
+            Err(Error::Service(error)) if error.is_unavailable() => {
+                tokio::time::sleep(RETRY_PAUSE).await;
+                continue;
+            }
+            open => open?,
+        };
+        threads.retain(|thread| !thread.is_finished());
+        match open.into_iter().find(|(_, task)| matches!(task, Task::Disk { .. })) {
+            Some((key, Task::Disk { work: task })) => {
+                let (reply, thread) = work(worker, task).await;
+                threads.extend(thread);
+                inbox.answer(&store, &key, reply).await?;
+                is_idle = false;
+            }
+            _ if is_idle && threads.is_empty() => return Ok(()),
+            _ => match tokio::time::timeout(LINGER, changes.key_changed(REQUESTS)).await {
+                Ok(changed) => changed.map(drop)?,
+                Err(_) => is_idle = true,
+            },
+        }
+    }
+}

@@ -1,0 +1,119 @@
+//! The checks of `preflight`, and the support bundle of `make-report`. Both ask the agents about their hosts.
+
+use crate::{Result, failed};
+use cairn_admin::placement::{Layout, Placement};
+use cairn_hardware::facts::Facts;
+use cairn_hardware::health;
+use cairn_hardware::preflight::{self, Finding, Level, Policy};
+use cairn_hardware::survey::{self, Survey};
+use cairn_service::{Handle, Local};
+use cairn_types::{FailureDomain, HostId, InodeId};
+use std::fs::File;
+use std::io;
+use std::net::SocketAddr;
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+/// The commands whose JSON goes into a report. None of them prints a key or user data.
+const REPORTED: [&str; 9] = [
+    "stat",
+    "get-config",
+    "get-event -n 10000",
+    "list-services",
+    "upgrade",
+    "drives",
+    "job list",
+    "explain",
+    "ha status",
+];
+/// The directory in the archive.
+const TOP: &str = "cairn-report";
+
+/// Examines `host`, which is this one, and the hosts whose agents answer within `patience`.
+pub async fn inspect(
+    local: &Local,
+    host: HostId,
+    with_files: bool,
+    patience: Duration,
+) -> Result<(Survey, Vec<Finding>)> {
+    let client = &local.client;
+    let (handle, stat) = (Handle::attach(client, &local.cluster), cairn_admin::cluster::stat(client).await?);
+    let survey = survey::ask(&handle, host, &stat, with_files, patience).await?;
+    let (layout, root) = (Layout::fetch(client).await?, Placement::of_inode(client, InodeId::ROOT).await?);
+    let policy = Policy { is_replicated: root.replicas() > 1, has_disk_domain: root.domain() == FailureDomain::Disk };
+    let mut found = preflight::check(&survey.hosts, Some(&health::list(&handle.store()).await?), policy);
+    let missing = (!survey.missing.is_empty())
+        .then(|| format!("No agent answered for {}. Start `cairn agent` there", survey.missing.join(", ")));
+    let more = [
+        ("failure-domains", Level::Error, layout.shortfall(root)),
+        ("failure-domains", Level::Warning, layout.lacks_spare_domain(root)),
+        ("rebuild-space", Level::Warning, layout.lacks_rebuild_space(root)),
+        ("coverage", Level::Warning, missing),
+    ];
+    found.extend(more.into_iter().filter_map(|(check, level, text)| Some(Finding { check, level, text: text? + "." })));
+    Ok((survey, found))
+}
+
+/// A support bundle. It has no keys and no user data. All methods block.
+pub struct Report {
+    /// What could not be collected.
+    pub problems: Vec<String>,
+    files: Vec<(String, Vec<u8>)>,
+    hosts: Vec<Facts>,
+}
+
+impl Report {
+    /// The outcome of [`inspect`], and the output of some commands. This process must be `cairn`, which runs them.
+    pub fn of_cluster(name: &str, mds: &[SocketAddr], survey: Survey, found: &[Finding]) -> Result<Self> {
+        let mut files = vec![("preflight.json".to_owned(), serde_json::to_vec_pretty(found).map_err(failed)?)];
+        let (servers, mut problems) = (Vec::from_iter(mds.iter().map(ToString::to_string)).join(","), Vec::new());
+        for command in REPORTED {
+            // This path also leads to an executable that an upgrade has replaced.
+            let mut cairn = Command::new("/proc/self/exe");
+            cairn.arg(format!("--cluster={name}")).args(["--mds-addr", &servers, "-o", "json"]);
+            let output = cairn.args(command.split(' ')).stdin(Stdio::null()).output();
+            let output = output.map_err(|error| failed(format!("run cairn: {error}")))?;
+            if output.stdout.is_empty() {
+                problems.push(format!("`{command}` failed: {}", String::from_utf8_lossy(&output.stderr).trim()));
+                continue;
+            }
+            let name = command.split(" -").next().unwrap_or(command).replace(' ', "-");
+            files.push((format!("{name}.json"), output.stdout));
+        }
+        problems.extend(survey.missing.iter().map(|host| format!("no agent answered for {host}")));
+        Ok(Self { problems, files, hosts: survey.hosts })
+    }
+
+    /// What this host knows, when the cluster could not be asked for the reason `why`.
+    pub fn of_this_host(host: HostId, why: &str) -> Self {
+        let hosts = vec![Facts::of_this_host(host.to_string()).with_files()];
+        Self { problems: vec![format!("the cluster could not be asked: {why}")], files: Vec::new(), hosts }
+    }
+
+    /// Writes it as a compressed tar archive.
+    pub fn write(self, archive: File) -> Result<()> {
+        let scratch = tempfile::tempdir().map_err(|error| failed(format!("create a temporary directory: {error}")))?;
+        self.unpack(&scratch.path().join(TOP)).map_err(|error| failed(format!("collect the report: {error}")))?;
+        let status = Command::new("tar").args(["-czf", "-", TOP]).current_dir(scratch.path()).stdout(archive).status();
+        match status.map_err(|error| failed(format!("run tar: {error}")))?.success() {
+            true => Ok(()),
+            false => Err(failed("tar could not write the report")),
+        }
+    }
+
+    fn unpack(self, dir: &std::path::Path) -> io::Result<()> {
+        std::fs::create_dir(dir)?;
+        self.files.iter().try_for_each(|(name, content)| std::fs::write(dir.join(name), content))?;
+        // The names come from other hosts.
+        let plain = |name: &str| name.replace(|c: char| !c.is_ascii_alphanumeric() && !".-".contains(c), "_");
+        for (number, mut facts) in (1u32..).zip(self.hosts) {
+            let dir = dir.join(format!("host{number}-{}", plain(&facts.name)));
+            std::fs::create_dir(&dir)?;
+            for (name, text) in std::mem::take(&mut facts.files) {
+                std::fs::write(dir.join(plain(&name)), text)?;
+            }
+            std::fs::write(dir.join("facts.json"), serde_json::to_vec_pretty(&facts)?)?;
+        }
+        std::fs::write(dir.join("problems.txt"), self.problems.join("\n"))
+    }
+}

@@ -1,0 +1,124 @@
+//! The attributes of files and directories: replication, placement, encoding and encryption.
+
+use crate::directories::is;
+use crate::files::all_entries;
+use crate::placement::unmet;
+use crate::protection::Protection;
+use crate::{Local, Result, config, keys, quotas, volumes};
+use cairn_types::InodeId;
+use cairn_wire::mds::{InodeKind, MdsReply, MdsRequest};
+use serde::Serialize;
+use std::io::ErrorKind;
+use utoipa::ToSchema;
+
+/// What [`set`] has done, also when it has failed.
+#[derive(Clone, Debug, Default, Serialize, ToSchema)]
+pub struct AttributeChange {
+    /// Number of files and directories that were changed.
+    pub changed: u64,
+    /// Says so if the redundancy is lower now, or the replicas cannot be placed.
+    pub warnings: Vec<String>,
+    /// What the change does not reach.
+    pub notes: Vec<String>,
+    /// The file or directory whose change was refused.
+    #[serde(skip)]
+    pub refused: Option<InodeId>,
+}
+
+impl AttributeChange {
+    /// How far it had come when it was refused.
+    pub fn extent(&self) -> Option<String> {
+        self.refused.map(|inode| match self.changed {
+            0 => "nothing was changed".to_owned(),
+            changed => format!("{changed} files and directories were changed, then {inode} was refused"),
+        })
+    }
+}
+
+/// The attributes of a file or directory, and the innermost quota that applies to it.
+pub async fn get(local: &Local, inode: InodeId) -> Result<Vec<(String, String)>> {
+    let mut pairs = config::pairs(&local.client, MdsRequest::AttributesGet { inode }).await?;
+    for (_, value) in pairs.iter_mut().filter(|(key, _)| key == "encryption") {
+        if let Ok(key) = keys::find(local, value).await {
+            *value = key.name;
+        }
+    }
+    if let Some((directory, quota)) = quotas::covering(local, inode).await?.into_iter().next() {
+        pairs.extend((directory != inode).then(|| ("quota-directory".to_owned(), quota.path.clone())));
+        pairs.extend(quota.pairs());
+    }
+    Ok(pairs)
+}
+
+/// Sets attributes of `top`, and with `recursive` of everything below it. Messages call it `name`. The value of
+/// `encryption` is the name of a key, or `none`.
+pub async fn set(
+    local: &Local,
+    (top, name): (InodeId, &str),
+    mut pairs: Vec<(String, String)>,
+    recursive: bool,
+    change: &mut AttributeChange,
+) -> Result<()> {
+    for (_, value) in pairs.iter_mut().filter(|(key, value)| key == "encryption" && value != "none") {
+        *value = keys::id_of(local, value).await?.to_string();
+    }
+    let (client, mut queue) = (&local.client, vec![top]);
+    let mut may_lower = pairs.iter().any(|(key, _)| ["replicas", "encoding", "failure-domain"].contains(&key.as_str()));
+    while let Some(inode) = queue.pop() {
+        let before = if may_lower { Protection::of_inode(client, inode).await.ok() } else { None };
+        match client.call(MdsRequest::AttributesSet { inode, pairs: pairs.clone() }).await {
+            Ok(_) => change.changed += 1,
+            // It was removed meanwhile.
+            Err(error) if inode != top && is(&error, ErrorKind::NotFound) => continue,
+            Err(error) => {
+                change.refused = Some(inode);
+                return Err(error.into());
+            }
+        }
+        if inode == top {
+            change.warnings.extend(unmet(client, inode).await);
+            change.notes = unreached(local, inode, &pairs, recursive).await?;
+        }
+        if let Some(before) = before
+            && let Ok(after) = Protection::of_inode(client, inode).await
+        {
+            let warnings = after.warnings(before, &format!("{}{name}", if inode == top { "" } else { "data below " }));
+            may_lower = warnings.is_empty();
+            change.warnings.extend(warnings);
+        }
+        if recursive {
+            let entries = all_entries(local, inode, false).await?.into_iter();
+            let stored = entries.filter(|it| matches!(it.kind, InodeKind::File | InodeKind::Directory));
+            queue.extend(stored.map(|it| it.inode));
+        }
+    }
+    Ok(())
+}
+
+/// What a change of a directory does not reach.
+async fn unreached(local: &Local, inode: InodeId, pairs: &[(String, String)], recursive: bool) -> Result<Vec<String>> {
+    let mut notes = Vec::new();
+    if !recursive
+        && let Ok(MdsReply::Entries { entries, .. }) =
+            local.client.call(MdsRequest::ReadDir { inode, cookie: 0, limit: 3, attributes: false }).await
+        && entries.iter().any(|entry| !matches!(&entry.name[..], b"." | b".."))
+    {
+        notes.push("what the directory holds already keeps its attributes; -R changes that too".to_owned());
+    }
+    if inode != InodeId::ROOT {
+        return Ok(notes);
+    }
+    let count = volumes::list(&local.cluster).await?.0.iter().filter(|it| !volumes::is_internal(&it.name)).count();
+    if count > 0 {
+        notes.push(format!("new block volumes get this too, but {count} existing volume(s) stay as they are"));
+    }
+    if let Some((key, _)) =
+        pairs.iter().find(|(key, value)| key == "encoding" || (key == "encryption" && value != "none"))
+    {
+        notes.push(format!(
+            "these do not get the {key} of the root directory: clones, replicas, volumes that are received or moved \
+             here, volumes of Kubernetes, and the S3 store"
+        ));
+    }
+    Ok(notes)
+}

@@ -1,0 +1,29 @@
+//! The small key-value store that scripts keep in the cluster. The records of services are not in it.
+
+use crate::{Error, Result};
+use cairn_client::LocalClient;
+use cairn_wire::mds::{MdsReply, MdsRequest};
+
+/// The value of a key, and its revision.
+pub async fn get(client: &LocalClient, key: &str) -> Result<(Vec<u8>, u64)> {
+    match client.call(MdsRequest::KvGet { key: key.into() }).await? {
+        MdsReply::Kv { value } => value.ok_or_else(|| Error::NotFound(format!("there is no key `{key}`"))),
+        other => Err(Error::unexpected(&other)),
+    }
+}
+
+/// Sets a key if it is at the `expected` revision, where 0 means that it does not exist. Returns the new revision.
+pub async fn put(client: &LocalClient, key: &str, value: Vec<u8>, expected: Option<u64>) -> Result<u64> {
+    match client.call(MdsRequest::KvPut { key: key.into(), value, expected }).await? {
+        MdsReply::Kv { value: Some((_, revision)) } => Ok(revision),
+        other => Err(Error::unexpected(&other)),
+    }
+}
+
+/// Deletes a key if it is at the `expected` revision.
+pub async fn delete(client: &LocalClient, key: &str, expected: Option<u64>) -> Result<()> {
+    // Deleting what is not there would look like success to whoever mistyped the key.
+    let (_, found) = get(client, key).await?;
+    client.call(MdsRequest::KvDelete { key: key.into(), expected: Some(expected.unwrap_or(found)) }).await?;
+    Ok(())
+}

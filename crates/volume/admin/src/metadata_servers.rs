@@ -1,0 +1,52 @@
+//! Removing a metadata server from the group.
+
+use crate::cluster::{accepts, topology};
+use crate::{Error, Result};
+use cairn_client::LocalClient;
+use cairn_types::MdsId;
+use cairn_wire::mds::{MdsError, MdsRequest};
+use std::time::Duration;
+
+/// How often a removal looks whether the server has left, and how many times.
+const LOOK_EVERY: Duration = Duration::from_millis(100);
+const LOOKS_MAX: u32 = 300;
+
+/// Removes a metadata server, and waits until it has left. The leader refuses the last voter, and a removal that would
+/// leave no quorum.
+pub async fn remove(client: &LocalClient, id: MdsId) -> Result<()> {
+    begin_removal(client, id).await?;
+    // Until it has left, its address is taken and its vote counts.
+    for _ in 0..LOOKS_MAX {
+        if !topology(client).await?.0.iter().any(|info| info.mds == id) {
+            return Ok(());
+        }
+        tokio::time::sleep(LOOK_EVERY).await;
+    }
+    Err(Error::Partial(Box::new(Error::Refused(format!(
+        "metadata server {} has not left yet and must keep running: it leaves as soon as a majority of the others is \
+         reachable; see `cairn stat`",
+        id.0
+    )))))
+}
+
+/// Asks for the removal. The leader refuses it while it does not hear a majority of the other servers. If those are
+/// running, they are stalled or have just started, so it is asked again.
+async fn begin_removal(client: &LocalClient, id: MdsId) -> Result<()> {
+    let request = MdsRequest::MdsRemove { mds: id };
+    let deadline = tokio::time::Instant::now() + LOOK_EVERY * LOOKS_MAX;
+    loop {
+        let may_wait = tokio::time::Instant::now() < deadline;
+        match client.call(request.clone()).await {
+            Err(MdsError::Refused(_)) if may_wait && majority_runs_without(client, id).await? => {}
+            answer => return Ok(answer.map(drop)?),
+        }
+        tokio::time::sleep(LOOK_EVERY).await;
+    }
+}
+
+async fn majority_runs_without(client: &LocalClient, id: MdsId) -> Result<bool> {
+    let (servers, _) = topology(client).await?;
+    let others = servers.iter().filter(|info| info.voter && info.mds != id);
+    let accepted = futures::future::join_all(others.map(|info| accepts(info.addr))).await;
+    Ok(2 * accepted.iter().filter(|accepts| **accepts).count() > accepted.len())
+}

@@ -1,0 +1,90 @@
+//! The release levels of the cluster and of its processes, and the end of an upgrade.
+
+use crate::{Error, Result, cluster};
+use cairn_client::LocalClient;
+use cairn_types::{Level, NodeId};
+use cairn_wire::mds::{MdsReply, MdsRequest, MemberLevel};
+use serde::Serialize;
+use utoipa::ToSchema;
+
+/// A server or a client.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+pub struct UpgradeMember {
+    /// `MDS`, `CS` or `CLIENT`.
+    #[serde(rename = "type")]
+    pub kind: &'static str,
+    /// Its id.
+    pub id: u64,
+    /// Its release level; null while the leader does not hear it.
+    pub level: Option<u32>,
+    /// Where it runs.
+    #[serde(rename = "where")]
+    pub place: String,
+}
+
+impl From<MemberLevel> for UpgradeMember {
+    fn from(member: MemberLevel) -> Self {
+        let (kind, id) = match member.node {
+            NodeId::Mds(mds) => ("MDS", mds.0),
+            NodeId::Cs(cs) => ("CS", u64::from(cs.0)),
+            NodeId::Client(client) => ("CLIENT", client.0),
+        };
+        Self { kind, id, level: member.level.map(|level| level.0), place: member.what }
+    }
+}
+
+/// How far an upgrade has come.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+pub struct UpgradeStatus {
+    /// The release level whose features the cluster uses.
+    pub level: u32,
+    /// The release level of the leading metadata server.
+    pub leader_level: u32,
+    /// The level to which the cluster can be finalized now; null if there is none.
+    pub ready_level: Option<u32>,
+    /// The leading metadata server.
+    pub leader: Option<UpgradeMember>,
+    /// All other servers, and the clients.
+    pub members: Vec<UpgradeMember>,
+}
+
+/// Asks the cluster.
+pub async fn status(client: &LocalClient) -> Result<UpgradeStatus> {
+    let (level, leader_level, members) = match client.call(MdsRequest::Levels).await? {
+        MdsReply::Levels { cluster, leader, members } => (cluster, leader, members),
+        other => return Err(Error::unexpected(&other)),
+    };
+    let stat = cluster::stat(client).await?;
+    let leader = stat.mds.iter().find(|info| Some(info.mds) == stat.leader).map(|info| {
+        let what = format!("{}, the leader", info.addr);
+        MemberLevel { node: NodeId::Mds(info.mds), what, level: Some(leader_level) }.into()
+    });
+    let common = members.iter().try_fold(leader_level, |lowest, member| Some(lowest.min(member.level?)));
+    Ok(UpgradeStatus {
+        level: level.0,
+        leader_level: leader_level.0,
+        ready_level: common.filter(|common| *common > level).map(|common| common.0),
+        leader,
+        members: members.into_iter().map(Into::into).collect(),
+    })
+}
+
+/// Raises the cluster from `status`, one level at a time, to the highest level that every process has. Returns that.
+pub async fn finalize(client: &LocalClient, status: &UpgradeStatus) -> Result<Level> {
+    let cluster = Level(status.level);
+    if status.leader_level <= status.level {
+        let text = format!("nothing to finalize: the cluster is at {cluster}, and so is the metadata leader");
+        return Err(Error::Refused(text));
+    }
+    // The next level is always requested: the leader's refusal names the processes that are behind.
+    let level = status.ready_level.map_or(cluster, Level).min(cairn_env_real::release_level()).max(cluster.next());
+    for step in cluster.next().0..=level.0 {
+        let error = match client.call(MdsRequest::LevelRaise { level: Level(step) }).await {
+            Ok(MdsReply::Done) => continue,
+            Ok(other) => Error::unexpected(&other),
+            Err(error) => error.into(),
+        };
+        return Err(if step > cluster.next().0 { Error::Partial(Box::new(error)) } else { error });
+    }
+    Ok(level)
+}
