@@ -422,6 +422,8 @@ const PAGES = [
   ["Volumes", "Templates"],
   ["Volumes", "Attachments"],
   ["Volumes", "Directory quotas"],
+  ["Files"],
+  ["Maintenance"],
   ["Exports"],
   ["Exports", "web"],
   ["Exports", "NVMe/TCP"],

@@ -12,9 +12,11 @@ import { Events } from "../pages/Events";
 import { Iscsi, TargetPage } from "../pages/exports/Iscsi";
 import { Nfs } from "../pages/exports/Nfs";
 import { Nvme, SubsystemPage } from "../pages/exports/Nvme";
+import { Files } from "../pages/files/Files";
 import { Ha } from "../pages/Ha";
 import { DiskPage, HostPage } from "../pages/hosts/details";
 import { Hosts } from "../pages/hosts/Hosts";
+import { Maintenance } from "../pages/hosts/Maintenance";
 import { Jobs } from "../pages/Jobs";
 import { Overview } from "../pages/Overview";
 import { Buckets } from "../pages/s3/Buckets";
@@ -58,6 +60,7 @@ export const SECTIONS: Section[][] = [
       also: ["/trash", "/templates", "/attachments", "/quotas"],
       audience: "anyone",
     },
+    { href: "/files", title: "Files", key: "f" },
     { href: "/exports/iscsi", title: "Exports", key: "x", also: ["/exports"] },
     { href: "/s3", title: "Object storage", key: "b" },
     { href: "/policies", title: "Data protection", key: "p", also: ["/backups", "/replication", "/peers", "/manager"] },
@@ -72,6 +75,7 @@ export const SECTIONS: Section[][] = [
   [
     { href: "/users", title: "Users and tokens", key: "u", also: ["/tokens"], audience: "admins" },
     { href: "/security", title: "Security", key: "y" },
+    { href: "/maintenance", title: "Maintenance", key: "m" },
     { href: "/settings", title: "Settings", key: "s" },
   ],
 ];
@@ -100,6 +104,7 @@ export function Routes() {
       <Route path="/templates" component={Templates} />
       <Route path="/attachments" component={Attachments} />
       <Route path="/quotas" component={Quotas} />
+      <Route path="/files" component={Files} />
       <Route path="/exports">
         <Redirect to="/exports/iscsi" replace />
       </Route>
@@ -130,6 +135,7 @@ export function Routes() {
       <Route path="/users" component={Users} />
       <Route path="/tokens" component={Tokens} />
       <Route path="/security" component={Security} />
+      <Route path="/maintenance" component={Maintenance} />
       <Route path="/settings" component={Settings} />
       <Route>
         <Page title="Not found">

@@ -4,16 +4,22 @@ import type { ReactNode } from "react";
 import { Link } from "wouter";
 import { type Schemas, api, everything, useLive } from "../../api/client";
 import { diskUrl, hostUrl, useHosts } from "../../api/queries";
+import { useMay } from "../../api/session";
 import { useRateColumns } from "../../charts/rates";
 import { useChoice, useParameter } from "../../lib/browser";
 import { bytes, capitalize, count, plural } from "../../lib/format";
 import { Segments } from "../../ui/Button";
+import { Action } from "../../ui/dialogs";
 import { Badge, Meter, None, Status } from "../../ui/display";
 import { Search } from "../../ui/fields";
 import { Empty, Loaded, Page, Panel } from "../../ui/layout";
 import { State } from "../../ui/states";
 import { type Columns, Table } from "../../ui/Table";
+import { Invite } from "../security/Invite";
+import { AddDisk } from "./AddDisk";
+import { MetadataBackupAction } from "./downloads";
 import { Drives } from "./Drives";
+import { RemoveMetadataServer } from "./RemoveMetadataServer";
 import { Services } from "./Services";
 import { LEVELS, type Node, type Server, diskName, isDown, sum, treeOf } from "./tree";
 
@@ -41,13 +47,23 @@ export function Hosts() {
   const empty =
     disks?.length === 0 ? (
       <Empty title="No disks yet">
-        The cluster cannot store data. Add a disk with <code>cairn disk add DEVICE</code> on a host.
+        The cluster cannot store data. Add a disk here, or with <code>cairn disk add DEVICE</code> on a host.
       </Empty>
     ) : (
       <Empty title={search ? "No host or disk matches" : "No disk has a problem"} />
     );
+  const actions = (
+    <>
+      <Action needs="admin" dialog={<Invite />}>
+        Invite a host
+      </Action>
+      <Action needs="admin" primary dialog={<AddDisk />}>
+        Add a disk
+      </Action>
+    </>
+  );
   return (
-    <Page title="Hosts and disks">
+    <Page title="Hosts and disks" actions={actions}>
       <div className="row">
         <Search name="search" label="Search hosts and disks" />
         <Segments label="Show" value={view} options={VIEWS} onChange={setView} />
@@ -160,11 +176,33 @@ const MDS_COLUMNS: Columns<Schemas["MetadataServer"]> = [
 
 function MetadataServers() {
   const read = () => everything((page) => api.GET("/metadata-servers", page));
+  const isAdmin = useMay("admin");
+  const columns = (all: Schemas["MetadataServer"][]): typeof MDS_COLUMNS => [
+    ...MDS_COLUMNS,
+    isAdmin && {
+      title: "Actions",
+      kind: "actions",
+      width: 100,
+      cell: (server) => (
+        <Action
+          needs="admin"
+          danger
+          label={`Remove MDS#${server.id}`}
+          blocked={
+            !all.some(({ id, voter }) => voter && id !== server.id) && "The last metadata server cannot be removed."
+          }
+          dialog={<RemoveMetadataServer server={server} all={all} />}
+        >
+          Remove
+        </Action>
+      ),
+    },
+  ];
   return (
-    <Panel title="Metadata servers">
+    <Panel title="Metadata servers" aside={<MetadataBackupAction />}>
       <Loaded query={useLive(["metadata-servers"], ["cluster", "servers"], read)}>
         {(rows) => (
-          <Table label="Metadata servers" columns={MDS_COLUMNS} rows={rows} rowKey={({ id }) => id} empty={null} />
+          <Table label="Metadata servers" columns={columns(rows)} rows={rows} rowKey={({ id }) => id} empty={null} />
         )}
       </Loaded>
     </Panel>

@@ -3,12 +3,13 @@
 import { type Schemas, api, call, everything, useLive } from "../../api/client";
 import { GAUGE_PERIOD_MS } from "../../api/queries";
 import { cairn } from "../../lib/command";
-import { NONE } from "../../lib/format";
+import { NONE, parseList } from "../../lib/format";
 import { Action, ActionDialog } from "../../ui/dialogs";
 import { Status, type Tone } from "../../ui/display";
-import { Fields, SelectField, TextField, useField } from "../../ui/fields";
+import { Checkbox, Fields, SelectField, TextField, useField } from "../../ui/fields";
 import { Empty, Loaded, Panel } from "../../ui/layout";
 import { type Columns, Table } from "../../ui/Table";
+import { useAgents } from "./AddDisk";
 
 type Placed = Schemas["PlacedService"];
 type Kind = Schemas["ServiceKind"];
@@ -83,28 +84,57 @@ export function Services() {
 function Place() {
   const [service, host, listen, port] = [useField<Kind>("s3"), useField("all"), useField(""), useField("")];
   const [name, address, number] = [host.value.trim(), listen.value.trim(), port.value.trim()];
+  const [tls, certificate, key, domain] = [useField(false), useField(""), useField(""), useField("")];
+  const isS3 = service.value === "s3";
+  const hasTls = service.value === "console" || (isS3 && tls.value);
+  const [tls_cert, tls_key] = [certificate, key].map(({ value }) => (hasTls && value.trim()) || null);
+  const secure = {
+    tls: isS3 && tls.value && !tls_cert,
+    tls_cert,
+    tls_key,
+    domains: isS3 ? parseList(domain.value) : [],
+  };
+  const hosts = ["all", ...new Set(useAgents().data?.map((agent) => agent.host))];
   const badPort = number !== "" && !(/^\d+$/.test(number) && +number >= 1 && +number <= 65535) && "Use 1 to 65535.";
   return (
     <ActionDialog
       title="Place a service"
       submit="Place"
-      blocked={name === "" ? "Name a host." : badPort}
-      command={cairn("service add", [service.value], { hosts: name, listen: address, port: number })}
+      blocked={
+        name === "" ? "Name a host." : badPort || (!tls_cert !== !tls_key && "Give both a certificate and its key.")
+      }
+      command={cairn("service add", [service.value], {
+        hosts: name,
+        listen: address,
+        port: number,
+        tls: secure.tls,
+        "tls-cert": tls_cert,
+        "tls-key": tls_key,
+        domain: secure.domains,
+      })}
       run={async () => {
         const params = { path: { service: service.value, host: name } };
-        const body = { listen: address || null, port: number ? +number : null };
+        const body = { listen: address || null, port: number ? +number : null, ...secure };
         await call(api.PUT("/services/{service}/hosts/{host}", { params, body }));
         return `Placed ${NAMES[service.value]} on ${name}.`;
       }}
     >
       <Fields>
         <SelectField label="Service" options={Object.entries(NAMES) as [Kind, string][]} {...service} />
-        <TextField label="Host" hint="A name, or all" {...host} />
+        <TextField label="Host" hint="A name, or all" suggestions={hosts} {...host} />
       </Fields>
       <Fields>
         <TextField label="Listen on" hint="An address or a network; empty for that of the cluster" {...listen} />
         <TextField label="Port" hint="Empty for the usual one" error={badPort} {...port} />
       </Fields>
+      {isS3 && <TextField label="Domains" hint="Also serves each bucket as BUCKET.DOMAIN" {...domain} />}
+      {isS3 && <Checkbox label="Serve HTTPS" {...tls} />}
+      {hasTls && (
+        <Fields>
+          <TextField label="Certificate file" hint="A path on each host; empty for a generated one" {...certificate} />
+          <TextField label="Key file" hint="A path on each host" {...key} />
+        </Fields>
+      )}
       <p>This replaces the options of a service that is placed there already.</p>
     </ActionDialog>
   );

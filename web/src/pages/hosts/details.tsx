@@ -9,6 +9,7 @@ import { Action } from "../../ui/dialogs";
 import { Facts, Figures, Meter } from "../../ui/display";
 import { Problems } from "../../ui/Findings";
 import { Empty, Page, Panel, PendingPage, dataOf } from "../../ui/layout";
+import { AddDisk } from "./AddDisk";
 import { DiskState, GroupState, Tree } from "./Hosts";
 import { CancelDrain, Drain, ForceRemove } from "./removal";
 import { type Host, LEVELS, type Server, diskName, diskNode, isDown } from "./tree";
@@ -28,8 +29,13 @@ export function HostPage({ id }: { id: string }) {
       </Page>
     );
   }
+  const add = (
+    <Action needs="admin" dialog={<AddDisk hostId={id} />}>
+      Add a disk
+    </Action>
+  );
   return (
-    <Page title={host.name} parent={PARENT} status={<GroupState servers={host.servers} />}>
+    <Page title={host.name} parent={PARENT} status={<GroupState servers={host.servers} />} actions={add}>
       <div className="columns">
         <Space of={host} />
         <Panel title="Details">
@@ -56,6 +62,9 @@ export function DiskPage({ id }: { id: string }) {
   if (!server) return <PendingPage title={`CS#${id}`} parent={PARENT} query={query} />;
   const actions = server.state !== "dropped" && (
     <>
+      <Action needs="admin" dialog={<AddDisk replaces={server} />}>
+        Replace
+      </Action>
       {server.draining ? (
         <Action needs="admin" dialog={<CancelDrain server={server} />}>
           Cancel drain

@@ -1,0 +1,105 @@
+// The dialogs that change the attributes of a file or directory, and that clone it.
+
+import { useQuery } from "@tanstack/react-query";
+import { api, call, live } from "../../api/client";
+import { cairn } from "../../lib/command";
+import { count, withWarnings } from "../../lib/format";
+import { ActionDialog, Dialog } from "../../ui/dialogs";
+import { Checkbox, Fields, SelectField, TextField, useField } from "../../ui/fields";
+import { Loaded } from "../../ui/layout";
+
+interface Subject {
+  path: string;
+  isDirectory: boolean;
+}
+
+const DOMAINS = ["disk", "host", "rack", "row", "room", "site"];
+
+export function useAttributes(path: string) {
+  const read = () => call(api.GET("/files/attributes", { params: { query: { path } } }));
+  return useQuery({ ...live(["attributes", path], [], read), gcTime: 0 });
+}
+
+export function EditAttributes(subject: Subject) {
+  const query = useAttributes(subject.path);
+  if (query.data) return <AttributeForm {...subject} old={query.data} />;
+  return (
+    <Dialog title={`Attributes of ${subject.path}`}>
+      <Loaded query={query}>{() => null}</Loaded>
+    </Dialog>
+  );
+}
+
+function AttributeForm({ path, isDirectory, old }: Subject & { old: Record<string, string> }) {
+  const oldScheme = old.encoding?.includes("+") ? old.encoding : (old.replicas ?? "");
+  const [scheme, domain, tier] = [useField(oldScheme), useField(old["failure-domain"] ?? ""), useField(old.tier ?? "")];
+  const recursive = useField(false);
+  const redundancy = scheme.value.trim();
+  const badScheme = !/^\d+([:+]\d+)?$/.test(redundancy) && "Write replicas as 3 or 3:2, or an encoding as 3+2.";
+  // What lies below may differ in any of them.
+  const wanted = (value: string, before?: string) => (recursive.value || value !== before ? value : undefined);
+  const values = {
+    [redundancy.includes("+") ? "encoding" : "replicas"]: wanted(redundancy, oldScheme),
+    "failure-domain": wanted(domain.value, old["failure-domain"]),
+    tier: wanted(tier.value, old.tier),
+  };
+  const pairs = Object.entries(values).flatMap(([key, value]) => (value === undefined ? [] : `${key}=${value}`));
+  const {
+    replicas,
+    encoding,
+    "failure-domain": failure_domain,
+    tier: newTier,
+  }: Partial<Record<string, string>> = values;
+  const body = { replicas, encoding, failure_domain, tier: newTier ? Number(newTier) : undefined };
+  return (
+    <ActionDialog
+      title={`Attributes of ${path}`}
+      submit="Save"
+      blocked={badScheme || (pairs.length === 0 && "Nothing is changed.")}
+      command={cairn("set-attr -p", [path, ...pairs], { R: recursive.value })}
+      run={async () => {
+        const request = { params: { query: { path } }, body: { ...body, recursive: recursive.value } };
+        const change = await call(api.PATCH("/files/attributes", request));
+        return withWarnings(
+          change.changed > 1 ? `Changed ${count(change.changed)} entries.` : `Changed ${path}.`,
+          change,
+        );
+      }}
+    >
+      <TextField
+        label="Redundancy"
+        hint="Replicas such as 3:2, or an encoding such as 3+2"
+        error={badScheme}
+        {...scheme}
+      />
+      <Fields>
+        <SelectField label="Failure domain" options={DOMAINS} {...domain} />
+        <SelectField label="Tier" options={["0", "1", "2", "3"]} {...tier} />
+      </Fields>
+      {isDirectory && <Checkbox label="Also give all three to everything below it" {...recursive} />}
+      {path === "/" && <p>New volumes get these too.</p>}
+    </ActionDialog>
+  );
+}
+
+export function CloneFile({ path, isDirectory }: Subject) {
+  const target = useField(`${path}-copy`);
+  return (
+    <ActionDialog
+      title={`Clone ${path}`}
+      submit="Clone"
+      blocked={!target.value.startsWith("/") && "Enter a path that begins with a slash."}
+      command={cairn("clone -p", [path, target.value], { R: isDirectory })}
+      run={async () => {
+        await call(api.POST("/files/clones", { body: { source: path, target: target.value, recursive: isDirectory } }));
+        return `Cloned ${path} to ${target.value}.`;
+      }}
+    >
+      <p>
+        The clone shares its data with the original until either is written.
+        {isDirectory && " The files below the directory are cloned one after the other."}
+      </p>
+      <TextField label="Path of the clone" hint="From the root of the cluster. It must not exist." {...target} />
+    </ActionDialog>
+  );
+}
