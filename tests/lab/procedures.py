@@ -183,6 +183,37 @@ def disks(site: Site) -> None:
         site.follow("hosts.md", "Removing a disk")
 
 
+def through_the_api(site: Site, link: str) -> None:
+    """Adds and replaces a disk, and downloads, past the sandboxes of the agent and of the management service."""
+    node, (url, token) = site.node, link.split("/#token=")
+    trust = "--cacert /etc/cairn/clusters/stor1/console.crt"
+    curl = f"curl --silent --fail-with-body {trust} -H 'Authorization: Bearer {token}'"
+
+    def add(path: str, **fields: int) -> None:
+        query = "".join(f"&{name}={value}" for name, value in fields.items())
+        plan = json.loads(node[1].run(f"{curl} '{url}/api/v1/hosts/node2/disk-plan?path={path}{query}'"))
+        body = shlex.quote(json.dumps({"path": path, "confirm": path, "fingerprint": plan["fingerprint"], **fields}))
+        node[1].run(f"{curl} --json {body} {url}/api/v1/hosts/node2/disks")
+
+    def units() -> str:
+        return node[2].run("systemctl list-units --no-legend 'cairn-csd@*'")
+
+    with site.task(disks=5):
+        node[2].plug("sde")
+        assert '"/dev/sde"' in node[1].run(f"{curl} {url}/api/v1/hosts/node2/unused-drives")
+        add("/dev/sde")
+    with site.task(disks=5):
+        node[2].plug("sdf")
+        node[2].mount("sdf", "/srv/disk2")
+        add("/srv/disk2", replaces=max(it["id"] for it in site.ask("disk list")))
+        wait("the unit of the replaced disk is disabled", lambda: "var-lib" not in units())
+    node[2].run("cairn disk remove /srv/disk2 --yes")
+    assert "host3-" in node[1].run(f"{curl} {url}/api/v1/support-bundle | tar -tz")
+    node[1].run(f"{curl} -o /run/metadata.cairn {url}/api/v1/metadata-backup")
+    node[2].run("systemctl mask --now cairn-disks@stor1")
+    assert "masked" in node[1].attempt(f"{curl} {url}/api/v1/hosts/node2/unused-drives")[1]
+
+
 def restarts(site: Site) -> None:
     node = site.node
     with site.task(disks=4):
@@ -320,7 +351,9 @@ def main() -> None:
             if args.old:
                 upgrade(site, package)
                 return
-            services(site, re.findall(r"https://\S+#token=\S+", said)[0])
+            link = re.findall(r"https://\S+#token=\S+", said)[0]
+            services(site, link)
+            through_the_api(site, link)
             for part in (disks, restarts, hosts, clone, addresses):
                 part(site)
         finally:

@@ -56,6 +56,11 @@ impl Api {
         Self { url, headers: Vec::new() }.with_token(read("etc/api-token").trim())
     }
 
+    /// The instance at `IP:PORT`, without credentials.
+    pub fn at_address(addr: &str) -> Self {
+        Self { url: format!("http://{addr}"), headers: Vec::new() }
+    }
+
     /// Starts a further instance, which [`Cluster::kill`] knows as `label`.
     pub fn start(cluster: &mut Cluster, label: &str) -> Self {
         let addr = format!("127.0.0.1:{}", cairn_testkit::reserve_port());

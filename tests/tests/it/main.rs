@@ -49,6 +49,7 @@ mod nbd;
 mod nfs;
 mod nvme;
 mod old_copy;
+mod operations;
 mod pair;
 mod polling;
 mod postgres;

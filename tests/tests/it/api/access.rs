@@ -41,7 +41,9 @@ fn every_operation_needs_a_login_and_its_role() {
         send(&admin.anonymous()).expect_problem(401, "unauthenticated");
         send(&forged).expect_problem(401, "unauthenticated");
         let is_admins = match path[3] {
-            "users" | "tokens" => true,
+            "users" | "tokens" | "kv" | "support-bundle" | "metadata-backup" | "csi" => true,
+            "hosts" => path.len() > 4,
+            "metadata-servers" | "upgrade" | "keys" => method != "GET",
             "servers" | "clients" | "config" | "channels" | "backup-policies" => method != "GET",
             "backup-targets" => method != "GET" && (path.len() <= 5 || method == "DELETE"),
             _ => false,

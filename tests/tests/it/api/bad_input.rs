@@ -118,6 +118,10 @@ fn schemathesis_finds_no_server_error() {
     for operation in ["delete_token", "revoke_client", "drain_server", "drain_node", "expel_node"] {
         command.args(["--exclude-operation-id", operation]);
     }
+    // These would read or erase the drives of this machine, or take the cluster's hosts and servers away.
+    for operation in ["list_unused_drives", "plan_disk", "add_disk", "remove_host", "remove_metadata_server"] {
+        command.args(["--exclude-operation-id", operation]);
+    }
     let outcome = process::run(&mut command, 9 * HANGS);
     eprintln!("{}", outcome.stdout);
     outcome.must_succeed("schemathesis");
