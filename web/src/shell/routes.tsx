@@ -13,9 +13,11 @@ import { Events } from "../pages/Events";
 import { Iscsi, TargetPage } from "../pages/exports/Iscsi";
 import { Nfs } from "../pages/exports/Nfs";
 import { Nvme, SubsystemPage } from "../pages/exports/Nvme";
+import { Files } from "../pages/files/Files";
 import { Ha } from "../pages/Ha";
 import { DiskPage, HostPage } from "../pages/hosts/details";
 import { Hosts } from "../pages/hosts/Hosts";
+import { Maintenance } from "../pages/hosts/Maintenance";
 import { Jobs } from "../pages/Jobs";
 import { Overview } from "../pages/Overview";
 import { Buckets } from "../pages/s3/Buckets";
@@ -59,6 +61,7 @@ export const SECTIONS: Section[][] = [
       also: ["/trash", "/templates", "/attachments", "/quotas"],
       audience: "anyone",
     },
+    { href: "/files", title: "Files", key: "f" },
     { href: "/exports/iscsi", title: "Exports", key: "x", also: ["/exports"] },
     { href: "/s3", title: "Object storage", key: "b" },
     { href: "/policies", title: "Data protection", key: "p", also: ["/backups", "/replication", "/peers", "/manager"] },
@@ -73,6 +76,7 @@ export const SECTIONS: Section[][] = [
   [
     { href: "/users", title: "Users and tokens", key: "u", also: ["/tokens", "/sso"], audience: "admins" },
     { href: "/security", title: "Security", key: "y" },
+    { href: "/maintenance", title: "Maintenance", key: "m" },
     { href: "/settings", title: "Settings", key: "s" },
   ],
 ];
@@ -101,6 +105,7 @@ export function Routes() {
       <Route path="/templates" component={Templates} />
       <Route path="/attachments" component={Attachments} />
       <Route path="/quotas" component={Quotas} />
+      <Route path="/files" component={Files} />
       <Route path="/exports">
         <Redirect to="/exports/iscsi" replace />
       </Route>
@@ -132,6 +137,7 @@ export function Routes() {
       <Route path="/sso" component={SingleSignOn} />
       <Route path="/tokens" component={Tokens} />
       <Route path="/security" component={Security} />
+      <Route path="/maintenance" component={Maintenance} />
       <Route path="/settings" component={Settings} />
       <Route>
         <Page title="Not found">
