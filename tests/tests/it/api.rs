@@ -5,6 +5,7 @@ mod audit;
 mod bad_input;
 mod cluster;
 mod instances;
+mod volume_story;
 mod volumes;
 
 use cairn_tests::api::Api;
@@ -15,6 +16,13 @@ const MIB: u64 = 1 << 20;
 /// Creates a volume of 1 MiB with these tags.
 fn create(api: &Api, name: &str, tags: Value) -> Value {
     api.post("/volumes", json!({"name": name, "size": MIB, "tags": tags})).expect(201)
+}
+
+/// A healthy volume as a list shows it.
+fn as_listed(volume: &Value) -> Value {
+    let mut listed = volume.clone();
+    listed["health"] = "healthy".into();
+    listed
 }
 
 /// One text field of each item.

@@ -57,6 +57,11 @@ impl BackupPolicy {
         self.schedule().period_seconds()
     }
 
+    /// True when its tags, templates or `all` select a volume.
+    pub fn selects(&self, volume: &cairn_wire::mds::catalog::VolumeDetails) -> bool {
+        cairn_policy::choose(&[cairn_policy::PolicyInfo::new(self.schedule(), None)], volume).is_some()
+    }
+
     fn check(&self) -> Result<()> {
         self.schedule().check().map_err(|why| Error::Invalid(why.replace("snapshots", "backups")))?;
         if !self.all && self.tags.is_empty() && self.templates.is_empty() {

@@ -16,5 +16,5 @@ pub use policy::{
     peer_name_key, update,
 };
 pub use retention::{Retention, stamp};
-pub use runner::{GROUP_TAG, Hold, PolicyRun, count_expired, hold_key, owns, run, select, time_of};
+pub use runner::{GROUP_TAG, Hold, PolicyRun, count_expired, hold_key, is_exempt, owns, run, select, time_of};
 pub use scheduler::schedule;

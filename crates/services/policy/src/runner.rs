@@ -12,7 +12,7 @@ use cairn_wire::mds::{MdsError, VolumeInfo};
 use futures::StreamExt;
 use serde::{Deserialize, Serialize};
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 const MIRRORS: &str = "volume-mirror/";
 
@@ -99,21 +99,34 @@ pub async fn run(local: &Local, name: &str, force: bool) -> Result<PolicyRun> {
 /// The volumes of a policy, in the groups that are cut at one instant.
 async fn groups(local: &Local, store: &Store, policies: &[PolicyInfo], name: &str) -> Result<Vec<Vec<VolumeInfo>>> {
     let (infos, details) = volumes::list(&local.cluster).await?;
+    let locked = locked(store).await?;
+    let mut groups: BTreeMap<_, Vec<VolumeInfo>> = BTreeMap::new();
+    for (info, details) in infos.into_iter().zip(details) {
+        let is_chosen = choose(policies, &details).is_some_and(|chosen| chosen.name == name);
+        if is_chosen && !locked.contains(&info.volume) && !is_internal(&info) {
+            groups.entry(details.tags.get(GROUP_TAG).cloned().ok_or(info.volume)).or_default().push(info);
+        }
+    }
+    Ok(groups.into_values().collect())
+}
+
+async fn locked(store: &Store) -> Result<BTreeSet<VolumeId>> {
     let mut locked = locks::locked(store).await?;
     // The primary of a mirror is locked too, but it is in use and takes snapshots.
     for side in store.list::<MirrorSide>(MIRRORS).await?.iter().filter(|it| it.value.is_primary) {
         locked.retain(|volume| side.key[MIRRORS.len()..] != volume.0.to_string());
     }
-    let mut groups: BTreeMap<_, Vec<VolumeInfo>> = BTreeMap::new();
-    for (info, details) in infos.into_iter().zip(details) {
-        let is_chosen = choose(policies, &details).is_some_and(|chosen| chosen.name == name);
-        // Copies and replicas have the first name until they are locked. The services own the second.
-        let is_internal = [".incoming-", ".cairn-"].iter().any(|prefix| info.name.starts_with(prefix));
-        if is_chosen && !locked.contains(&info.volume) && !is_internal {
-            groups.entry(details.tags.get(GROUP_TAG).cloned().ok_or(info.volume)).or_default().push(info);
-        }
-    }
-    Ok(groups.into_values().collect())
+    Ok(locked)
+}
+
+fn is_internal(info: &VolumeInfo) -> bool {
+    // Copies and replicas have the first name until they are locked. The services own the second.
+    [".incoming-", ".cairn-"].iter().any(|prefix| info.name.starts_with(prefix))
+}
+
+/// True for a volume that no policy applies to, such as a replica.
+pub async fn is_exempt(store: &Store, info: &VolumeInfo) -> Result<bool> {
+    Ok(is_internal(info) || locked(store).await?.contains(&info.volume))
 }
 
 /// The volumes that a policy selects if no other competes with it, in the groups that are cut at one instant.

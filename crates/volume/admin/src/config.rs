@@ -22,6 +22,21 @@ pub struct Parameter {
     pub max: u64,
     /// What it does, with its unit.
     pub description: &'static str,
+    /// The unit of its values: `seconds`, `bytes`, `percent`, `switch` for 0 or 1, `port` or `count`.
+    #[schema(required = false)]
+    pub unit: &'static str,
+}
+
+/// The unit that the description of a parameter names.
+fn unit_of(parameter: &cairn_meta::config::Parameter) -> &'static str {
+    match parameter.doc {
+        _ if (parameter.min, parameter.max) == (0, 1) => "switch",
+        doc if doc.starts_with("Seconds ") => "seconds",
+        doc if doc.starts_with("Bytes ") => "bytes",
+        doc if doc.starts_with("Percentage ") || doc.contains("in percentage points") => "percent",
+        doc if doc.starts_with("First TCP port ") => "port",
+        _ => "count",
+    }
 }
 
 /// The names and values of all parameters, including those that only a later release knows.
@@ -34,7 +49,7 @@ pub async fn list(client: &LocalClient) -> Result<Vec<Parameter>> {
     let describe = |(key, value): (String, String)| {
         let known = PARAMETERS.iter().find(|known| known.key == key)?;
         let cairn_meta::config::Parameter { key, default, min, max, doc } = *known;
-        Some(Parameter { key, value: value.parse().ok()?, default, min, max, description: doc })
+        Some(Parameter { key, value: value.parse().ok()?, default, min, max, description: doc, unit: unit_of(known) })
     };
     Ok(values(client).await?.into_iter().filter_map(describe).collect())
 }
@@ -53,5 +68,18 @@ pub async fn pairs(client: &LocalClient, request: MdsRequest) -> Result<Vec<(Str
     match client.call(request).await? {
         MdsReply::Pairs(pairs) => Ok(pairs),
         other => Err(Error::unexpected(&other)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_number_of_things_has_no_unit() {
+        for parameter in PARAMETERS.iter().filter(|it| unit_of(it) == "count") {
+            let is_count = ["Number of ", "Replicas ", "Chunks "].iter().any(|start| parameter.doc.starts_with(start));
+            assert!(is_count, "`unit_of` does not know the unit of {}", parameter.key);
+        }
     }
 }

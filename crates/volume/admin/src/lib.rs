@@ -15,6 +15,7 @@ pub mod dependents;
 pub mod directories;
 mod error;
 pub mod events;
+pub mod health;
 pub mod images;
 pub mod inheritance;
 pub mod invitations;

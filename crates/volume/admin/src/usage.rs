@@ -1,6 +1,7 @@
-//! Usage by tag, for billing.
+//! The space that a volume uses, and the sums by tag for billing.
 
 use cairn_wire::mds::VolumeInfo;
+use cairn_wire::mds::catalog::VolumeDetails;
 use serde::Serialize;
 use std::collections::BTreeMap;
 use utoipa::ToSchema;
@@ -18,6 +19,17 @@ pub struct TagUsage {
     pub allocated: u64,
     /// `allocated`, with each volume multiplied by its number of replicas.
     pub allocated_raw: u64,
+}
+
+/// Bytes that a volume and its snapshots use at most, before replication. Only chunk servers know the exact figure.
+pub fn of_volume(info: &VolumeInfo, details: &VolumeDetails) -> u64 {
+    // `chunks` includes the shards, but sealed data counts with its size, without parity.
+    let (shards, sealed) = details.encoding.map_or((0, 0), |encoding| {
+        let groups = details.sealed_size.div_ceil(info.chunk_size.saturating_mul(encoding.data.into()).max(1));
+        (groups.saturating_mul(encoding.shards() as u64), details.sealed_size)
+    });
+    let used = info.chunks.saturating_sub(shards).saturating_mul(info.chunk_size).saturating_add(sealed);
+    if details.parent_name.is_none() { used.min(info.size) } else { used }
 }
 
 /// Sums volumes by their value of one tag. The result is sorted by value.

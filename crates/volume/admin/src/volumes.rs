@@ -2,6 +2,7 @@
 
 use crate::access::Scope;
 use crate::dependents::{self, Operation};
+use crate::health::VolumeHealth;
 use crate::protection::Protection;
 use crate::settings::{is_placement_only, with_settings};
 use crate::{Error, Local, Result, clients, inheritance, keys, sectors, snapshot_protection, snapshots, trash};
@@ -46,6 +47,13 @@ pub struct Volume {
     pub tier: u8,
     /// Number of chunks allocated.
     pub chunks: u64,
+    /// Bytes that it and its snapshots use at most, before replication. A chunk counts in full from its first write.
+    #[schema(required = false)]
+    pub used: u64,
+    /// In a list: the state of its worst chunk.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    pub health: Option<VolumeHealth>,
     /// Its creation time in nanoseconds since 1970.
     pub created_ns: u64,
     /// The client that has it open for writing.
@@ -91,6 +99,8 @@ impl Volume {
             failure_domain: info.failure_domain.name(),
             tier: info.tier,
             chunks: info.chunks,
+            used: crate::usage::of_volume(info, &details),
+            health: None,
             created_ns: info.created_ns,
             holder: info.holder.map(|(client, epoch)| Holder { client: client.0, epoch: epoch.0 }),
             parent: details.parent_name,

@@ -43,7 +43,7 @@ fn two_instances_are_active_at_once_and_killing_one_loses_nothing() {
     let ids = race([&one, &two], |api, n| {
         let created = |round| {
             let volume = create(api, &format!("v{n}-{round}"), json!({}));
-            assert_eq!(api.list(&format!("/volumes?search=v{n}-{round}")), std::slice::from_ref(&volume));
+            assert_eq!(api.list(&format!("/volumes?search=v{n}-{round}")), [super::as_listed(&volume)]);
             volume["id"].as_u64().expect("an id")
         };
         (0..4).map(created).collect::<Vec<_>>()

@@ -1,6 +1,6 @@
 //! Volumes, snapshots, templates, jobs and usage.
 
-use super::{MIB, create, finish, texts};
+use super::{MIB, as_listed, create, finish, texts};
 use cairn_tests::api::Api;
 use cairn_tests::cluster::Cluster;
 use serde_json::{Value, json};
@@ -26,8 +26,9 @@ fn a_volume_lives_through_the_api_and_reads_as_on_the_command_line() {
     let change = json!({"name": "api-life", "iops_limit": 0, "tags": {"a": null, "api-life": ""}});
     let changed = api.patch("/volumes/api%20life", change).expect(200);
     assert_eq!(changed["tags"], json!({"b": "2", "api-life": ""}));
-    assert_eq!(cluster.json(&["volume", "list", "--tag", "api-life"]), Some(json!([changed])));
-    assert_eq!(api.list("/volumes?tag=api-life"), [changed]);
+    assert_eq!(cluster.json(&["volume", "list", "--tag", "api-life"]), Some(json!([as_listed(&changed)])));
+    assert_eq!(api.list("/volumes?tag=api-life"), [as_listed(&changed)]);
+    assert_eq!(api.list("/volumes?tag=api-life&health=false"), [changed]);
 
     let resize = |body| api.post("/volumes/api-life/resize", body);
     assert_eq!(resize(json!({"size": 16 * MIB})).expect(200)["size"], 16 * MIB);
@@ -127,9 +128,13 @@ fn a_tag_limited_token_neither_sees_nor_touches_other_volumes() {
     blue.post("/snapshots", json!({"name": "g", "volumes": ["blue-own", "red-secret"]}))
         .expect_problem(404, "not_found");
     blue.get("/events/stream?volume=red-secret").expect_problem(404, "not_found");
-    for path in
-        ["/volumes/blue-given", "/volumes/blue-given/space", "/volumes/blue-own/snapshots", "/usage?tag=api-tenant"]
-    {
+    for path in [
+        "/volumes/blue-given",
+        "/volumes/blue-given/space",
+        "/volumes/blue-given/disks",
+        "/volumes/blue-own/snapshots",
+        "/usage?tag=api-tenant",
+    ] {
         let text = blue.get(path).expect(200).to_string();
         assert!(!text.contains("red-") && !text.contains("\"red\""), "{path}: {text}");
     }
@@ -151,6 +156,7 @@ fn a_tag_limited_token_neither_sees_nor_touches_other_volumes() {
             ("POST", "volumes" | "snapshots") => 400,
             ("GET", "templates/{name}") => 404,
             ("POST", "volume-imports") => 400,
+            ("GET", "volumes/{volume}/exports" | "volumes/{volume}/protection") => 403,
             (_, route) if ["volumes/", "jobs/", "trash/"].iter().any(|area| route.starts_with(area)) => 404,
             _ => 403,
         };

@@ -223,7 +223,7 @@ pub fn run(context: &Context, verb: &VolumeVerb) -> Result<()> {
         let Local { client, cluster } = local;
         let shown = (cluster, client.cluster().unwrap_or_default());
         let volume = match (verb, create) {
-            (VolumeVerb::List { tag, all }, _) => return show::list(context, shown, tag, *all).await,
+            (VolumeVerb::List { tag, all }, _) => return show::list(context, local, tag, *all).await,
             (VolumeVerb::Info { name, wait, brief }, _) => {
                 return show::one(context, shown, cluster.volume(name).await?.volume, (!brief).then_some(*wait)).await;
             }

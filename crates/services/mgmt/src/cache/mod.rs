@@ -4,6 +4,7 @@
 //! here, so a subscriber that reads what it was told about sees the change.
 
 mod follower;
+mod health;
 pub(crate) mod notice;
 mod summary;
 mod volumes;
@@ -12,10 +13,13 @@ pub(crate) use follower::follow;
 pub use volumes::{CachedVolume, Volumes};
 
 use crate::http::problem::{ApiResult, Problem};
+use cairn_admin::health::{VolumeHealth, is_empty, is_flawless};
+use cairn_admin::volumes::Volume;
 use cairn_service::{Handle, Local, Subscription};
 use cairn_telemetry::Allocatable;
-use cairn_types::ClusterId;
+use cairn_types::{ClusterId, VolumeId};
 use cairn_wire::mds::ClusterStat;
+use health::HealthCache;
 use notice::Notices;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
@@ -25,6 +29,8 @@ use tokio::sync::{broadcast, watch};
 
 /// How long a reader waits for the cache to catch up with this instance's writes.
 const CATCH_UP_MAX: Duration = Duration::from_secs(30);
+/// How long a list waits for the health of its volumes.
+const HEALTH_WAIT_MAX: Duration = Duration::from_secs(1);
 /// Batches of notices that a stream may fall behind before it is told to resynchronize.
 const NOTICES_BACKLOG_MAX: usize = 256;
 
@@ -38,6 +44,7 @@ pub struct Cache {
     /// The position of the latest write through this instance.
     written: AtomicU64,
     summary: Arc<Summary>,
+    health: Arc<HealthCache>,
     notices: broadcast::Sender<Arc<Notices>>,
 }
 
@@ -53,6 +60,7 @@ impl Cache {
             position: watch::Sender::new(changes.position()),
             written: AtomicU64::new(0),
             summary: Summary::new(handle.clone()),
+            health: Arc::default(),
             notices: broadcast::Sender::new(NOTICES_BACKLOG_MAX),
         };
         Ok((cache, changes))
@@ -98,6 +106,27 @@ impl Cache {
     /// When the metadata servers do not answer.
     pub async fn stat_and_space(&self) -> ApiResult<(Arc<ClusterStat>, Allocatable)> {
         self.summary.get().await
+    }
+
+    /// Sets the health of each volume, to the last one known if examining it takes too long.
+    pub(crate) async fn fill_health(&self, volumes: &mut [Volume]) {
+        let suspects: Vec<VolumeId> = volumes.iter().filter(|it| !is_empty(it)).map(|it| VolumeId(it.id)).collect();
+        let has_suspects = !suspects.is_empty();
+        let examine = async {
+            let Ok(stat) = self.stat().await else { return false };
+            let is_flawless = is_flawless(&stat);
+            if is_flawless {
+                self.health.clear();
+            } else {
+                self.health.refresh(&self.handle, stat, suspects).await;
+            }
+            is_flawless
+        };
+        let all_healthy = !has_suspects || tokio::time::timeout(HEALTH_WAIT_MAX, examine).await.unwrap_or(false);
+        for volume in volumes {
+            let is_healthy = all_healthy || is_empty(volume);
+            volume.health = Some(if is_healthy { VolumeHealth::Healthy } else { self.health.get(VolumeId(volume.id)) });
+        }
     }
 
     /// Records a write through this instance. The command at `position` must be one that the feed reports.

@@ -52,6 +52,11 @@ impl CachedVolume {
         scope.allows(|key| self.tag(key))
     }
 
+    /// True when it has no chunks and reads none of another volume.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.info.chunks == 0 && self.parent.is_none()
+    }
+
     /// The name of the other volume from whose snapshot it descends.
     pub(super) fn origin(&self) -> Option<&str> {
         self.parent.as_deref()?.rsplit_once('@').map(|(volume, _)| volume).filter(|name| *name != self.info.name)

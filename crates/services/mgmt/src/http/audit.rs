@@ -77,6 +77,16 @@ pub fn what(parts: &Parts, body: &[u8]) -> String {
     format!("{} {target} {}", parts.method, redact(body)).trim_end().to_owned()
 }
 
+/// The name of the volume that a request addresses by its id, as ` (volume "NAME")`. After a deletion nothing else
+/// tells what the id meant.
+pub fn volume_note(core: &Core, parts: &Parts) -> Option<String> {
+    let is_elsewhere = parts.uri.query().is_some_and(|query| query.contains("cluster="));
+    let rest = parts.uri.path().strip_prefix(crate::routes::BASE)?.strip_prefix("/volumes/")?;
+    let id = rest.split('/').next()?.parse().ok().filter(|_| !is_elsewhere)?;
+    let name = core.cache.volumes().get(cairn_types::VolumeId(id))?.info.name.clone();
+    Some(format!(" (volume {})", Value::String(name)))
+}
+
 /// What to commit after a change. `revision` is that of [`Intent::begin`].
 pub fn end(intent: &Intent, revision: u64, response: &Response) -> Batch {
     let status = response.status();

@@ -23,6 +23,7 @@ const SCOPED_ROUTES: &[(&str, &str)] = &[
     ("POST", "/volumes/{volume}/flatten"),
     ("POST", "/volumes/{volume}/seal"),
     ("GET", "/volumes/{volume}/space"),
+    ("GET", "/volumes/{volume}/disks"),
     ("GET", "/volumes/{volume}/export"),
     ("POST", "/volume-imports"),
     ("GET POST", "/volumes/{volume}/snapshots"),

@@ -94,7 +94,8 @@ async fn change(
     next: Next,
 ) -> ApiResult<Response> {
     let idempotency = Idempotency::of(&secret, &parts, &body)?;
-    let intent = audit::Intent::new(&format!("{}: {}", audit::who(&caller, &parts), audit::what(&parts, &body)));
+    let request = audit::what(&parts, &body) + &audit::volume_note(&app, &parts).unwrap_or_default();
+    let intent = audit::Intent::new(&format!("{}: {request}", audit::who(&caller, &parts)));
     let mut batch = intent.begin();
     if let Some(idempotency) = &idempotency {
         match idempotency.claim(&app.store, batch).await? {

@@ -31,7 +31,9 @@ mod stream;
 mod templates;
 pub(crate) mod trash;
 mod users;
+mod volume_disks;
 mod volume_list;
+mod volume_relations;
 mod volumes;
 
 use crate::http::{document, guard::guard, members, proxy};
@@ -55,6 +57,8 @@ fn api() -> OpenApiRouter<App> {
         services::routes(),
         volume_list::routes(),
         volumes::routes(),
+        volume_disks::routes(),
+        volume_relations::routes(),
         images::routes(),
         snapshots::routes(),
         trash::routes(),

@@ -42,6 +42,8 @@ struct VolumeQuery {
     order: Option<Order>,
     /// Skips this many volumes, after the cursor if there is one.
     offset: Option<usize>,
+    /// With false, `health` is left out. That saves up to a second while some chunks of the cluster lack replicas.
+    health: Option<bool>,
 }
 
 #[derive(Deserialize, IntoParams)]
@@ -116,6 +118,7 @@ async fn list_volumes(
     let tags: Vec<_> =
         pairs.iter().filter(|(key, tag)| key == "tag" && !tag.is_empty()).map(|(_, tag)| split_tag(tag)).collect();
     let search = query.search.as_deref().unwrap_or_default().to_lowercase();
+    let with_health = query.health != Some(false);
     let found = scan(&app, &caller.scope, move |mut volumes| {
         let with_s3 = query.all != Some(false) || !tags.is_empty() || query.holder.is_some() || search.starts_with('.');
         volumes.retain(|it| !cairn_admin::trash::contains(&it.info));
@@ -125,8 +128,12 @@ async fn list_volumes(
         volumes.retain(|it| search.is_empty() || it.info.name.to_lowercase().contains(&search));
         select(volumes, &query, &page)
     });
-    let (found, volumes) = (found.await?, app.cache.volumes());
-    Ok(Json(found.map(|it| volumes.hide_origin(&caller.scope, it.describe(app.cache.cluster_id())))))
+    let mut found = found.await?.map(|it| it.describe(app.cache.cluster_id()));
+    if with_health {
+        app.cache.fill_health(&mut found.items).await;
+    }
+    let volumes = app.cache.volumes();
+    Ok(Json(found.map(|volume| volumes.hide_origin(&caller.scope, volume))))
 }
 
 /// Sums the volumes by the value of a tag, for billing. Snapshots count with their volume.

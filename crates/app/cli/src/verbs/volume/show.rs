@@ -4,17 +4,20 @@ use crate::context::Context;
 use crate::quote::escape;
 use anyhow::Result;
 use cairn_admin::dependents::{self, Dependent, Operation};
-use cairn_admin::locks;
+use cairn_admin::health::{self, VolumeHealth};
 use cairn_admin::settings::{has_tags, split_tag};
 use cairn_admin::volumes::{Volume, is_of_s3};
+use cairn_admin::{Local, locks};
 use cairn_export::Cluster;
 use cairn_layers::admin::{Space, Usage};
-use cairn_types::{ClusterId, Duration, GlobalId, VolumeId, format_size};
+use cairn_types::{ClientId, ClusterId, Duration, GlobalId, VolumeId, format_size};
 use cairn_wire::mds::catalog::VolumeDetails;
 use serde_json::{Value, json};
 
 /// How long the space of a volume is counted, unless the user waits for it.
 const SPACE_PATIENCE: Duration = Duration::from_secs(5);
+/// How long a list examines chunk maps, which it does only while some chunks of the cluster lack replicas.
+const HEALTH_PATIENCE: Duration = Duration::from_secs(5);
 
 /// Counts the space of a volume. It is left out, with a note, when the chunk servers do not answer in time.
 pub(crate) async fn space(cluster: &Cluster, volume: VolumeId, wait: bool) -> Option<Space> {
@@ -139,35 +142,35 @@ pub(super) async fn one(
 }
 
 /// Prints the volumes that have all of `tags`. Those of the S3 store are left out unless they are asked for.
-pub(super) async fn list(
-    context: &Context,
-    (cluster, cluster_id): (&Cluster, ClusterId),
-    tags: &[String],
-    all: bool,
-) -> Result<()> {
+pub(super) async fn list(context: &Context, local: &Local, tags: &[String], all: bool) -> Result<()> {
+    let (cluster, cluster_id) = (&local.cluster, local.client.cluster().unwrap_or_default());
     let (volumes, details) = cairn_admin::volumes::list(cluster).await?;
     let wanted: Vec<_> = tags.iter().map(|word| split_tag(word)).collect();
     let matches = |details: &VolumeDetails| has_tags(&wanted, |key| details.tags.get(key).map(String::as_str));
-    let listed = volumes.iter().zip(&details).filter(|(_, details)| matches(details));
+    let listed = volumes.iter().zip(details).filter(|(_, details)| matches(details));
     let listed = listed.filter(|(info, _)| all || context.json() || !tags.is_empty() || !is_of_s3(&info.name));
+    let mut listed: Vec<_> = listed.map(|(info, details)| Volume::new(cluster_id, info, details)).collect();
+    health::fill(local, &mut listed, HEALTH_PATIENCE).await?;
     if context.json() {
-        let all: Vec<_> = listed.map(|(info, details)| Volume::new(cluster_id, info, details.clone())).collect();
-        println!("{}", serde_json::to_string_pretty(&all)?);
+        println!("{}", serde_json::to_string_pretty(&listed)?);
         return Ok(());
     }
     let forwarders = locks::forwarders(cluster).await?;
-    let mut lines =
-        vec![format!("{:<24} {:>10} {:>9} {:>8} {:>5}  IN USE BY", "NAME", "SIZE", "REPLICAS", "CHUNKS", "TIER")];
-    for (info, details) in listed {
-        let replicas = details.encoding.map_or(info.redundancy.to_string(), |encoding| encoding.to_string());
-        let size = format_size(info.size);
-        let holder = info.holder.map(|(client, _)| client).or(forwarders.get(&info.volume).copied());
+    let mut lines = vec![format!(
+        "{:<24} {:>10} {:>9} {:>8} {:>5} {:>10}  {:<8}  IN USE BY",
+        "NAME", "SIZE", "REPLICAS", "CHUNKS", "TIER", "USED", "HEALTH"
+    )];
+    for volume in &listed {
+        let replicas = volume.encoding.as_ref().unwrap_or(&volume.replicas);
+        let (size, used) = (format_size(volume.size), format_size(volume.used));
+        let holder = volume.holder.map(|it| ClientId(it.client)).or(forwarders.get(&VolumeId(volume.id)).copied());
         let holder = holder.map_or("-".to_owned(), |client| client.to_string());
         lines.push(format!(
-            "{:<24} {size:>10} {replicas:>9} {:>8} {:>5}  {holder}",
-            escape(&info.name),
-            info.chunks,
-            info.tier
+            "{:<24} {size:>10} {replicas:>9} {:>8} {:>5} {used:>10}  {:<8}  {holder}",
+            escape(&volume.name),
+            volume.chunks,
+            volume.tier,
+            volume.health.map_or("-", VolumeHealth::name)
         ));
     }
     println!("{}", lines.join("\n"));

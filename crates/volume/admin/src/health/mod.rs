@@ -1,0 +1,73 @@
+//! The health of block volumes, and the chunk servers that hold them.
+//!
+//! The metadata servers count chunks by state only for the whole cluster. While those counts show no fault, every
+//! volume is healthy and nothing is read. Otherwise a [`Survey`] reads the chunk maps of the volumes in question.
+
+mod census;
+mod survey;
+
+pub use census::{Census, DiskShare};
+pub use survey::Survey;
+
+use crate::volumes::Volume;
+use crate::{Local, Result, cluster};
+use cairn_types::{Duration, VolumeId};
+use cairn_wire::mds::ClusterStat;
+use serde::Serialize;
+use std::collections::BTreeMap;
+use utoipa::ToSchema;
+
+/// The state of the worst chunk of a volume and its snapshots.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum VolumeHealth {
+    /// All replicas and shards are reachable.
+    #[default]
+    Healthy,
+    /// Not all chunks could be examined in time.
+    Unknown,
+    /// Some replicas or shards are missing or unreachable. I/O continues.
+    Degraded,
+    /// Some chunks have fewer reachable replicas than the minimum. Their writes wait.
+    Blocked,
+    /// Some data is unreachable. Its reads and writes wait.
+    Offline,
+}
+
+impl VolumeHealth {
+    /// Its name, as in JSON.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Healthy => "healthy",
+            Self::Unknown => "unknown",
+            Self::Degraded => "degraded",
+            Self::Blocked => "blocked",
+            Self::Offline => "offline",
+        }
+    }
+}
+
+/// True when no chunk of the cluster lacks a replica.
+pub fn is_flawless(stat: &ClusterStat) -> bool {
+    let chunks = &stat.chunks;
+    !stat.counting && chunks.standby + chunks.degraded + chunks.urgent + chunks.blocked + chunks.offline == 0
+}
+
+/// True for a volume that has no chunks and reads none of another volume.
+pub fn is_empty(volume: &Volume) -> bool {
+    volume.chunks == 0 && volume.parent.is_none()
+}
+
+/// Sets the health of each volume. It is unknown for those that are not examined within `limit`.
+pub async fn fill(local: &Local, volumes: &mut [Volume], limit: Duration) -> Result<()> {
+    let (stat, mut found) = (cluster::stat(&local.client).await?, BTreeMap::new());
+    let is_suspect = |volume: &Volume| !is_flawless(&stat) && !is_empty(volume);
+    let suspects = volumes.iter().filter(|it| is_suspect(it)).map(|it| VolumeId(it.id)).collect();
+    let report = |volume: VolumeId, health| found.extend([(volume.0, health)]);
+    local.cluster.within(limit, Survey::new(local, &stat).report_health(suspects, report)).await;
+    for volume in volumes {
+        let default = if is_suspect(volume) { VolumeHealth::Unknown } else { VolumeHealth::Healthy };
+        volume.health = Some(found.get(&volume.id).copied().unwrap_or(default));
+    }
+    Ok(())
+}
