@@ -9,6 +9,7 @@ import { ROOT } from "./lib/root";
 import { App } from "./shell/App";
 import "./styles/base.css";
 import "./styles/components.css";
+import "./styles/selection.css";
 
 createRoot(document.getElementById("root") as HTMLElement).render(
   <StrictMode>

@@ -26,8 +26,8 @@ export function launch(rules = "MAP * ~NOTFOUND, EXCLUDE 127.0.0.1") {
 }
 
 /** A page with cookies of its own. Whatever must never happen on it is added to `incidents`. */
-export async function newPage(browser, incidents) {
-  const context = await browser.newContext({ viewport: { width: 1280, height: 800 } });
+export async function newPage(browser, incidents, options = {}) {
+  const context = await browser.newContext({ viewport: { width: 1280, height: 800 }, ...options });
   context.setDefaultTimeout(HANG_MS);
   const page = await context.newPage();
   page.on("pageerror", (error) => incidents.push(`uncaught: ${error.stack}`));

@@ -2,15 +2,8 @@
 
 import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
-import { readFileSync } from "node:fs";
 import test from "node:test";
-import { transformWithEsbuild } from "vite";
-
-/** Imports a TypeScript module that imports only types. */
-async function load(path) {
-  const { code } = await transformWithEsbuild(readFileSync(new URL(`../src/${path}`, import.meta.url), "utf8"), path);
-  return import(`data:text/javascript,${encodeURIComponent(code)}`);
-}
+import { load } from "./load.js";
 
 const { cairn, quote } = await load("lib/command.ts");
 const { bytes, exactSize, parseSize } = await load("lib/format.ts");

@@ -1,5 +1,7 @@
 //! The web console: its files over HTTP, and `web/tests` with Node.js and Chromium.
 
+mod volumes;
+
 use crate::needs;
 use cairn_tests::api::Api;
 use cairn_tests::cluster::Cluster;

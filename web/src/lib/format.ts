@@ -61,13 +61,32 @@ export function dateTime(seconds: number): string {
   return Number.isNaN(local.getTime()) ? NONE : local.toISOString().slice(0, 19).replace("T", " ");
 }
 
+/** The time zone of every time on the screen, as in `Europe/Berlin (UTC+01:00)`, with its offset at `seconds`. */
+export function timeZone(seconds: number): string {
+  const name = new Intl.DateTimeFormat().resolvedOptions().timeZone;
+  const minutes = -new Date(seconds * 1000).getTimezoneOffset();
+  const [hours, rest] = [Math.abs(minutes) / 60, Math.abs(minutes) % 60].map((it) =>
+    String(Math.floor(it)).padStart(2, "0"),
+  );
+  const offset = minutes === 0 ? "UTC" : `UTC${minutes < 0 ? "−" : "+"}${hours}:${rest}`;
+  return !name || /^(Etc\/)?UTC$/.test(name) ? offset : `${name} (${offset})`;
+}
+
+/** Text of the server, with its times, which are in UTC, in the browser's time zone. */
+export function withLocalTimes(text: string): string {
+  return text.replace(/\b(\d{4}-\d\d-\d\d) (\d\d:\d\d:\d\d) UTC\b/g, (whole, date: string, time: string) => {
+    const ms = Date.parse(`${date}T${time}Z`);
+    return Number.isNaN(ms) ? whole : dateTime(ms / 1000);
+  });
+}
+
 export function capitalize(text: string): string {
   return text.charAt(0).toUpperCase() + text.slice(1);
 }
 
 /** A message of the server, which is a lowercase fragment, as a sentence. */
 export function sentence(text: string): string {
-  return capitalize(text) + (/[.!?]$/.test(text) ? "" : ".");
+  return capitalize(withLocalTimes(text)) + (/[.!?]$/.test(text) ? "" : ".");
 }
 
 /** Bytes from `10G`, `1.5 TiB` or `4096`; undefined for anything else. */

@@ -2,9 +2,11 @@
 
 import { keepPreviousData } from "@tanstack/react-query";
 import { type Schemas, api, call, useLive } from "../api/client";
+import { auditSentence } from "../lib/audit";
 import { setParameters, useChoice, useParameter } from "../lib/browser";
 import { cairn } from "../lib/command";
-import { dateTime } from "../lib/format";
+import { dateTime, sentence, withLocalTimes } from "../lib/format";
+import { quantity } from "../lib/quantity";
 import { Button, Segments } from "../ui/Button";
 import { Dialog, openDialog } from "../ui/dialogs";
 import { Copyable } from "../ui/display";
@@ -17,6 +19,8 @@ import { type Columns, Table } from "../ui/Table";
 type Event = Schemas["Event"];
 
 const PAGE_SIZE = 100;
+/** The code of a change that was made. */
+const DONE = "API-1001";
 
 function columnsOf(audit: boolean): Columns<Event> {
   return [
@@ -31,7 +35,7 @@ function columnsOf(audit: boolean): Columns<Event> {
     {
       title: audit ? "Change" : "Event",
       kind: "wrap",
-      cell: ({ text, user }) => (audit && user ? text.slice(user.length + 1) : text),
+      cell: (event) => (audit ? <Change event={event} /> : withLocalTimes(event.text)),
     },
     {
       title: "Code",
@@ -44,6 +48,20 @@ function columnsOf(audit: boolean): Columns<Event> {
       ),
     },
   ];
+}
+
+function Change({ event }: { event: Event }) {
+  const { text, origin, outcome } = auditSentence(event.text, event.code === DONE, quantity);
+  return (
+    <>
+      <p>{text}</p>
+      {outcome && <p className="failure">{sentence(outcome)}</p>}
+      <details className="record">
+        <summary>{origin ? `Recorded ${origin}` : "Record"}</summary>
+        <code>{event.text}</code>
+      </details>
+    </>
+  );
 }
 
 export function Events({ audit }: { audit: boolean }) {
@@ -60,7 +78,7 @@ export function Events({ audit }: { audit: boolean }) {
     <Empty title={isFiltered ? "No event matches" : audit ? "No changes yet" : "No events yet"}>
       {next
         ? "Older events may match."
-        : audit && "Every change that is made through the API or the console is recorded here."}
+        : audit && "Every change that is made through the API, the console or the command line is recorded here."}
     </Empty>
   );
   return (
@@ -91,6 +109,7 @@ export function Events({ audit }: { audit: boolean }) {
           {({ items }) => (
             <Table
               label="Entries"
+              stacked
               columns={columnsOf(audit)}
               rows={items}
               rowKey={({ number }) => number}

@@ -7,6 +7,7 @@ import { Performance } from "../charts/Performance";
 import { clock } from "../lib/browser";
 import { bytes, capitalize, count, dateTime, duration, plural } from "../lib/format";
 import { useStore } from "../lib/store";
+import { ChunkStates } from "../ui/ChunkStates";
 import { Badge, Figures, Meter, When } from "../ui/display";
 import { Finding, Prose } from "../ui/Findings";
 import { Empty, Loaded, Page, Panel } from "../ui/layout";
@@ -80,12 +81,10 @@ function Health() {
   );
 }
 
-function Counts({ cluster: { counts, chunks, chunk_verdicts: verdicts, volumes } }: { cluster: Cluster }) {
+function Counts({ cluster }: { cluster: Cluster }) {
+  const { counts, chunks, volumes } = cluster;
   const up = (some: number, all: number) => (
     <Link href="/hosts" className={some < all ? "warn" : undefined}>{`${count(some)} of ${count(all)}`}</Link>
-  );
-  const unusual = Object.entries(chunks).filter(
-    ([state, number]) => number > 0 && !["total", "healthy", "void"].includes(state),
   );
   return (
     <div className="stack tight">
@@ -98,18 +97,7 @@ function Counts({ cluster: { counts, chunks, chunk_verdicts: verdicts, volumes }
           Chunks: count(chunks.total),
         }}
       </Figures>
-      {unusual.length > 0 && (
-        <div>
-          {unusual.map(([state, number]) => (
-            <Badge
-              key={state}
-              tone={verdicts[state] === "ERR" ? "bad" : verdicts[state] === "WARN" ? "warn" : undefined}
-            >
-              {`${plural(number, "chunk")} ${state}`}
-            </Badge>
-          ))}
-        </div>
-      )}
+      <ChunkStates cluster={cluster} />
     </div>
   );
 }

@@ -3,26 +3,35 @@
 import { type Schemas, api, call, everything, useLive } from "../api/client";
 import { useChoice, useParameter } from "../lib/browser";
 import { cairn } from "../lib/command";
-import { count, parseCount, sentence } from "../lib/format";
+import { sentence } from "../lib/format";
+import { parseQuantity, quantity } from "../lib/quantity";
 import { Button, Segments } from "../ui/Button";
 import { Action, ActionDialog } from "../ui/dialogs";
 import { None } from "../ui/display";
-import { Search, TextField, useField } from "../ui/fields";
+import { Search, SelectField, TextField, useField } from "../ui/fields";
 import { Prose } from "../ui/Findings";
 import { Empty, Loaded, Page, Panel } from "../ui/layout";
 import { type Columns, Table } from "../ui/Table";
 
 type Parameter = Schemas["Parameter"];
 
+const EXAMPLES: Record<string, string> = { seconds: "90 s, 5 min, 2 h or 7 days", bytes: "512 MiB or 10 GiB" };
+
+/** The server describes the bare number. Here a switch is on or off, and other values name their unit. */
+function meaning({ description, unit }: Parameter): string {
+  if (unit === "switch") return sentence(description.replace(/^1:/, "On:").replace("; 0:", "; off:"));
+  return sentence(description.replace(/^Seconds /, "Time ").replace(/^Bytes /, "Space "));
+}
+
 const COLUMNS: Columns<Parameter> = [
   {
     title: "Parameter",
     kind: "wrap",
-    cell: ({ key, description }) => (
+    cell: (row) => (
       <>
-        <code>{key}</code>
+        <code>{row.key}</code>
         <p className="muted">
-          <Prose text={sentence(description)} />
+          <Prose text={meaning(row)} />
         </p>
       </>
     ),
@@ -33,14 +42,24 @@ const COLUMNS: Columns<Parameter> = [
     kind: "number",
     cell: (row) =>
       row.value === row.default ? (
-        count(row.value)
+        quantity(row.value, row.unit)
       ) : (
         <>
-          <span className="badge accent">Changed</span> <strong>{count(row.value)}</strong>
+          <span className="badge accent">Changed</span> <strong>{quantity(row.value, row.unit)}</strong>
         </>
       ),
   },
-  { title: "Default", width: 130, kind: "number", cell: (row) => <None>{count(row.default)}</None> },
+  {
+    title: "Default",
+    width: 130,
+    kind: "number",
+    cell: (row) => (
+      <None>
+        <span className="stacked-label">Default: </span>
+        {quantity(row.default, row.unit)}
+      </None>
+    ),
+  },
   {
     title: "Actions",
     kind: "actions",
@@ -58,7 +77,7 @@ export function Settings() {
   const search = useParameter("search").toLowerCase();
   const [view, setView] = useChoice("show", ["all", "changed"]);
   const isShown = (row: Parameter) =>
-    (view === "all" || row.value !== row.default) && `${row.key} ${row.description}`.toLowerCase().includes(search);
+    (view === "all" || row.value !== row.default) && `${row.key} ${meaning(row)}`.toLowerCase().includes(search);
   const empty = <Empty title={search ? "No parameter matches" : "Every parameter has its default value"} />;
   return (
     <Page title="Settings">
@@ -71,6 +90,7 @@ export function Settings() {
           {(all) => (
             <Table
               label="Parameters"
+              stacked
               columns={COLUMNS}
               rows={all.filter(isShown)}
               rowKey={({ key }) => key}
@@ -84,37 +104,39 @@ export function Settings() {
 }
 
 function Change({ parameter }: { parameter: Parameter }) {
-  const { key, min, max, description } = parameter;
-  const text = useField(String(parameter.value));
-  const value = parseCount(text.value);
-  const range = Number.isSafeInteger(max) ? `from ${count(min)} to ${count(max)}` : `of at least ${count(min)}`;
-  const problem = (value === undefined || value < min || value > max) && `Enter a whole number ${range}.`;
+  const { key, min, max, unit } = parameter;
+  const shown = (value: number) => quantity(value, unit);
+  const text = useField(shown(parameter.value));
+  const value = parseQuantity(text.value, unit);
+  const range = max < Number.MAX_SAFE_INTEGER ? `from ${shown(min)} to ${shown(max)}` : `of at least ${shown(min)}`;
+  const examples = EXAMPLES[unit ?? ""];
+  const form = examples ? `value ${range}, written as in ${examples}` : `whole number ${range}`;
+  const problem = (value === undefined || value < min || value > max) && `Enter a ${form}.`;
   return (
     <ActionDialog
       title={`Change ${key}`}
       submit="Save"
-      blocked={problem || (value === parameter.value && "Nothing is changed yet.")}
+      blocked={(problem && "Enter a valid value.") || (value === parameter.value && "Nothing is changed yet.")}
       command={cairn("set-config", [`${key}=${value ?? "VALUE"}`])}
       run={async () => {
         await call(api.PATCH("/config", { body: { values: { [key]: value ?? parameter.value } } }));
-        return `Set ${key} to ${count(value)}.`;
+        return `Set ${key} to ${shown(value ?? parameter.value)}.`;
       }}
     >
       <p>
-        <Prose text={sentence(description)} />
+        <Prose text={meaning(parameter)} />
       </p>
-      <TextField
-        label="Value"
-        hint={`A whole number ${range}. It applies to the whole cluster.`}
-        error={problem}
-        {...text}
-      />
+      {unit === "switch" ? (
+        <SelectField label="Value" hint="It applies to the whole cluster." options={["On", "Off"]} {...text} />
+      ) : (
+        <TextField label="Value" hint={`A ${form}. It applies to the whole cluster.`} error={problem} {...text} />
+      )}
       <div>
         <Button
           blocked={value === parameter.default && "This is the default."}
-          onClick={() => text.onChange(String(parameter.default))}
+          onClick={() => text.onChange(shown(parameter.default))}
         >
-          Use the default, {count(parameter.default)}
+          Use the default, {shown(parameter.default)}
         </Button>
       </div>
     </ActionDialog>

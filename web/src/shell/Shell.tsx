@@ -1,6 +1,6 @@
 // The frame around every page: navigation, the account, and the state of the connection.
 
-import { Component, type ReactNode, useEffect, useRef } from "react";
+import { Component, type ReactNode, useEffect, useRef, useState } from "react";
 import { Link, useLocation } from "wouter";
 import { messageOf } from "../api/client";
 import { chooseCluster, managedCluster } from "../api/manager";
@@ -12,7 +12,7 @@ import { dateTime } from "../lib/format";
 import { ICON, navigate } from "../lib/root";
 import { useStore } from "../lib/store";
 import { ChangeOwnPassword } from "../pages/access/Users";
-import { Button, Segments } from "../ui/Button";
+import { Button, Segments, classes } from "../ui/Button";
 import { Overlays, closeDialog, openDialog, toast } from "../ui/dialogs";
 import { Badge } from "../ui/display";
 import { Failure, Page, Panel } from "../ui/layout";
@@ -27,7 +27,10 @@ export function Shell({ session }: { session: Session }) {
   useShortcuts();
   const [path] = useLocation();
   const main = useRef<HTMLElement>(null);
+  // Only a narrow window folds the menu.
+  const [isUnfolded, setUnfolded] = useState(false);
   useEffect(() => {
+    setUnfolded(false);
     closeDialog();
     scrollTo(0, 0);
     // The link that was followed may be gone, and the focus with it.
@@ -35,13 +38,25 @@ export function Shell({ session }: { session: Session }) {
   }, [path]);
   return (
     <div className="shell">
-      <aside className="sidebar" aria-label="Console">
+      <aside
+        className={classes("sidebar", !isUnfolded && "folded")}
+        aria-label="Console"
+        onKeyDown={({ key }) => key === "Escape" && setUnfolded(false)}
+      >
         <a className="skip" href="#main">
           Skip to the content
         </a>
         <Brand />
+        <button
+          type="button"
+          className="button menu"
+          aria-expanded={isUnfolded}
+          onClick={() => setUnfolded(!isUnfolded)}
+        >
+          Menu
+        </button>
         {managedCluster !== null && <Button onClick={() => chooseCluster(null)}>All clusters</Button>}
-        <Navigation path={path} />
+        <Navigation path={path} onChoose={() => setUnfolded(false)} />
         <Account session={session} />
       </aside>
       <main id="main" ref={main} tabIndex={-1}>
@@ -70,7 +85,7 @@ function Brand() {
   );
 }
 
-function Navigation({ path }: { path: string }) {
+function Navigation({ path, onChoose }: { path: string; onChoose: () => void }) {
   const seesCluster = useSeesCluster();
   const isAdmin = useMay("admin");
   const alerts = useAlerts().data?.filter(({ silenced }) => !silenced) ?? [];
@@ -84,7 +99,11 @@ function Navigation({ path }: { path: string }) {
             .filter(({ audience }) => audience === "anyone" || (audience === "admins" ? isAdmin : seesCluster))
             .map(({ href, title, also }) => (
               <li key={href}>
-                <Link href={href} aria-current={top === href || also?.includes(top) ? "page" : undefined}>
+                <Link
+                  href={href}
+                  onClick={onChoose}
+                  aria-current={top === href || also?.includes(top) ? "page" : undefined}
+                >
                   {title}
                   {href === "/alerts" && alerts.length > 0 && <Badge tone={tone}>{alerts.length}</Badge>}
                 </Link>

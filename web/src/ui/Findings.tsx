@@ -2,15 +2,15 @@
 
 import type { Schemas } from "../api/client";
 import { useExplanation } from "../api/queries";
-import { sentence } from "../lib/format";
+import { sentence, withLocalTimes } from "../lib/format";
 import { Copyable } from "./display";
 import { Loaded } from "./layout";
 
 /** Text of the server, in which commands are in backquotes. */
 export function Prose({ text }: { text: string }) {
   const parts = text.split("`");
-  if (parts.length % 2 === 0) return text;
-  return parts.map((part, index) => (index % 2 === 1 ? <code key={index}>{part}</code> : part));
+  if (parts.length % 2 === 0) return withLocalTimes(text);
+  return parts.map((part, index) => (index % 2 === 1 ? <code key={index}>{part}</code> : withLocalTimes(part)));
 }
 
 export function Finding({ finding, folded }: { finding: Schemas["Finding"]; folded?: boolean }) {

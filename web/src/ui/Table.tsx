@@ -5,10 +5,12 @@ import { Button } from "./Button";
 
 export interface Column<T> {
   title: string;
+  /** Shown in place of the title. */
+  heading?: ReactNode;
   cell: (row: T) => ReactNode;
   /** In pixels. Columns without a width share the rest. */
   width?: number;
-  kind?: "number" | "actions" | "wrap";
+  kind?: "number" | "actions" | "wrap" | "select";
   /** Makes the heading a button that sorts. */
   sort?: { direction: "ascending" | "descending" | undefined; toggle: () => void };
 }
@@ -31,15 +33,17 @@ interface TableProps<T> {
   rowKey: (row: T) => Key;
   rowClass?: (row: T) => string | undefined;
   empty: ReactNode;
+  /** On a phone, a row becomes a block without headings, and its prose gets the whole width. */
+  stacked?: boolean;
 }
 
-export function Table<T>({ label, columns: all, rows, rowKey, rowClass, empty }: TableProps<T>) {
+export function Table<T>({ label, columns: all, rows, rowKey, rowClass, empty, stacked }: TableProps<T>) {
   const [shown, setShown] = useState(ROWS_AT_ONCE);
   if (rows.length === 0) return empty;
   const columns = all.filter((column) => column !== false);
   return (
     <>
-      <div className="scroll">
+      <div className={stacked ? "scroll stacked" : "scroll"}>
         <table aria-label={label} style={{ minWidth: widthOf(columns) }} onKeyDown={moveBetweenRows}>
           <Head columns={columns} />
           <tbody>
@@ -128,7 +132,7 @@ function Head<T>({ columns }: { columns: Column<T>[] }) {
   return (
     <thead>
       <tr>
-        {columns.map(({ title, width, kind, sort }) => (
+        {columns.map(({ title, heading, width, kind, sort }) => (
           <th key={title} scope="col" className={kind} style={{ width }} aria-sort={sort?.direction}>
             {sort ? (
               <button type="button" onClick={sort.toggle}>
@@ -136,7 +140,7 @@ function Head<T>({ columns }: { columns: Column<T>[] }) {
                 {sort.direction && <span aria-hidden>{sort.direction === "ascending" ? " ↑" : " ↓"}</span>}
               </button>
             ) : (
-              <span className={kind === "actions" ? "hidden-label" : undefined}>{title}</span>
+              (heading ?? <span className={kind === "actions" ? "hidden-label" : undefined}>{title}</span>)
             )}
           </th>
         ))}
@@ -167,7 +171,7 @@ function moveBetweenRows(event: KeyboardEvent): void {
   const next = (row?: Element | null) =>
     event.key === "ArrowDown" ? row?.nextElementSibling : row?.previousElementSibling;
   for (let row = next((event.target as Element).closest("tr")); row; row = next(row)) {
-    const target = row.querySelector<HTMLElement>("a, button");
+    const target = row.querySelector<HTMLElement>(event.target instanceof HTMLInputElement ? "input" : "a, button");
     if (target) {
       event.preventDefault();
       target.focus();

@@ -2,7 +2,7 @@
 
 import { Fragment, type ReactNode, useRef, useState } from "react";
 import { clock } from "../lib/browser";
-import { NONE, dateTime, duration } from "../lib/format";
+import { NONE, dateTime, duration, timeZone } from "../lib/format";
 import { useStore } from "../lib/store";
 import { Button, classes } from "./Button";
 
@@ -91,7 +91,7 @@ export function When({ seconds }: { seconds: number | null | undefined }) {
   if (!seconds) return <None />;
   const age = now - seconds;
   const text = Math.abs(age) < 60 ? "just now" : age > 0 ? `${duration(age)} ago` : `in ${duration(-age)}`;
-  return <span title={dateTime(seconds)}>{text}</span>;
+  return <span title={`${dateTime(seconds)} ${timeZone(seconds)}`}>{text}</span>;
 }
 
 /** A command or a secret, with a button that copies it. */

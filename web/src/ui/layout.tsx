@@ -4,6 +4,9 @@ import type { UseQueryResult } from "@tanstack/react-query";
 import { type ReactNode, useEffect } from "react";
 import { Link, useLocation } from "wouter";
 import { ApiError, messageOf, useError } from "../api/client";
+import { clock } from "../lib/browser";
+import { timeZone } from "../lib/format";
+import { useStore } from "../lib/store";
 import { Button } from "./Button";
 
 interface PageProps {
@@ -33,8 +36,13 @@ export function Page({ title, parent, status, actions, children }: PageProps) {
         <div className="row push">{actions}</div>
       </div>
       {children}
+      <TimeZone />
     </>
   );
+}
+
+function TimeZone() {
+  return <p className="zone">Times are in {timeZone(useStore(clock))}.</p>;
 }
 
 export function Panel({ title, aside, children }: { title?: string; aside?: ReactNode; children: ReactNode }) {

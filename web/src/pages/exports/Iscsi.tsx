@@ -22,7 +22,7 @@ import { ExportTabs, POLLED, VolumeLink } from "./shared";
 
 const PARENT: [string, string] = ["iSCSI exports", "/exports/iscsi"];
 
-const STATES = {
+export const STATES = {
   running: <Status tone="ok">Running</Status>,
   no_gateway: <Status tone="warn">No gateway</Status>,
   stopped: <Status tone="idle">Stopped</Status>,

@@ -20,7 +20,7 @@ import { ExportTabs, POLLED, VolumeLink } from "./shared";
 
 const PARENT: [string, string] = ["NVMe/TCP exports", "/exports/nvme"];
 
-function useGateways() {
+export function useGateways() {
   return useLive(
     ["nvme", "gateways"],
     ["exports", "clients"],
@@ -29,7 +29,7 @@ function useGateways() {
   );
 }
 
-function Running({ running }: Subsystem) {
+export function Running({ running }: Subsystem) {
   const gateways = useGateways().data;
   if (!running) return <Status tone="idle">Stopped</Status>;
   return gateways?.every(({ up }) => !up) ? (

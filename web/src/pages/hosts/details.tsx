@@ -9,6 +9,7 @@ import { Action } from "../../ui/dialogs";
 import { Facts, Figures, Meter } from "../../ui/display";
 import { Problems } from "../../ui/Findings";
 import { Empty, Page, Panel, PendingPage, dataOf } from "../../ui/layout";
+import { DiskVolumes } from "../volumes/Disks";
 import { DiskState, GroupState, Tree } from "./Hosts";
 import { CancelDrain, Drain, ForceRemove } from "./removal";
 import { type Host, LEVELS, type Server, diskName, diskNode, isDown } from "./tree";
@@ -95,6 +96,7 @@ export function DiskPage({ id }: { id: string }) {
         </Panel>
       </div>
       <Performance scope="disk" id={id} />
+      <DiskVolumes id={server.id} />
     </Page>
   );
 }

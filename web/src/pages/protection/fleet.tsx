@@ -1,7 +1,7 @@
 // The tables of a multi-system manager. Its own console shows them, and so does that of each of its clusters.
 
 import type { Schemas } from "../../api/client";
-import { bytes, dateTime, latency } from "../../lib/format";
+import { bytes, dateTime, latency, withLocalTimes } from "../../lib/format";
 import { Button } from "../../ui/Button";
 import { None, Status } from "../../ui/display";
 import { Empty, Panel } from "../../ui/layout";
@@ -41,7 +41,11 @@ function clusterColumns(open?: (name: string) => void): Columns<Cluster> {
       title: "Alerts",
       kind: "wrap",
       cell: (row) =>
-        current(row)?.alerts.length ? row.summary?.alerts.map((it, at) => <p key={at}>{it}</p>) : <None />,
+        current(row)?.alerts.length ? (
+          row.summary?.alerts.map((it, at) => <p key={at}>{withLocalTimes(it)}</p>)
+        ) : (
+          <None />
+        ),
     },
   ];
 }

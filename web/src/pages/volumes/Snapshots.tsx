@@ -9,9 +9,12 @@ import { Action, ActionDialog } from "../../ui/dialogs";
 import { Badge, None } from "../../ui/display";
 import { Checkbox, TextField, useField } from "../../ui/fields";
 import { Empty } from "../../ui/layout";
+import { useSelectColumn, useSelection } from "../../ui/selection";
 import { type Columns, Table } from "../../ui/Table";
+import { SnapshotActions } from "./bulk";
 import { CreateVolume, type Volume, at } from "./dialogs";
 import { type Row, type Snapshot, lineage } from "./lineage";
+import { timeStamp } from "./settings";
 
 interface TreeProps {
   volume: Volume;
@@ -28,7 +31,19 @@ export function SnapshotTree({ volume, snapshots, space, inUse }: TreeProps) {
     thing.kind === "snapshot" ? spaces.get(thing.snapshot.name) : thing.kind === "now" ? space?.space : undefined;
   const ofSnapshot = (text: (snapshot: Snapshot) => string) => (row: Row) =>
     row.thing.kind === "snapshot" && text(row.thing.snapshot);
+  const chosen = useSelection<Snapshot>(String(volume.id));
+  // A snapshot may have been renamed or deleted since it was selected.
+  const selection = { ...chosen, items: snapshots.filter(chosen.has) };
+  const select = useSelectColumn(
+    selection,
+    ({ thing }: Row) => (thing.kind === "snapshot" ? thing.snapshot : undefined),
+    {
+      total: snapshots.length,
+      select: () => selection.set(snapshots),
+    },
+  );
   const columns: Columns<Row> = [
+    select,
     { title: "Name", cell: (row) => <Name row={row} /> },
     { title: "Taken", width: 160, kind: "number", cell: ofSnapshot((it) => dateTime(it.created_ns / 1e9)) },
     { title: "Size", width: 90, kind: "number", cell: ofSnapshot(({ size }) => bytes(size)) },
@@ -93,7 +108,12 @@ export function SnapshotTree({ volume, snapshots, space, inUse }: TreeProps) {
   const empty = (
     <Empty title="No snapshots">A snapshot keeps the volume’s content at one instant. Nothing is copied.</Empty>
   );
-  return <Table label="Snapshots" columns={columns} rows={rows} rowKey={({ key }) => key} empty={empty} />;
+  return (
+    <>
+      <Table label="Snapshots" columns={columns} rows={rows} rowKey={({ key }) => key} empty={empty} />
+      <SnapshotActions selection={selection} />
+    </>
+  );
 }
 
 function fullName({ volume, name }: Snapshot): string {
@@ -130,13 +150,6 @@ function Name({ row: { thing, lane, above, below, passing } }: { row: Row }) {
       )}
     </>
   );
-}
-
-/** The present time as a part of a snapshot's name. */
-function timeStamp(): string {
-  return dateTime(Date.now() / 1000)
-    .replace(" ", "-")
-    .replaceAll(":", "");
 }
 
 export function CreateSnapshot({ volume }: { volume: Volume }) {

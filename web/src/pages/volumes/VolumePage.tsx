@@ -20,10 +20,14 @@ import {
   type Volume,
   at,
 } from "./dialogs";
+import { VolumeDisks, useDisks } from "./Disks";
+import { Health } from "./Health";
 import { ExportAction } from "./images";
 import { describeLimits } from "./settings";
 import { CreateSnapshot, SnapshotTree } from "./Snapshots";
-import { Tags } from "./Volumes";
+import { VolumeExports } from "./VolumeExports";
+import { VolumeProtection } from "./VolumeProtection";
+import { Tags, USED } from "./Volumes";
 
 const PARENT: [string, string] = ["Volumes", "/volumes"];
 /** Counting a volume's space asks every disk that has a part of it, so it is done seldom. */
@@ -48,6 +52,7 @@ function Details({ volume }: { volume: Volume }) {
     enabled: !snapshots.isPending,
   });
   const spaceError = useError(space);
+  const disks = useDisks(volume);
   const seesCluster = useSeesCluster();
   const client = useClients().data?.find(({ id }) => id === volume.holder?.client);
   const holder = volume.holder && `CL#${volume.holder.client}`;
@@ -93,7 +98,12 @@ function Details({ volume }: { volume: Volume }) {
       </Action>
     </>
   );
-  const status = <Status tone={holder ? "ok" : "idle"}>{holder ? "In use" : "Not in use"}</Status>;
+  const status = (
+    <>
+      {disks.data && <Health health={disks.error ? "unknown" : disks.data.health} />}
+      <Status tone={holder ? "ok" : "idle"}>{holder ? "In use" : "Not in use"}</Status>
+    </>
+  );
   const snapshotAction = (
     <Action needs="operator" dialog={<CreateSnapshot volume={volume} />}>
       Take snapshot
@@ -106,6 +116,11 @@ function Details({ volume }: { volume: Volume }) {
         <Facts>
           {{
             Size: bytes(volume.size),
+            Used: (
+              <span title={USED}>
+                {bytes(volume.used)} <None>at most, with its snapshots</None>
+              </span>
+            ),
             "Data stored": space.data ? (
               <>
                 {bytes(space.data.space.exclusive)} exclusive, {bytes(space.data.space.shared)} shared
@@ -142,7 +157,16 @@ function Details({ volume }: { volume: Volume }) {
           }}
         </Facts>
       </section>
-      {seesCluster && <Performance scope="volume" id={String(volume.id)} />}
+      {seesCluster && (
+        <>
+          <VolumeExports volume={volume} />
+          <div className="columns">
+            <VolumeDisks query={disks} />
+            <VolumeProtection volume={volume} />
+          </div>
+          <Performance scope="volume" id={String(volume.id)} />
+        </>
+      )}
       <Panel title="Snapshots" aside={snapshotAction}>
         <Loaded query={snapshots}>
           {(all) => <SnapshotTree volume={volume} snapshots={all} space={space.data} inUse={inUse} />}

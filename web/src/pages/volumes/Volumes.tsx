@@ -3,19 +3,22 @@
 import { keepPreviousData, useQueries, useQuery } from "@tanstack/react-query";
 import { useCallback, useState } from "react";
 import { Link } from "wouter";
-import { api, call, live } from "../../api/client";
-import { clientUrl, useClients, volumeUrl } from "../../api/queries";
+import { api, call, live, messageOf } from "../../api/client";
+import { GAUGE_PERIOD_MS, clientUrl, useClients, volumeUrl } from "../../api/queries";
 import { useSeesCluster } from "../../api/session";
 import { useRateColumns } from "../../charts/rates";
 import { setParameters, useChoice, useParameter, useSettled } from "../../lib/browser";
 import { bytes, parseList, plural } from "../../lib/format";
 import { Button } from "../../ui/Button";
-import { Action } from "../../ui/dialogs";
+import { Action, toast } from "../../ui/dialogs";
 import { None, When } from "../../ui/display";
 import { Search } from "../../ui/fields";
 import { Empty, Loaded, Page, Panel, Tabs } from "../../ui/layout";
+import { SELECTED_MAX, useSelectColumn, useSelection } from "../../ui/selection";
 import { type Columns, VirtualTable } from "../../ui/Table";
+import { VolumeActions } from "./bulk";
 import { CreateVolume, type Volume } from "./dialogs";
+import { Health } from "./Health";
 import { ImportAction } from "./images";
 import { tagText } from "./settings";
 
@@ -24,6 +27,9 @@ export function VolumeTabs() {
   const tabs = { "/volumes": "Volumes", ...(useSeesCluster() && ofCluster), "/trash": "Trash" };
   return <Tabs label="Volumes and templates" tabs={tabs} />;
 }
+
+export const USED =
+  "At most this much, with its snapshots and before replication. A chunk counts in full from its first write.";
 
 const PAGE_SIZE = 200;
 /** While the scroll bar is dragged, pages that only pass by are not requested. */
@@ -41,7 +47,11 @@ interface Filter {
 function pageQuery(filter: Filter, page: number) {
   const query = { ...filter, all: false, offset: page * PAGE_SIZE, limit: PAGE_SIZE };
   const read = async () => ({ filter, ...(await call(api.GET("/volumes", { params: { query } }))) });
-  return { ...live(["volumes", query], ["volumes"], read), gcTime: 30_000 };
+  // Health changes without an event.
+  return {
+    ...live(["volumes", query], ["volumes", "servers"], read, { refetchInterval: GAUGE_PERIOD_MS }),
+    gcTime: 30_000,
+  };
 }
 
 export function Volumes() {
@@ -50,7 +60,19 @@ export function Volumes() {
   const search = useParameter("search") || undefined;
   const tag = parseList(useParameter("tag"));
   const first = useQuery({ ...pageQuery({ search, tag, sort, order }, 0), placeholderData: keepPreviousData });
-  const columns = useColumns(sort, order);
+  const selection = useSelection<Volume>(JSON.stringify([search, tag]));
+  const selectAll = () => {
+    const query = { search, tag, sort, order, all: false, health: false, limit: SELECTED_MAX };
+    call(api.GET("/volumes", { params: { query } })).then(
+      ({ items, next_cursor: more }) => {
+        selection.set(items);
+        if (more) toast(`Only the first ${plural(items.length, "volume")} are selected.`);
+      },
+      (error: unknown) => toast(messageOf(error)),
+    );
+  };
+  const all = { total: first.data?.total ?? 0, select: selectAll };
+  const columns = [useSelectColumn(selection, (volume: Volume) => volume, all), ...useColumns(sort, order)];
   const create = (
     <Action needs="operator" primary dialog={<CreateVolume />}>
       Create volume
@@ -91,6 +113,7 @@ export function Volumes() {
           }
         </Loaded>
       </Panel>
+      <VolumeActions selection={selection} />
     </Page>
   );
 }
@@ -119,12 +142,19 @@ function useColumns(sort: Sort, order: Filter["order"]): Columns<Volume> {
   };
   return [
     { title: "Name", sort: by("name"), cell: ({ id, name }) => <Link href={volumeUrl(id)}>{name}</Link> },
-    { title: "Size", sort: by("size"), width: 84, kind: "number", cell: ({ size }) => bytes(size) },
-    { title: "Replicas", width: 88, cell: ({ replicas, encoding }) => encoding ?? replicas },
+    { title: "Health", width: 96, cell: ({ health }) => <Health health={health} /> },
+    { title: "Size", sort: by("size"), width: 76, kind: "number", cell: ({ size }) => bytes(size) },
+    {
+      title: "Used",
+      width: 92,
+      kind: "number",
+      cell: ({ used }) => <span title={USED}>{used ? `≤ ${bytes(used)}` : bytes(used)}</span>,
+    },
+    { title: "Replicas", width: 84, cell: ({ replicas, encoding }) => encoding ?? replicas },
     { title: "Tags", cell: ({ tags }) => <Tags tags={tags} /> },
     {
       title: "In use by",
-      width: 130,
+      width: 104,
       cell: ({ holder }) => {
         const client = holder && clients.get(holder.client);
         if (client) return <Link href={clientUrl(client.id)}>{client.host}</Link>;
@@ -136,7 +166,7 @@ function useColumns(sort: Sort, order: Filter["order"]): Columns<Volume> {
     {
       title: "Created",
       sort: by("created"),
-      width: 130,
+      width: 110,
       kind: "number",
       cell: (row) => <When seconds={row.created_ns / 1e9} />,
     },

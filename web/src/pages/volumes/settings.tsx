@@ -1,6 +1,6 @@
 // The settings that volumes and templates share: their fields, their request body and their command-line form.
 
-import { bandwidth, count, exactSize, parseCount, parseList, parseRate, parseSize } from "../../lib/format";
+import { bandwidth, count, dateTime, exactSize, parseCount, parseList, parseRate, parseSize } from "../../lib/format";
 import { Fields, SelectField, TextField, useField } from "../../ui/fields";
 
 export interface Settings {
@@ -23,8 +23,11 @@ export function parseVolumeSize(text: string): number | undefined {
   return size ? Math.ceil(size / BLOCK_SIZE) * BLOCK_SIZE : undefined;
 }
 
-/** Fields for settings that start at `initial`. `changes` has only what differs from that. */
-export function useSettings(initial: Settings = {}) {
+/**
+ * Fields for settings that start at `initial`. `changes` has only what differs from that. `blank` says what an empty
+ * field means, if not the default.
+ */
+export function useSettings(initial: Settings = {}, blank?: string) {
   // One field takes both, because either replaces the other.
   const replicas = useField(initial.encoding ?? initial.replicas ?? "");
   const domain = useField(initial.failure_domain ?? "");
@@ -60,7 +63,7 @@ export function useSettings(initial: Settings = {}) {
       bytes.value.trim() !== "" && parseRate(bytes.value) === undefined && "Enter the bandwidth in bytes, as in 200M.",
   };
   const orDefault = (values: string[], before: unknown) =>
-    before == null ? [["", "Default"] as const, ...values] : values;
+    before == null ? [["", blank ?? "Default"] as const, ...values] : values;
   return {
     changes,
     /** As options of `volume create`. */
@@ -72,7 +75,7 @@ export function useSettings(initial: Settings = {}) {
       <Fields>
         <TextField
           label="Replicas"
-          placeholder="Default"
+          placeholder={blank ?? "Default"}
           hint="3, 3:2 with a minimum, or 3+2 for erasure coding"
           error={errors.replicas}
           {...replicas}
@@ -85,14 +88,14 @@ export function useSettings(initial: Settings = {}) {
       <Fields>
         <TextField
           label="IOPS limit"
-          placeholder="No limit"
+          placeholder={blank ?? "No limit"}
           hint="Operations per second"
           error={errors.iops}
           {...iops}
         />
         <TextField
           label="Bandwidth limit"
-          placeholder="No limit"
+          placeholder={blank ?? "No limit"}
           hint="Bytes per second, such as 200M"
           error={errors.bytes}
           {...bytes}
@@ -100,6 +103,13 @@ export function useSettings(initial: Settings = {}) {
       </Fields>
     ),
   };
+}
+
+/** The present time as a part of a snapshot's name. */
+export function timeStamp(): string {
+  return dateTime(Date.now() / 1000)
+    .replace(" ", "-")
+    .replaceAll(":", "");
 }
 
 export function describeLimits({ iops_limit: iops, bandwidth_limit: bytes }: Settings): string {

@@ -1,0 +1,287 @@
+// The text of an audit event as a sentence.
+//
+// An event records a request or a command line. The sentence follows from the nouns and verbs in it, so a new route or
+// command needs no entry here. The tables hold only spellings and exceptions.
+
+export interface AuditSentence {
+  /** What was done or tried. */
+  text: string;
+  /** From where, and with which token. */
+  origin: string;
+  /** Why it did not succeed, as the server says it. */
+  outcome: string;
+}
+
+/** Writes a number of bytes or of seconds. */
+type Format = (value: number, unit: "bytes" | "seconds") => string;
+
+interface Deed {
+  /** In the infinitive, as in `roll back`. */
+  verb: string;
+  object: string;
+  details?: string[];
+}
+
+const words = (text: string) => text.trim().split(/\s+/);
+
+const VERBS = new Set(
+  words(`accept add attach cancel change clone create delete detach disable drain enable expel export flatten force
+    forget grow import invite join leave load move place protect prune purge register remove rename replace resize
+    restore resume retry revoke rotate run seal share start stop sync test unprotect unregister update upload verify`),
+);
+const SYNONYMS = new Map([
+  ["set", "change"],
+  ["rm", "remove"],
+  ["make", "create"],
+  ["rollback", "roll back"],
+  ["failover", "fail over"],
+  ["failback", "fail back"],
+  ["switchover", "switch over"],
+  ["finalize", "finalize"],
+]);
+const PAST = new Map(
+  Object.entries({ forget: "forgot", grow: "grew", leave: "left", run: "ran", take: "took", set: "set" }).concat(
+    Object.entries({ stop: "stopped", expel: "expelled", log: "logged", cancel: "cancelled" }),
+  ),
+);
+const SPELLINGS = new Map(
+  Object.entries({
+    iscsi: "iSCSI",
+    nvme: "NVMe",
+    nfs: "NFS",
+    s3: "S3",
+    ha: "HA",
+    lun: "LUN",
+    tls: "TLS",
+    iops: "IOPS",
+    ns: "namespace",
+    cs: "disk",
+    server: "disk",
+    mds: "metadata server",
+    config: "settings",
+    msm: "multi-system manager",
+  }),
+);
+/** First words that only qualify the noun after them. */
+const AREAS = new Set(words("iscsi nvme nfs s3 ha security alert backup"));
+const METHODS: Record<string, string> = { GET: "read", HEAD: "read", POST: "create", PUT: "set", DELETE: "delete" };
+
+/** Requests that the rules would word badly. `*` matches a name, and `$1` stands for the first. */
+const ROUTES: Record<string, [verb: string, object: string]> = {
+  "POST session": ["log in", ""],
+  "DELETE session": ["log out", ""],
+  "PUT session/password": ["change", "their own password"],
+  "POST snapshots": ["take", "a group snapshot"],
+  "PUT volumes/*/snapshots/*/protection": ["protect", "snapshot $2 of volume $1"],
+  "DELETE volumes/*/snapshots/*/protection": ["unprotect", "snapshot $2 of volume $1"],
+  "POST volume-imports": ["import", "a volume"],
+  "DELETE trash/*": ["purge", "volume $1 from the trash"],
+  "POST trash/*/restore": ["restore", "volume $1 from the trash"],
+  "POST attachments": ["attach", "a volume"],
+  "DELETE attachments/*/*": ["detach", "volume $2 from host $1"],
+  "DELETE clients/*": ["revoke", "client $1"],
+  "DELETE servers/*": ["remove", "disk $1 by force"],
+  "DELETE servers/*/drain": ["cancel", "the drain of disk $1"],
+  "DELETE moves/*": ["cancel", "the move of volume $1"],
+  "PATCH alerts/catalogue/*": ["change", "alert rule $1"],
+  "POST backup-targets/*/restore": ["restore", "backups from target $1"],
+  "PATCH s3": ["change", "the S3 store"],
+};
+
+/** The sentence for an audit event with this text. `isDone` is false if it was refused, denied or interrupted. */
+export function auditSentence(text: string, isDone: boolean, format: Format): AuditSentence {
+  const [, origin = "", request = text] = /^\S+?(?:: | (.*?): )(.*)$/s.exec(text) ?? [];
+  const [deed, outcome] = ofRequest(request, format) ?? ofCommand(request, isDone) ?? ofLogin(request) ?? [];
+  if (!deed) return { text: capitalized(request), origin, outcome: "" };
+  const details = deed.details?.length ? `(${deed.details.join(", ")})` : "";
+  const parts = [isDone ? past(deed.verb) : `tried to ${deed.verb}`, deed.object, details];
+  const why = outcome?.trim().replace(/^(\(after .*?\)) (.*)/s, "$2 $1");
+  return { text: `${capitalized(parts.filter(Boolean).join(" "))}.`, origin, outcome: why ? `It ${why}` : "" };
+}
+
+type Parsed = [deed: Deed, outcome: string] | undefined;
+
+function ofLogin(request: string): Parsed {
+  return request.startsWith("the login ") ? [{ verb: "log in", object: "" }, request.slice(10)] : undefined;
+}
+
+function ofRequest(request: string, format: Format): Parsed {
+  const [, method, path = "", query = "", rest = ""] =
+    /^([A-Z]+) \/(?:api\/v1\/)?([^?\s]*)(?:\?(\S*))? ?(.*)$/s.exec(request) ?? [];
+  if (!method) return undefined;
+  const body = leadingObject(rest);
+  // The text of an event has a limit, so the body may lack its end.
+  const tail = body
+    ? rest.slice(body.length)
+    : rest.replace(/^\{.*?(?= (?:was refused|was interrupted|failed) |$)/s, "");
+  const [, volume, outcome = ""] = /^ ?(?:\(volume ("(?:[^"\\]|\\.)*")\))?(.*)$/s.exec(tail) ?? [];
+  const segments = path.split("/").filter(Boolean).map(decoded);
+  if (volume) segments[1] = String(parsed(volume) ?? segments[1]);
+  const fields = new Map<string, unknown>([...new URLSearchParams(query), ...Object.entries(parsed(body) ?? {})]);
+  const deed = exceptionOf(method, segments) ?? deedOfPath(method, segments, fields);
+  if (method === "DELETE" && segments.length === 2 && fields.get("trash") === "true" && fields.delete("trash")) {
+    Object.assign(deed, { verb: "move", object: `${deed.object} to the trash` });
+  }
+  const details = [...fields].flatMap(([key, value]) => detailsOf(key, value, format));
+  return [{ ...deed, details }, outcome];
+}
+
+function exceptionOf(method: string, segments: string[]): Deed | undefined {
+  for (const [route, [verb, object]] of Object.entries(ROUTES)) {
+    const [first, ...pattern] = route.split(/[ /]/);
+    const fits = pattern.length === segments.length && pattern.every((it, at) => it === "*" || it === segments[at]);
+    if (first !== method || !fits) continue;
+    const names = segments.filter((_, at) => pattern[at] === "*");
+    return { verb, object: object.replace(/\$(\d)/g, (_, number: string) => quoted(names[Number(number) - 1] ?? "")) };
+  }
+  return undefined;
+}
+
+/** A path alternates between collections and names, and may end with an action. */
+function deedOfPath(method: string, segments: string[], fields: Map<string, unknown>): Deed {
+  const rest = [...segments];
+  let area = rest.length > 1 && AREAS.has(rest[0] ?? "") ? `${spelled(rest.shift() ?? "")} ` : "";
+  let verb = METHODS[method] ?? "change";
+  const things: string[] = [];
+  for (let word = rest.shift(); word !== undefined; word = rest.shift(), area = "") {
+    const isLast = rest.length === 0;
+    const action = isLast && things.length > 0 && ["POST", "GET"].includes(method) && verbOf(word);
+    const noun = area + spelled(singular(word));
+    if (action) {
+      verb = action;
+    } else if (singular(word) === word) {
+      if (isLast && method === "POST") verb = "request";
+      things.unshift(`the ${noun}`);
+    } else if (rest.length === 1 && method === "POST" && verbOf(rest[0] ?? "")) {
+      things.unshift(withArticle(noun));
+    } else if (!isLast) {
+      things.unshift(`${noun} ${quoted(rest.shift() ?? "")}`);
+    } else if (typeof fields.get("name") === "string") {
+      things.unshift(`${noun} ${quoted(String(fields.get("name")))}`);
+      fields.delete("name");
+    } else {
+      things.unshift(verb === "read" ? `the ${area}${spelled(word)}` : withArticle(noun));
+    }
+  }
+  return { verb, object: things.join(" of ") };
+}
+
+function detailsOf(key: string, value: unknown, format: Format): string[] {
+  const isNothing = value == null || value === "(hidden)" || (typeof value === "object" && !Object.keys(value).length);
+  if (isNothing) return [];
+  const name = spelled(key.replace(/_(seconds|bytes)$/, ""));
+  if (Array.isArray(value)) return [`${name} ${value.map(plain).join(" ")}`];
+  if (typeof value === "object") {
+    const noun = key === "values" ? "" : `${singular(name)} `;
+    return Object.entries(value).map(([at, it]) => `${noun}${at}${it === null ? " removed" : `=${plain(it)}`}`);
+  }
+  if (typeof value === "number" && key.endsWith("_seconds")) return [`${name} ${format(value, "seconds")}`];
+  if (typeof value === "number" && /^size$|_size$|_bytes$/.test(key)) return [`${name} ${format(value, "bytes")}`];
+  if (typeof value === "number" && key === "bandwidth_limit") return [`${name} ${format(value, "bytes")}/s`];
+  if (["true", "false"].includes(plain(value))) return [`${name}: ${plain(value) === "true" ? "yes" : "no"}`];
+  return [`${name} ${plain(value)}`];
+}
+
+const SHELL_WORD = /(?:'[^']*'?|\\.|[^\s'\\])+/gs;
+const OUTCOME = /^(?:was refused|was interrupted|failed and may|ended with exit code) /;
+/** Options before the command, with and without a value. */
+const LEADING_OPTIONS = /^(?:(?:-[co]|--cluster|--output|--mds-addr|--msm) \S+ |-\S+ )*/;
+/** Nouns that follow another, as in `s3 user`. */
+const SECOND_NOUNS = new Set(words("bucket channel export key policy silence target user"));
+/** Commands whose first operand is not the thing that they create. */
+const SOURCE_FIRST = new Set(["volume import", "backup create"]);
+
+function ofCommand(request: string, isDone: boolean): Parsed {
+  if (!request.startsWith("cairn ")) return undefined;
+  const starts = [...request.matchAll(SHELL_WORD)].map(({ index }) => index);
+  const end = (!isDone && starts.find((at) => OUTCOME.test(request.slice(at)))) || request.length;
+  const line = request.slice(0, end).trim();
+  const all = line.slice("cairn ".length).replace(LEADING_OPTIONS, "").match(SHELL_WORD) ?? [];
+  return [deedOfWords(all) ?? { verb: "run", object: `the command ${quoted(line)}` }, request.slice(end)];
+}
+
+/** A command is nouns, a verb and operands. The verb may share a word with a noun, as in `lun-add` and `rm-cs`. */
+function deedOfWords(all: string[]): Deed | undefined {
+  const depth = AREAS.has(all[0] ?? "") && SECOND_NOUNS.has(all[1] ?? "") ? 3 : 2;
+  const hasVerb = (word = "") => word.split("-").some(verbOf);
+  // `export create` starts with a noun that is also a verb.
+  const at = hasVerb(all[depth - 1]) && /^[a-z0-9]+$/.test(all[0] ?? "") ? depth - 1 : hasVerb(all[0]) ? 0 : -1;
+  const path = all.slice(0, at + 1).flatMap((word) => word.split("-"));
+  const verbAt = path.findLastIndex(verbOf);
+  const noun = spelled(path.toSpliced(verbAt, 1).join(" "));
+  if (verbAt < 0 || noun === "" || !path.every((word) => /^[a-z0-9]+$/.test(word))) return undefined;
+  const rest = all.slice(at + 1).filter((word) => word !== "-y" && word !== "--yes");
+  const verb = verbOf(path[verbAt] ?? "") || "";
+  const isName = (word?: string): word is string => word !== undefined && !/^-|^\(hidden\)$|^[^']*=/.test(word);
+  const name = () => quoted(unquoted(rest.shift() ?? ""));
+  let object = noun.endsWith("settings") ? `the ${noun}` : withArticle(noun);
+  if (path.join(" ") === "snapshot create") {
+    if (isName(rest[0]) && isName(rest[1])) object = [`of volume ${name()}`, name(), noun].reverse().join(" ");
+  } else if (isName(rest[0]) && !SOURCE_FIRST.has(path.join(" ")) && (at === 0 || !all[at]?.includes("-"))) {
+    object = `${noun} ${name()}`;
+  }
+  return { verb, object, details: rest.length > 0 ? [rest.join(" ")] : [] };
+}
+
+function verbOf(word: string): string | false {
+  return SYNONYMS.get(word) ?? (VERBS.has(word) && word);
+}
+
+function past(verb: string): string {
+  return verb.replace(/^\S+/, (it) => PAST.get(it) ?? it.replace(/([^aeiou])y$/, "$1i").replace(/e?$/, "ed"));
+}
+
+function singular(word: string): string {
+  return SPELLINGS.has(word) ? word : word.replace(/ies$/, "y").replace(/([^su])s$/, "$1");
+}
+
+function spelled(text: string): string {
+  return text.replace(/[-_]/g, " ").replace(/\S+/g, (word) => SPELLINGS.get(word) ?? word);
+}
+
+function withArticle(noun: string): string {
+  return `${/^([aeio]|NVMe|NFS|S3|HA)/.test(noun) ? "an" : "a"} ${noun}`;
+}
+
+function capitalized(text: string): string {
+  return text.charAt(0).toUpperCase() + text.slice(1);
+}
+
+function quoted(name: string): string {
+  return `“${name}”`;
+}
+
+function unquoted(word: string): string {
+  return word.replace(/'([^']*)'|\\(.)/gs, "$1$2");
+}
+
+function plain(value: unknown): string {
+  return typeof value === "string" ? value : JSON.stringify(value);
+}
+
+function decoded(segment: string): string {
+  try {
+    return decodeURIComponent(segment);
+  } catch {
+    return segment;
+  }
+}
+
+function parsed(json: string | undefined): object | string | undefined {
+  try {
+    return JSON.parse(json ?? "") as object | string;
+  } catch {
+    return undefined;
+  }
+}
+
+/** The JSON object with which a text starts. */
+function leadingObject(text: string): string | undefined {
+  if (!text.startsWith("{")) return undefined;
+  let depth = 0;
+  for (const { 0: token, index } of text.matchAll(/"(?:[^"\\]|\\.)*"|[{}]/g)) {
+    depth += token === "{" ? 1 : token === "}" ? -1 : 0;
+    if (depth === 0) return text.slice(0, index + 1);
+  }
+  return undefined;
+}

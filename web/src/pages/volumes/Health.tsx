@@ -1,0 +1,22 @@
+// The health of a volume.
+
+import type { Schemas } from "../../api/client";
+import { capitalize } from "../../lib/format";
+import { Status, type Tone } from "../../ui/display";
+
+const HEALTH: Record<Schemas["VolumeHealth"], [Tone, string]> = {
+  healthy: ["ok", "All replicas and shards are reachable."],
+  unknown: ["idle", "Not all of its chunks have been examined."],
+  degraded: ["warn", "Some replicas or shards are missing or unreachable. I/O continues."],
+  blocked: ["bad", "Some chunks have fewer reachable replicas than the minimum. Their writes wait."],
+  offline: ["bad", "Some data is unreachable. Its reads and writes wait."],
+};
+
+export function Health({ health = "unknown" }: { health?: Schemas["VolumeHealth"] }) {
+  const [tone, meaning] = HEALTH[health];
+  return (
+    <span title={meaning}>
+      <Status tone={tone}>{capitalize(health)}</Status>
+    </span>
+  );
+}

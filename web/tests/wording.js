@@ -1,0 +1,118 @@
+// Tests of the modules that write and read text: units, audit sentences and the commands for initiators.
+
+import assert from "node:assert/strict";
+import test from "node:test";
+import { load } from "./load.js";
+
+const { auditSentence } = await load("lib/audit.ts");
+const { parseQuantity, quantity } = await load("lib/quantity.ts");
+const { timeZone, withLocalTimes } = await load("lib/format.ts");
+const { iscsiCommands, nvmeCommands, portalOf, usable } = await load("pages/exports/initiator.ts");
+const { runSteps } = await load("pages/exports/steps.ts");
+
+test("a value with a unit is written exactly and read back", () => {
+  const cases = [
+    [300, "seconds", "5 min"],
+    [86_400, "seconds", "1 day"],
+    [3601, "seconds", "3,601 s"],
+    [0, "bytes", "0 B"],
+    [10 * 2 ** 30, "bytes", "10 GiB"],
+    [5, "percent", "5%"],
+    [1, "switch", "On"],
+    [20_000, "port", "20000"],
+    [10_000, "count", "10,000"],
+    [2 ** 53 - 1, "bytes", "9,007,199,254,740,991 B"],
+  ];
+  for (const [value, unit, text] of cases)
+    assert.deepEqual([quantity(value, unit), parseQuantity(text, unit)], [text, value]);
+  assert.deepEqual(
+    ["1.1h", "300", " 2 Days "].map((text) => parseQuantity(text, "seconds")),
+    [3960, 300, 172_800],
+  );
+  for (const text of ["", "min", "0.5 s", "5 GiB", "-1", "1,5 h", "5 ms", "1e3", "9".repeat(20)]) {
+    assert.equal(parseQuantity(text, "seconds"), undefined, text);
+  }
+});
+
+test("the times in a text of the server take the browser's time zone", () => {
+  process.env.TZ = "America/St_Johns";
+  assert.equal(withLocalTimes("down since 2030-01-01 01:00:00 UTC."), "down since 2029-12-31 21:30:00.");
+  assert.equal(withLocalTimes("2030-99-01 01:00:00 UTC"), "2030-99-01 01:00:00 UTC");
+  assert.equal(timeZone(Date.UTC(2030, 6) / 1000), "America/St_Johns (UTC−02:30)");
+});
+
+test("requests and commands become sentences, also those that no table knows", () => {
+  const cases = {
+    'POST /api/v1/volumes {"name":"vm1","size":1073741824,"tags":{"a":"b"}}':
+      "Created volume “vm1” (size 1 GiB, tag a=b).",
+    'DELETE /api/v1/volumes/7?trash=true (volume "a \\"b\\"")': 'Moved volume “a "b"” to the trash.',
+    'POST /api/v1/volumes/a%20b/rollback {"snapshot":"s"}': "Rolled back volume “a b” (snapshot s).",
+    'POST /api/v1/volumes/a/snapshots {"name":"s"}': "Created snapshot “s” of volume “a”.",
+    "PUT /api/v1/volumes/a/snapshots/s/protection": "Protected snapshot “s” of volume “a”.",
+    "POST /api/v1/iscsi/targets/db/stop": "Stopped iSCSI target “db”.",
+    'POST /api/v1/iscsi/accounts {"secret":"(hidden)","user":"u"}': "Created an iSCSI account (user u).",
+    'PATCH /api/v1/config {"values":{"k":5}}': "Changed the settings (k=5).",
+    "POST /api/v1/replications/failover": "Failed over a replication.",
+    "DELETE /api/v1/gadget-policies/g": "Deleted gadget policy “g”.",
+    "POST /api/v1/gadgets/g/polish": "Requested the polish of gadget “g”.",
+    'POST /api/v1/gadgets/%zz/start {"cut":"sho': "Started gadget “%zz”.",
+    "cairn -c one volume delete 'a b' -y": "Deleted volume “a b”.",
+    "cairn snapshot create vm1 s": "Created snapshot “s” of volume “vm1”.",
+    "cairn s3 user create ann": "Created S3 user “ann”.",
+    "cairn iscsi lun-add -t db -s 1G": "Added an iSCSI LUN (-t db -s 1G).",
+    "cairn volume import a.img a": "Imported a volume (a.img a).",
+    "cairn rm-cs 1025": "Removed disk “1025”.",
+    "cairn set-config k=5": "Changed the settings (k=5).",
+    "cairn export create vm1": "Created export “vm1”.",
+    "cairn gadget polish delete": "Ran the command “cairn gadget polish delete”.",
+  };
+  for (const [request, text] of Object.entries(cases)) {
+    assert.deepEqual(auditSentence(`ann from ::1: ${request}`, true, quantity), {
+      text,
+      origin: "from ::1",
+      outcome: "",
+    });
+  }
+});
+
+test("a failed attempt never reads as done, whatever its names say", () => {
+  const cases = {
+    'token:ci: POST /api/v1/users {"name":"} was refused x"} was refused with status 403: no': [
+      "Tried to create user “} was refused x”.",
+      "It was refused with status 403: no",
+    ],
+    "cli:root on h: cairn volume delete 'a was refused or' was refused or failed: it's in use": [
+      "Tried to delete volume “a was refused or”.",
+      "It was refused or failed: it's in use",
+    ],
+    "(unknown) from ::1: the login was refused with status 401": ["Tried to log in.", "It was refused with status 401"],
+  };
+  for (const [event, expected] of Object.entries(cases)) {
+    const { text, outcome } = auditSentence(event, false, quantity);
+    assert.deepEqual([text, outcome], expected);
+  }
+});
+
+test("an initiator is given addresses that it can reach", () => {
+  const portals = [
+    ["127.0.0.1:1", "a"],
+    ["0.0.0.0:2", "b"],
+    ["[fd00::1]:3", "c"],
+  ].map((it) => portalOf(...it));
+  assert.deepEqual(
+    iscsiCommands("iqn", usable(portals, false)).map((words) => words.at(-1)),
+    ["b:2", "[fd00::1]:3", "--login"],
+  );
+  assert.equal(nvmeCommands("nqn", usable(portals, true))[1].join(" "), "nvme connect -t tcp -a 127.0.0.1 -s 1 -n nqn");
+});
+
+test("a step whose answer was lost is named, and the steps before it are undone", async () => {
+  const undone = [];
+  const step = (name, run) => ({ run, creates: { name, command: `rm ${name}`, undo: async () => undone.push(name) } });
+  const steps = [step("a", async () => {}), step("b", async () => {}), step("c", () => Promise.reject("No answer."))];
+  await assert.rejects(
+    runSteps(steps, { describe: String, isUncertain: () => true }),
+    /The c may have been created.*\nrm c\n/,
+  );
+  assert.deepEqual(undone, ["b", "a"]);
+});
