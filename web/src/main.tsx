@@ -10,6 +10,7 @@ import { App } from "./shell/App";
 import "./styles/base.css";
 import "./styles/components.css";
 import "./styles/hosts.css";
+import "./styles/selection.css";
 
 createRoot(document.getElementById("root") as HTMLElement).render(
   <StrictMode>

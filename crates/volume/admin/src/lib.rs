@@ -18,6 +18,7 @@ mod error;
 pub mod events;
 pub mod file_clones;
 pub mod files;
+pub mod health;
 pub mod images;
 pub mod inheritance;
 pub mod invitations;
