@@ -9,6 +9,8 @@ import { ROOT } from "./lib/root";
 import { App } from "./shell/App";
 import "./styles/base.css";
 import "./styles/components.css";
+import "./styles/buckets.css";
+import "./styles/policies.css";
 
 createRoot(document.getElementById("root") as HTMLElement).render(
   <StrictMode>

@@ -275,6 +275,14 @@ const steps = {
     await act(page, "Create bucket", { Name: "scans" });
     const { buckets, keys } = JSON.parse(await shell("cairn -o json s3 user info archive"));
     assert.deepEqual([buckets, keys[0].policy.includes("scans/2030/*")], [["scans"], true]);
+    // This cluster has no gateway. buckets.js uses one.
+    await link(page, "scans").click();
+    await page.getByText("No S3 gateway is running").waitFor();
+    incidents.push(...(await violations(page)));
+    await link(page, "Bucket settings").click();
+    await act(page, "Enable versioning");
+    await button(page, "Suspend versioning").waitFor();
+    incidents.push(...(await violations(page)));
     await shell("cairn s3 bucket delete scans --yes");
   },
 

@@ -5,6 +5,7 @@ mod encoding;
 mod encryption;
 mod failover;
 mod http;
+mod management;
 mod objects;
 mod secrets;
 mod sharing;

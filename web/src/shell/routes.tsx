@@ -18,6 +18,8 @@ import { Hosts } from "../pages/hosts/Hosts";
 import { Jobs } from "../pages/Jobs";
 import { Overview } from "../pages/Overview";
 import { Buckets } from "../pages/s3/Buckets";
+import { BucketSettings } from "../pages/s3/BucketSettings";
+import { Objects } from "../pages/s3/Objects";
 import { S3Status } from "../pages/s3/S3Status";
 import { S3Users } from "../pages/s3/S3Users";
 import { Backups } from "../pages/backups/Backups";
@@ -110,6 +112,8 @@ export function Routes() {
       <Route path="/exports/nvme/:name">{() => <SubsystemPage name={lastSegment()} />}</Route>
       <Route path="/s3" component={S3Status} />
       <Route path="/s3/buckets" component={Buckets} />
+      <Route path="/s3/buckets/:name">{({ name }) => <Objects name={name} />}</Route>
+      <Route path="/s3/buckets/:name/settings">{({ name }) => <BucketSettings name={name} />}</Route>
       <Route path="/s3/users" component={S3Users} />
       <Route path="/policies" component={Policies} />
       <Route path="/backups" component={Backups} />

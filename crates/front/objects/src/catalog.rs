@@ -81,6 +81,18 @@ pub struct Gateway {
     pub endpoint: String,
     /// Where other gateways reach it.
     pub link: SocketAddr,
+    /// How it would create the store. Gateways of release 0.2.0 do not say.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub new_store: Option<NewStore>,
+}
+
+/// The settings of a store that does not exist yet.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NewStore {
+    /// The number of shards.
+    pub shards: u16,
+    /// The template of its volumes.
+    pub template: Option<String>,
 }
 
 impl Gateway {
@@ -121,7 +133,8 @@ pub struct Key {
 }
 
 impl Key {
-    pub(crate) fn is_limited(&self) -> bool {
+    /// Whether it has a policy or an expiry.
+    pub fn is_limited(&self) -> bool {
         self.policy.is_some() || self.expires_ms.is_some()
     }
 }
@@ -551,6 +564,9 @@ mod tests {
         keeps::<Layout>(r#"{"id":"0a1b2c3d","indexes":[7,8],"template":null}"#);
         keeps::<crate::splits::Splits>(r#"{"wanted":4,"indexes":[9]}"#);
         keeps::<Gateway>(r#"{"id":"01","host":"a","endpoint":"http://10.0.0.1:9000","link":"10.0.0.1:41000"}"#);
+        keeps::<Gateway>(
+            r#"{"id":"01","host":"a","endpoint":"","link":"10.0.0.1:1","new_store":{"shards":8,"template":null}}"#,
+        );
         keeps::<User>(concat!(
             r#"{"id":"02","name":"ann","email":null,"disabled":false,"created_ms":1,"#,
             r#""quota":{"bytes":9,"objects":null},"keys":[{"access_key":"A","secret_key":"S","created_ms":1}]}"#

@@ -2,11 +2,12 @@
 //!
 //! - [`catalog`] keeps users, keys and buckets in the services' table, and [`admin`] changes them for operators.
 //! - A *shard* keeps objects: an index on one volume, and bodies on append-only segment volumes.
-//! - A [`Node`] owns some of the shards and forwards requests for the others.
+//! - A [`Node`] owns some of the shards and forwards requests for the others. A guest only forwards.
 //! - [`Objects`] is the handle through which any thread uses the store.
 
 mod access_keys;
 pub mod admin;
+pub mod audit;
 mod body;
 pub mod catalog;
 pub mod encryption;

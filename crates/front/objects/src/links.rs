@@ -89,13 +89,13 @@ impl Links {
     pub fn start(
         config: &ClientConfig,
         cluster: Option<ClusterId>,
-        listener: TcpListener,
+        listener: Option<TcpListener>,
     ) -> std::io::Result<(Self, mpsc::UnboundedReceiver<Incoming>)> {
         let (incoming, calls) = mpsc::unbounded_channel();
         let (key, cluster_name) = (config.key.clone(), config.cluster_name.clone());
         let config = ReactorConfig {
             identity: Identity { key, cluster_name, cluster, node: NodeId::Client(ClientId(0)) },
-            listen: vec![listener],
+            listen: Vec::from_iter(listener),
             disks: Vec::new(),
             options: ReactorOptions { output_max: OUTPUT_MAX, ..ReactorOptions::default() },
         };

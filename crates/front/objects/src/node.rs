@@ -2,7 +2,7 @@
 //!
 //! The list of gateways only says who should own a shard. The lease of the index volume decides who does.
 
-use crate::catalog::{Catalog, GATEWAYS, Gateway, LAYOUT, Layout};
+use crate::catalog::{Catalog, GATEWAYS, Gateway, LAYOUT, Layout, NewStore};
 use crate::links::{Incoming, Links};
 use crate::protocol::{Call, Outcome};
 use crate::shard::Shard;
@@ -16,7 +16,7 @@ use cairn_stdx::checksum::crc64;
 use futures::future::LocalBoxFuture;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
-use std::net::{SocketAddr, TcpListener};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
 use std::rc::Rc;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
@@ -30,6 +30,8 @@ const CALL_MAX: Duration = Duration::from_secs(60);
 pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(50);
 const CHECK_PERIOD: Duration = Duration::from_secs(1);
 const STOP_MAX: Duration = Duration::from_secs(10);
+/// The address of a guest.
+const NO_LINK: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
 
 /// How a node joins the store.
 pub struct NodeOptions {
@@ -97,19 +99,42 @@ impl Node {
         config: &'a ClientConfig,
         options: NodeOptions,
     ) -> LocalBoxFuture<'a, Result<Self, cairn_service::Error>> {
+        Self::join(local, config, Some(options))
+    }
+
+    /// Uses the store as a guest, which owns no shard and calls the gateways. It lives as long as the client's thread.
+    ///
+    /// # Errors
+    /// When the metadata servers do not answer.
+    pub async fn guest(local: &Local, config: &ClientConfig) -> Result<Objects, cairn_service::Error> {
+        Ok(Self::join(local, config, None).await?.objects)
+    }
+
+    fn join<'a>(
+        local: &'a Local,
+        config: &'a ClientConfig,
+        options: Option<NodeOptions>,
+    ) -> LocalBoxFuture<'a, Result<Self, cairn_service::Error>> {
         Box::pin(async move {
             let handle = Handle::attach(&local.client, &local.cluster);
-            let changes = handle.subscribe().await?;
-            let link = options.link.local_addr().map_err(cairn_export::Error::Io)?;
+            let changes = match options {
+                Some(_) => handle.subscribe().await?,
+                None => handle.subscribe_keys(&[GATEWAYS, LAYOUT, SPLITS]).await?,
+            };
+            let (listener, endpoint, new_store) = options.map_or((None, String::new(), None), |it| {
+                (Some(it.link), it.endpoint, Some(NewStore { shards: it.shards, template: it.template }))
+            });
+            let link =
+                listener.as_ref().map_or(Ok(NO_LINK), TcpListener::local_addr).map_err(cairn_export::Error::Io)?;
             let (links, incoming) =
-                Links::start(config, local.client.cluster(), options.link).map_err(cairn_export::Error::Io)?;
+                Links::start(config, local.client.cluster(), listener).map_err(cairn_export::Error::Io)?;
             let (id, host) = (format!("{:016x}", random_u64()), config.host_name.clone());
             let inner = Rc::new(Inner {
                 local: local.clone(),
                 store: handle.store(),
                 catalog: Catalog::new(handle.clone()),
                 layout: watch::Sender::default(),
-                me: Gateway { id, host, endpoint: options.endpoint, link },
+                me: Gateway { id, host, endpoint, link, new_store },
                 links,
                 plan: watch::Sender::default(),
                 shards: RefCell::default(),
@@ -126,8 +151,7 @@ impl Node {
                     spawn_local(async move { drop((reply.send(router.route(call, data).await), permit)) });
                 }
             });
-            let objects =
-                Objects::new(sender, Catalog::new(handle), inner.me.id.clone(), options.shards, options.template);
+            let objects = Objects::new(sender, Catalog::new(handle), inner.me.id.clone(), inner.me.new_store.clone());
             spawn_local(objects.clone().report_bodies_in_use());
             Ok(Self { membership: spawn_local(Rc::clone(&inner).follow(changes)), inner, objects })
         })
@@ -156,7 +180,8 @@ impl Inner {
     /// Reads the layout and the gateways, and registers this one if it is missing, as it is after a lost session.
     async fn read_plan(self: &Rc<Self>) -> Result<(), cairn_service::Error> {
         let mut gateways: Vec<Gateway> = self.store.list(GATEWAYS).await?.into_iter().map(|it| it.value).collect();
-        if !gateways.contains(&self.me) {
+        let is_guest = self.me.link == NO_LINK;
+        if !is_guest && !gateways.contains(&self.me) {
             self.store.commit(Batch::new().put_ephemeral(self.me.key(), &self.me)).await?;
             gateways.push(self.me.clone());
             gateways.sort_by(|a, b| a.id.cmp(&b.id));
@@ -166,6 +191,9 @@ impl Inner {
         let owners = assign(shards, &gateways).into_iter().map(|owner| owner.map(|it| it.link)).collect();
         self.plan.send_replace(Plan { owners, gateways: gateways.iter().map(|it| it.link).collect() });
         self.layout.send_if_modified(|old| std::mem::replace(old, layout) != *old);
+        if is_guest {
+            return Ok(());
+        }
         let kept = self.keepers.borrow().len();
         self.keepers.borrow_mut().extend((kept..shards).map(|shard| spawn_local(Rc::clone(self).keep(shard as u16))));
         Ok(())
@@ -289,6 +317,7 @@ mod tests {
                 host: String::new(),
                 endpoint: String::new(),
                 link: SocketAddr::from(([127, 0, 0, 1], n)),
+                new_store: None,
             };
             let gateways: Vec<Gateway> = (0..count).map(gateway).collect();
             let owners = assign(8, &gateways);

@@ -1,7 +1,7 @@
 //! The store as any thread uses it. It checks no permissions: that is the gateway's job.
 
 use crate::body::{Body, BodyWriter, InUse};
-use crate::catalog::{Bucket, Catalog, SHARDS_MAX};
+use crate::catalog::{Bucket, Catalog, NewStore, SHARDS_MAX};
 use crate::encryption::Cipher;
 use crate::model::{Attributes, Checksum, Condition, Grantee, Object, Part, Retention, Which};
 use crate::protocol::{Blob, Call, KeyRequest, Outcome, Reply, Request, Target};
@@ -24,8 +24,8 @@ pub(crate) struct Shared {
     calls: mpsc::UnboundedSender<Job>,
     catalog: Catalog,
     gateway: String,
-    /// The number of shards and the template of a new store.
-    defaults: (u16, Option<String>),
+    /// None for a guest.
+    defaults: Option<NewStore>,
     is_created: OnceCell<()>,
     /// As last read. A shard says when it is out of date.
     map: Mutex<Option<ShardMap>>,
@@ -63,10 +63,9 @@ impl Objects {
         calls: mpsc::UnboundedSender<Job>,
         catalog: Catalog,
         gateway: String,
-        shards: u16,
-        template: Option<String>,
+        defaults: Option<NewStore>,
     ) -> Self {
-        let (defaults, is_created, map) = ((shards, template), OnceCell::new(), Mutex::default());
+        let (is_created, map) = (OnceCell::new(), Mutex::default());
         let sending = Arc::new(Semaphore::new(SENDING_MAX));
         Self(Arc::new(Shared { calls, catalog, gateway, defaults, is_created, map, sending, in_use: InUse::default() }))
     }
@@ -78,7 +77,17 @@ impl Objects {
 
     /// Creates the index volumes, unless they exist. It must precede the first use of a bucket.
     pub async fn create_store(&self) -> Result<(), Error> {
-        let (shards, template) = self.0.defaults.clone();
+        self.create_with(self.0.defaults.clone()).await
+    }
+
+    /// Whether a gateway runs. A guest asks before it uses objects, and so creates the store as that gateway would.
+    pub async fn find_gateway(&self) -> Result<bool, Error> {
+        let Some(gateway) = self.catalog().gateways().await?.pop() else { return Ok(false) };
+        self.create_with(gateway.new_store).await.map(|()| true)
+    }
+
+    async fn create_with(&self, settings: Option<NewStore>) -> Result<(), Error> {
+        let Some(NewStore { shards, template }) = settings else { return Ok(()) };
         let create = || async { Ok(self.catalog().create_layout(shards, template).await.map(drop)?) };
         self.0.is_created.get_or_try_init(create).await.copied()
     }

@@ -1,7 +1,8 @@
 //! The S3 gateway. Guide: `docs/guide/s3.md`. Design: `docs/design/s3.md`.
 //!
 //! `s3s` routes requests and handles XML, and `cairn-objects` stores. A request passes `server`, `service`,
-//! `signatures` and `router`, and then one function in `ops`, which asks `permissions`.
+//! `signatures` and `router`, and then one function in `ops`, which asks `permissions`. [`direct`] calls those
+//! functions for the management service and the command line.
 
 #[macro_use]
 mod error;
@@ -12,6 +13,7 @@ mod call;
 mod controls;
 mod cors;
 mod digests;
+pub mod direct;
 mod documents;
 mod encryption;
 mod health;

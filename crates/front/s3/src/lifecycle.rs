@@ -15,15 +15,15 @@ const RULES_MAX: usize = 1000;
 const PASSES_PER_DAY: u32 = 24;
 
 /// The objects that a rule is about.
-struct Filter<'a> {
-    prefix: &'a str,
-    tags: Vec<&'a Tag>,
-    larger_than: Option<i64>,
-    smaller_than: Option<i64>,
+pub struct Filter<'a> {
+    pub prefix: &'a str,
+    pub tags: Vec<&'a Tag>,
+    pub larger_than: Option<i64>,
+    pub smaller_than: Option<i64>,
 }
 
 impl<'a> Filter<'a> {
-    fn of(rule: &'a LifecycleRule) -> Self {
+    pub fn of(rule: &'a LifecycleRule) -> Self {
         let (filter, and) = (rule.filter.as_ref(), rule.filter.as_ref().and_then(|it| it.and.as_ref()));
         let prefix = rule.prefix.as_deref().or(filter.and_then(|it| it.prefix.as_deref()));
         Self {

@@ -1,9 +1,10 @@
-//! Signs requests with Signature V4, for the benchmark and the tests. The body is not signed.
+//! Signs requests with Signature V4, for links, the benchmark and the tests. The body is not signed.
 
 use crate::REGION;
 use crate::digests::hex;
 use crate::request::syntax::compact_date;
-use crate::signatures::v4::signing_key;
+use crate::signatures::v4::{ALGORITHM, IN_QUERY, signing_key};
+use percent_encoding::utf8_percent_encode;
 use sha2::{Digest, Sha256};
 
 /// A key pair.
@@ -15,7 +16,36 @@ pub struct Signer {
     pub secret_key: String,
 }
 
+fn scope_of(time: &str) -> String {
+    format!("{}/{REGION}/s3/aws4_request", &time[..8])
+}
+
 impl Signer {
+    fn signature(&self, time: &str, canonical: &str) -> String {
+        let scope = scope_of(time);
+        let text = format!("{ALGORITHM}\n{time}\n{scope}\n{}", hex(&Sha256::digest(canonical)));
+        hex(ring::hmac::sign(&signing_key(&self.secret_key, &scope), text.as_bytes()).as_ref())
+    }
+
+    /// The query of a presigned URL for GET. `path` is percent-encoded, and `parameters` are not.
+    pub fn presign(&self, host: &str, path: &str, parameters: &[(&str, &str)], seconds: u64, now_ms: u64) -> String {
+        let (time, seconds) = (compact_date(now_ms), seconds.to_string());
+        let credential = format!("{}/{}", self.access_key, scope_of(&time));
+        let mut all = vec![
+            ("X-Amz-Algorithm", ALGORITHM),
+            ("X-Amz-Credential", &credential),
+            ("X-Amz-Date", &time),
+            ("X-Amz-Expires", &seconds),
+            ("X-Amz-SignedHeaders", "host"),
+        ];
+        all.extend_from_slice(parameters);
+        all.sort_unstable();
+        let pairs = all.iter().map(|(name, value)| format!("{name}={}", utf8_percent_encode(value, IN_QUERY)));
+        let query = pairs.collect::<Vec<_>>().join("&");
+        let signature = self.signature(&time, &format!("GET\n{path}\n{query}\nhost:{host}\n\nhost\nUNSIGNED-PAYLOAD"));
+        format!("{query}&X-Amz-Signature={signature}")
+    }
+
     /// Returns `headers` with those of the signature added. `target` is the path and query, percent-encoded as the
     /// canonical request has them, and the names of `headers` are in lower case.
     pub fn sign(
@@ -39,9 +69,7 @@ impl Signer {
         let lines: String = all.iter().map(|(name, value)| [*name, ":", &collapsed(value), "\n"].concat()).collect();
         let names = all.iter().map(|(name, _)| *name).collect::<Vec<_>>().join(";");
         let canonical = [method, path, &query, &lines, &names, payload.unwrap_or("UNSIGNED-PAYLOAD")].join("\n");
-        let scope = format!("{}/{REGION}/s3/aws4_request", &time[..8]);
-        let text = format!("AWS4-HMAC-SHA256\n{time}\n{scope}\n{}", hex(&Sha256::digest(canonical)));
-        let signature = hex(ring::hmac::sign(&signing_key(&self.secret_key, &scope), text.as_bytes()).as_ref());
+        let (scope, signature) = (scope_of(&time), self.signature(&time, &canonical));
         let credential = format!("Credential={}/{scope}", self.access_key);
         let authorization = format!("AWS4-HMAC-SHA256 {credential}, SignedHeaders={names}, Signature={signature}");
         all.push(("authorization", &authorization));

@@ -156,7 +156,7 @@ pub(crate) async fn save(attempt: &Attempt, key: Option<String>) -> Result<()> {
         settings: VolumeSettings::default(),
     };
     repository.publish(&manifest).await?;
-    prune::expire(attempt, &repository, &series, (None, KEEP)).await
+    prune::expire(attempt, &repository, &series, (None, KEEP, None)).await
 }
 
 /// Writes a backup of the metadata to an empty file, without a cluster. Returns its id.

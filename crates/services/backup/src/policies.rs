@@ -21,6 +21,14 @@ pub struct BackupPolicy {
     pub target: String,
     /// Seconds between backups. The default is the shortest period of `keep`.
     pub every_seconds: Option<u64>,
+    /// The time of day at which it runs, as `HH:MM`. Shorter intervals count from it. The default is `00:00`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(example = "02:30")]
+    pub at: Option<String>,
+    /// The IANA time zone of `at`, and of the periods that `keep` counts. The default is UTC.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(example = "Europe/Berlin")]
+    pub time_zone: Option<String>,
     /// The backups to keep of each volume. It deletes only those that it has made.
     pub keep: Retention,
     /// It applies to volumes with any of these tags, each `KEY` or `KEY=VALUE`.
@@ -43,18 +51,21 @@ pub struct BackupPolicyInfo {
     pub policy: BackupPolicy,
     /// Its last run.
     pub status: BackupPolicyStatus,
+    /// When it is due next, in nanoseconds since 1970.
+    pub next_run_ns: u64,
 }
 
 impl BackupPolicy {
     /// The snapshot policy with the same schedule and volumes.
-    pub(crate) fn schedule(&self) -> Policy {
-        let Self { name, every_seconds, keep, tags, templates, all, .. } = self.clone();
-        Policy { name, every_seconds, keep, tags, templates, default: all, copy: None }
+    pub fn schedule(&self) -> Policy {
+        let Self { name, every_seconds, at, time_zone, keep, tags, templates, all, .. } = self.clone();
+        Policy { name, every_seconds, at, time_zone, keep, tags, templates, default: all, copy: None }
     }
 
-    /// The longest time between two backups, in seconds.
-    pub fn period_seconds(&self) -> u64 {
-        self.schedule().period_seconds()
+    /// The inverse of [`BackupPolicy::schedule`].
+    pub fn from_schedule(schedule: Policy, target: String) -> Self {
+        let Policy { name, every_seconds, at, time_zone, keep, tags, templates, default, copy: _ } = schedule;
+        Self { name, target, every_seconds, at, time_zone, keep, tags, templates, all: default }
     }
 
     fn check(&self) -> Result<()> {
@@ -79,7 +90,8 @@ pub async fn list(store: &Store) -> Result<Vec<BackupPolicyInfo>> {
     let mut all = Vec::new();
     for policy in store.list::<BackupPolicy>(POLICIES).await?.into_iter().map(|it| it.value) {
         let status = store.get(&scheduler::policy_key(&policy.name)).await?;
-        all.push(BackupPolicyInfo { policy, status: status.map(|it| it.value).unwrap_or_default() });
+        let status = status.map(|it| it.value).unwrap_or_default();
+        all.push(BackupPolicyInfo { next_run_ns: policy.schedule().next_run_ns(), policy, status });
     }
     Ok(all)
 }

@@ -12,7 +12,6 @@ use utoipa::ToSchema;
 const TARGETS: &str = "backup/schedule/targets/";
 /// One of [`cairn_service::secrets::PREFIXES`].
 const CREDENTIALS: &str = "backup/credentials/";
-const NAME_SIZE_MAX: usize = 64;
 /// The names of objects, of at most 1,024 bytes, begin with it.
 const URL_SIZE_MAX: usize = 768;
 const CERTIFICATES_SIZE_MAX: usize = 512 << 10;
@@ -73,19 +72,8 @@ fn invalid<T>(text: &str) -> Result<T> {
     Err(Error::Invalid(text.to_owned()))
 }
 
-/// Refuses a name that could not be part of a key or of the name of a snapshot.
-pub(crate) fn check_name(what: &str, name: &str) -> Result<()> {
-    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
-    if name.len() > NAME_SIZE_MAX
-        || !name.starts_with(|c: char| c.is_ascii_alphanumeric())
-        || !name.chars().all(is_allowed)
-    {
-        return invalid(&format!(
-            "the name of a {what} has 1 to {NAME_SIZE_MAX} ASCII letters, digits and `._-`, and starts with a letter \
-             or digit"
-        ));
-    }
-    Ok(())
+fn check_name(name: &str) -> Result<()> {
+    cairn_policy::check_name("target", name).or_else(|why| invalid(&why))
 }
 
 pub(crate) fn check_bandwidth(limit: u64) -> Result<()> {
@@ -138,7 +126,7 @@ impl BackupTarget {
     }
 
     fn check(&self) -> Result<()> {
-        check_name("target", &self.name)?;
+        check_name(&self.name)?;
         check_bandwidth(self.bandwidth_limit)?;
         for (what, text) in [("region", &self.region), ("access key", &self.access_key), ("secret", &self.secret_key)] {
             let is_odd = |c: char| c.is_whitespace() || c.is_control();
@@ -163,7 +151,7 @@ pub async fn list(store: &Store) -> Result<Vec<BackupTarget>> {
 }
 
 pub(crate) async fn stored(store: &Store, name: &str) -> Result<Stored<BackupTarget>> {
-    check_name("target", name)?;
+    check_name(name)?;
     let missing = || Error::NotFound(format!("there is no backup target `{name}`; see `cairn backup target list`"));
     store.get(&key(name)).await?.ok_or_else(missing)
 }

@@ -4,7 +4,8 @@ use crate::cache::{self, Cache};
 use crate::http::problem::ApiResult;
 use crate::http::server::{self, Tls};
 use crate::http::{audit, idempotency, streams::Streams, throttle::Throttle};
-use crate::routes::{self, alerts, iscsi, metrics, nvme};
+use crate::routes::{self, alerts, iscsi, metrics, nvme, s3_objects};
+use cairn_client::ClientConfig;
 use cairn_service::{Handle, Local, Store};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -80,6 +81,7 @@ pub struct AppState {
     pub iscsi: iscsi::State,
     /// NVMe subsystems.
     pub nvme: nvme::State,
+    pub(crate) s3: s3_objects::State,
 }
 
 /// A running instance. Handlers take it as an extractor.
@@ -89,6 +91,7 @@ pub struct App(Arc<AppState>);
 impl App {
     pub(crate) fn new(
         handle: Handle,
+        config: ClientConfig,
         cache: Cache,
         addr: SocketAddr,
         is_tls: bool,
@@ -107,7 +110,7 @@ impl App {
         };
         let (metrics, alerts) = (metrics::State::new(&core), alerts::State::new(&core));
         let (iscsi, nvme) = (iscsi::State::new(&core), nvme::State::new(&core));
-        Self(Arc::new(AppState { core, metrics, alerts, iscsi, nvme }))
+        Self(Arc::new(AppState { core, metrics, alerts, iscsi, nvme, s3: s3_objects::State::new(config) }))
     }
 }
 
@@ -127,17 +130,19 @@ impl std::ops::Deref for AppState {
     }
 }
 
-/// Serves on `listener` until `stop` completes. The caller shuts the handle down afterwards.
+/// Serves on `listener` until `stop` completes. The caller shuts the handle down afterwards. `config` is that of the
+/// handle.
 ///
 /// # Errors
 /// When the cluster is not upgraded or does not answer at the start, and when the session of this instance is revoked.
 pub async fn serve(
     handle: Handle,
+    config: ClientConfig,
     listener: TcpListener,
     tls: Option<Tls>,
     stop: impl Future<Output = ()>,
 ) -> Result<(), ServeError> {
-    serve_behind(Vec::new(), handle, listener, tls, stop).await
+    serve_behind(Vec::new(), handle, config, listener, tls, stop).await
 }
 
 /// As [`serve`]. A request from one of `proxies` counts as coming from the client that its `X-Forwarded-For` names.
@@ -147,6 +152,7 @@ pub async fn serve(
 pub async fn serve_behind(
     proxies: Vec<IpAddr>,
     handle: Handle,
+    config: ClientConfig,
     listener: TcpListener,
     tls: Option<Tls>,
     stop: impl Future<Output = ()>,
@@ -156,7 +162,7 @@ pub async fn serve_behind(
         loaded = Cache::load(&handle) => loaded?,
         () = &mut stop => return Ok(()),
     };
-    let app = App::new(handle, cache, listener.local_addr()?, tls.is_some(), proxies);
+    let app = App::new(handle, config, cache, listener.local_addr()?, tls.is_some(), proxies);
     let mut tasks = JoinSet::new();
     let router = routes::router(&app);
     tasks.spawn(crate::tunnel::run(app.clone(), router.clone()));

@@ -46,7 +46,8 @@ async fn shut_down(handle: Handle) {
 
 impl Instance {
     async fn start(config: ClientConfig) -> Result<Self> {
-        let handle = spawn_blocking(move || Handle::spawn(config)).await.map_err(failed)?.map_err(failed)?;
+        let own = config.clone();
+        let handle = spawn_blocking(move || Handle::spawn(own)).await.map_err(failed)?.map_err(failed)?;
         let (cache, changes) = match Cache::load(&handle).await {
             Ok(loaded) => loaded,
             Err(error) => {
@@ -54,7 +55,8 @@ impl Instance {
                 return Err(error);
             }
         };
-        let app = App::new(handle.clone(), cache, SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)), true, Vec::new());
+        let app =
+            App::new(handle.clone(), config, cache, SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)), true, Vec::new());
         let router = routes::router(&app);
         Ok(Self { handle, router, follower: spawn_local(async move { cache::follow(&app, changes).await }) })
     }

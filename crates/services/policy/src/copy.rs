@@ -27,7 +27,7 @@ pub(crate) async fn to_tier(run: &Run<'_>, source: &VolumeInfo) -> Result<()> {
     };
     let copy = destination(run, source, tier).await?;
     send_missing(run, source.volume, copy).await?;
-    let expired = keep.expired(run.snapshots(copy).await?, |it| it.label.created_ns);
+    let expired = keep.expired(run.time_zone(), run.snapshots(copy).await?, |it| it.label.created_ns);
     run.delete(run.unprotected(copy, expired).await?).await
 }
 
@@ -40,7 +40,9 @@ pub(crate) async fn count_expired(run: &Run<'_>, source: VolumeId) -> Result<usi
     let copy = VolumeId(copy.value.volume);
     match run.snapshots(copy).await {
         Err(error) if error.is_not_found() => Ok(0),
-        copies => Ok(run.unprotected(copy, keep.expired(copies?, |it| it.label.created_ns)).await?.len()),
+        copies => {
+            Ok(run.unprotected(copy, keep.expired(run.time_zone(), copies?, |it| it.label.created_ns)).await?.len())
+        }
     }
 }
 

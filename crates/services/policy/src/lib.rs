@@ -5,6 +5,7 @@
 //!
 //! Start at [`Policy`]; [`run`] applies one, and [`schedule`] does so whenever it is due.
 
+mod calendar;
 mod copy;
 mod policy;
 mod retention;
@@ -12,7 +13,7 @@ mod runner;
 mod scheduler;
 
 pub use policy::{
-    PREFIX, Policy, PolicyCopy, PolicyInfo, PolicyStatus, RULES_PREFIX, choose, create, delete, get, list,
+    PREFIX, Policy, PolicyCopy, PolicyInfo, PolicyStatus, RULES_PREFIX, check_name, choose, create, delete, get, list,
     peer_name_key, update,
 };
 pub use retention::{Retention, stamp};

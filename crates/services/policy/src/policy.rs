@@ -1,7 +1,7 @@
 //! Policies as records, and which one applies to a volume. Format: `docs/formats/bridge.md`.
 
 use crate::Retention;
-use crate::retention::Period;
+use crate::calendar::{Calendar, DAY_SECONDS, Period, SECOND_NS};
 use cairn_admin::locks::Mark;
 use cairn_admin::settings::{has_tags, split_tag};
 use cairn_admin::{Error, Result};
@@ -29,6 +29,14 @@ pub struct Policy {
     pub name: String,
     /// Seconds between snapshots. The default is the shortest period of `keep`.
     pub every_seconds: Option<u64>,
+    /// The time of day at which it runs, as `HH:MM`. Shorter intervals count from it. The default is `00:00`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(example = "02:30")]
+    pub at: Option<String>,
+    /// The IANA time zone of `at`, and of the periods that `keep` counts. The default is UTC.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(example = "Europe/Berlin")]
+    pub time_zone: Option<String>,
     /// The snapshots to keep.
     pub keep: Retention,
     /// It applies to volumes with any of these tags, each `KEY` or `KEY=VALUE`.
@@ -78,6 +86,8 @@ pub struct PolicyInfo {
     pub policy: Policy,
     /// Absent until it has run with its present settings.
     pub status: Option<PolicyStatus>,
+    /// When it is due next, in nanoseconds since 1970.
+    pub next_run_ns: u64,
     /// In the response to a change: how many existing snapshots it deletes, without the copies in a peer.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub expired: Option<u64>,
@@ -86,7 +96,7 @@ pub struct PolicyInfo {
 impl PolicyInfo {
     /// A policy as it is listed.
     pub fn new(policy: Policy, status: Option<PolicyStatus>) -> Self {
-        Self { policy, status, expired: None }
+        Self { next_run_ns: policy.next_run_ns(), policy, status, expired: None }
     }
 }
 
@@ -103,40 +113,59 @@ pub fn peer_name_key(name: &str) -> String {
     format!("bridge/name/{name}")
 }
 
+/// Refuses a name that could not be part of a key or of the name of a snapshot. `what` is the kind of thing.
+pub fn check_name(what: &str, name: &str) -> Result<(), String> {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
+    if name.len() > NAME_SIZE_MAX
+        || !name.starts_with(|c: char| c.is_ascii_alphanumeric())
+        || !name.chars().all(is_allowed)
+    {
+        return Err(format!(
+            "the name of a {what} has 1 to {NAME_SIZE_MAX} ASCII letters, digits and `._-`, and starts with a letter \
+             or digit"
+        ));
+    }
+    Ok(())
+}
+
 impl Policy {
-    pub(crate) fn period(&self) -> Period {
+    fn period(&self) -> Period {
         self.every_seconds.map(Period::Seconds).or(self.keep.finest()).unwrap_or(Period::Month)
     }
 
-    /// The longest time between two snapshots, in seconds.
+    /// The longest time between two snapshots in seconds, apart from a change of the clock.
     pub fn period_seconds(&self) -> u64 {
         self.period().seconds()
     }
 
-    /// The number of the period that holds a time. A run is due once in each.
-    pub fn period_of(&self, time_ns: u64) -> u64 {
-        self.period().of(time_ns)
+    fn bounds(&self, time_ns: u64) -> std::ops::Range<i64> {
+        Calendar::stored(self.at.as_deref(), self.time_zone.as_deref()).period(self.period(), time_ns)
+    }
+
+    /// The start of the period that holds a time, in seconds since 1970. A run is due once in each.
+    pub fn period_of(&self, time_ns: u64) -> i64 {
+        self.bounds(time_ns).start
+    }
+
+    /// When the next period begins, in nanoseconds since 1970.
+    pub fn next_run_ns(&self) -> u64 {
+        self.bounds(cairn_env_real::clock::wall_ns()).end.cast_unsigned() * SECOND_NS
     }
 
     /// Says why it cannot work, if so.
     pub fn check(&self) -> Result<(), String> {
-        let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
-        let name = &self.name;
-        if name.len() > NAME_SIZE_MAX
-            || !name.starts_with(|c: char| c.is_ascii_alphanumeric())
-            || !name.chars().all(is_allowed)
-        {
-            return Err(format!(
-                "the name of a policy has 1 to {NAME_SIZE_MAX} ASCII letters, digits and `._-`, and starts with a \
-                 letter or digit"
-            ));
-        }
+        check_name("policy", &self.name)?;
+        Calendar::parse(self.at.as_deref(), self.time_zone.as_deref())?;
         let mut retentions = [&self.keep].into_iter().chain(self.copy.as_ref().map(|copy| &copy.keep));
         if retentions.any(|keep| !(1..=KEPT_MAX).contains(&keep.total())) {
             return Err(format!("a policy keeps 1 to {KEPT_MAX} snapshots in each place"));
         }
+        let is_regular = |every: u64| DAY_SECONDS.is_multiple_of(every) || every.is_multiple_of(DAY_SECONDS);
         match self.every_seconds {
             Some(every) if !EVERY_SECONDS.contains(&every) => return Err("the interval is 10 s to a year".into()),
+            Some(every) if self.at.is_some() && !is_regular(every) => {
+                return Err("with a time of day, the interval must divide a day or be a number of days".into());
+            }
             None if self.keep.finest().is_none() => {
                 return Err("a policy that keeps only the last snapshots needs an interval".into());
             }
@@ -248,6 +277,16 @@ mod tests {
     }
 
     #[test]
+    fn a_stored_policy_with_a_time_of_day_is_read() {
+        let page = include_str!("../../../../docs/formats/bridge.md");
+        let stored = page.lines().find_map(|line| line.strip_prefix("policy/rule/nightly ")).unwrap();
+        let policy: Policy = serde_json::from_str(stored).unwrap();
+        assert_eq!(serde_json::to_string(&policy).unwrap(), stored);
+        // At noon on 1 January 2026, the last run was at 01:30 UTC.
+        assert_eq!(policy.period_of(1_767_268_800 * SECOND_NS), 1_767_231_000);
+    }
+
+    #[test]
     fn a_tag_wins_over_a_template_and_that_over_the_default() {
         let plain = |name: &str| Policy { name: name.into(), ..Policy::default() };
         let policies = [Policy { default: true, ..plain("a") }, Policy { templates: vec!["t".into()], ..plain("b") }];
@@ -267,6 +306,9 @@ mod tests {
         for (policy, reason) in [
             (Policy { name: "a/b".into(), ..gold() }, "the name"),
             (Policy { every_seconds: Some(9), ..gold() }, "10 s"),
+            (Policy { every_seconds: Some(5 * 3600), at: Some("02:30".into()), ..gold() }, "divide a day"),
+            (Policy { at: Some("25:00".into()), ..gold() }, "HH:MM"),
+            (Policy { time_zone: Some("Berlin".into()), ..gold() }, "no time zone `Berlin`"),
             (Policy { every_seconds: None, keep: last, ..gold() }, "needs an interval"),
             (Policy { keep: Retention::default(), ..gold() }, "keeps 1 to"),
             (Policy { tags: vec!["a b".into()], ..gold() }, "a tag is"),

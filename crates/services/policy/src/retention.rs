@@ -1,43 +1,10 @@
-//! Periods of the calendar, and which snapshots to keep. All times are nanoseconds since 1970, in UTC.
+//! Which snapshots to keep. All times are nanoseconds since 1970.
 
+use crate::calendar::{Calendar, DAY_SECONDS, HOUR_SECONDS, Period};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::time::{Duration, UNIX_EPOCH};
 use utoipa::ToSchema;
-
-const SECOND_NS: u64 = 1_000_000_000;
-const DAY_SECONDS: u64 = 86_400;
-
-/// A way to divide time.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Period {
-    Seconds(u64),
-    /// From Monday.
-    Week,
-    Month,
-}
-
-impl Period {
-    /// The number of the period that holds a time.
-    pub(crate) fn of(self, time_ns: u64) -> u64 {
-        let seconds = time_ns / SECOND_NS;
-        match self {
-            Self::Seconds(length) => seconds / length.max(1),
-            // 1 January 1970 was a Thursday.
-            Self::Week => (seconds / DAY_SECONDS + 3) / 7,
-            Self::Month => stamp(time_ns)[..6].parse().expect("a year and a month"),
-        }
-    }
-
-    /// Its greatest length in seconds.
-    pub(crate) fn seconds(self) -> u64 {
-        match self {
-            Self::Seconds(length) => length,
-            Self::Week => 7 * DAY_SECONDS,
-            Self::Month => 31 * DAY_SECONDS,
-        }
-    }
-}
 
 /// A time as part of a name, to the millisecond: `20260131T235900.000Z`.
 pub fn stamp(time_ns: u64) -> String {
@@ -62,7 +29,7 @@ pub struct Retention {
 
 impl Retention {
     fn calendar(&self) -> [(Period, u16); 4] {
-        let (hour, day) = (Period::Seconds(3600), Period::Seconds(DAY_SECONDS));
+        let (hour, day) = (Period::Seconds(HOUR_SECONDS), Period::Seconds(DAY_SECONDS));
         [(hour, self.hourly), (day, self.daily), (Period::Week, self.weekly), (Period::Month, self.monthly)]
     }
 
@@ -83,14 +50,16 @@ impl Retention {
     }
 
     /// The items that it does not keep, oldest first. `items` are oldest first too, and the newest always stays.
-    pub fn expired<T>(&self, items: Vec<T>, time_ns: impl Fn(&T) -> u64) -> Vec<T> {
+    /// Periods are those of `time_zone`, or else of UTC.
+    pub fn expired<T>(&self, time_zone: Option<&str>, items: Vec<T>, time_ns: impl Fn(&T) -> u64) -> Vec<T> {
+        let calendar = Calendar::stored(None, time_zone);
         let mut rules = self.calendar().map(|(period, count)| (period, count, None));
         let mut expired = Vec::new();
         for (position, item) in items.into_iter().rev().enumerate() {
             let mut is_kept = position < usize::from(self.last.max(1));
-            for (period, left, previous) in &mut rules {
-                let this = Some(period.of(time_ns(&item)));
-                if *left > 0 && this != *previous {
+            for (period, left, previous) in rules.iter_mut().filter(|(_, left, _)| *left > 0) {
+                let this = Some(calendar.period(*period, time_ns(&item)).start);
+                if this != *previous {
                     (*left, *previous, is_kept) = (*left - 1, this, true);
                 }
             }
@@ -141,13 +110,18 @@ impl std::str::FromStr for Retention {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::calendar::SECOND_NS;
 
     /// What is left of a snapshot at each full hour from 1 January to 10 March 2026, pruned after each.
     fn left(keep: &str) -> Vec<String> {
+        left_in(None, keep, 68 * 24 + 2)
+    }
+
+    fn left_in(zone: Option<&str>, keep: &str, hours: u64) -> Vec<String> {
         let (keep, start, mut kept): (Retention, _, _) = (keep.parse().unwrap(), 1_767_225_600, Vec::new());
-        for hour in 0..=68 * 24 + 2 {
+        for hour in 0..=hours {
             kept.push((start + hour * 3600) * SECOND_NS);
-            let expired = keep.expired(kept.clone(), |time| *time);
+            let expired = keep.expired(zone, kept.clone(), |time| *time);
             kept.retain(|time| !expired.contains(time));
         }
         kept.into_iter().map(|time| stamp(time)[4..11].to_owned()).collect()
@@ -163,10 +137,19 @@ mod tests {
     }
 
     #[test]
+    fn days_weeks_and_months_end_at_local_midnight() {
+        // Until 30 March, 02:00 UTC. Summer time has begun on Sunday the 29th.
+        let left = |keep| left_in(Some("Europe/Berlin"), keep, 88 * 24 + 2);
+        assert_eq!(left("daily=3"), ["0328T22", "0329T21", "0330T02"]);
+        assert_eq!(left("weekly=3"), ["0322T22", "0329T21", "0330T02"]);
+        assert_eq!(left("monthly=2"), ["0228T22", "0330T02"]);
+    }
+
+    #[test]
     fn a_long_pause_expires_nothing_and_the_newest_always_stays() {
         let times = vec![0, DAY_SECONDS * SECOND_NS, 900 * DAY_SECONDS * SECOND_NS];
-        assert_eq!(Retention { daily: 3, ..Retention::default() }.expired(times.clone(), |time| *time), [0; 0]);
-        assert_eq!(Retention::default().expired(times.clone(), |time| *time), times[..2]);
+        assert_eq!(Retention { daily: 3, ..Retention::default() }.expired(None, times.clone(), |time| *time), [0; 0]);
+        assert_eq!(Retention::default().expired(None, times.clone(), |time| *time), times[..2]);
     }
 
     #[test]

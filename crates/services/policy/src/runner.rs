@@ -6,9 +6,9 @@ use cairn_admin::snapshot_protection::Protected;
 use cairn_admin::{Local, Result, locks, volumes};
 use cairn_env_real::clock::wall_ns;
 use cairn_service::{Batch, Handle, Record, Store};
-use cairn_types::VolumeId;
+use cairn_types::{Level, VolumeId};
 use cairn_wire::mds::layers::SnapshotInfo;
-use cairn_wire::mds::{MdsError, VolumeInfo};
+use cairn_wire::mds::{MdsError, MdsReply, MdsRequest, VolumeInfo};
 use futures::StreamExt;
 use serde::{Deserialize, Serialize};
 use std::cell::RefCell;
@@ -123,9 +123,18 @@ pub async fn select(local: &Local, policy: &Policy) -> Result<Vec<Vec<VolumeInfo
 }
 
 /// Counts the existing snapshots that a policy would delete if it had these settings: those of its volumes, and their
-/// copies on a tier. Copies in a peer are not counted.
+/// copies on a tier. Copies in a peer are not counted. It precedes every change by a user, and refuses settings that
+/// cannot work in this cluster.
 pub async fn count_expired(local: &Local, policy: &Policy) -> Result<u64> {
     policy.check().map_err(cairn_admin::Error::Invalid)?;
+    if policy.at.is_some() || policy.time_zone.is_some() {
+        // Release 0.2.0 refuses a record with a field that it does not know, and would then run no policy at all.
+        let levels = local.cluster.call(MdsRequest::Levels).await?;
+        if !matches!(levels, MdsReply::Levels { cluster, .. } if cluster >= Level::CONTINUITY) {
+            let why = "a time of day or a time zone needs cluster level 4; run `cairn upgrade --finalize`";
+            return Err(cairn_admin::Error::Refused(why.to_owned()));
+        }
+    }
     let store = Handle::attach(&local.client, &local.cluster).store();
     let mut policies = policy::list(&store).await?;
     policies.retain(|it| it.policy.name != policy.name);
@@ -145,6 +154,10 @@ impl Run<'_> {
         }
     }
 
+    pub fn time_zone(&self) -> Option<&str> {
+        self.policy.time_zone.as_deref()
+    }
+
     /// The policy's snapshots of a volume, oldest first.
     pub async fn snapshots(&self, volume: VolumeId) -> Result<Vec<SnapshotInfo>> {
         let mut all = self.local.cluster.snapshots(Some(volume)).await?;
@@ -153,10 +166,11 @@ impl Run<'_> {
     }
 
     async fn cut(&self, group: &[VolumeInfo], force: bool) -> Result<()> {
-        let (period, now, mut is_due) = (self.policy.period(), wall_ns(), force);
+        let (policy, now, mut is_due) = (self.policy, wall_ns(), force);
         for volume in group {
             // The name has the time of the clock that decides here.
-            let is_current = |name: &str| time_of(name).is_some_and(|time| period.of(time) == period.of(now));
+            let is_current =
+                |name: &str| time_of(name).is_some_and(|time| policy.period_of(time) == policy.period_of(now));
             is_due |= !self.snapshots(volume.volume).await?.last().is_some_and(|last| is_current(&last.label.name));
         }
         if is_due {
@@ -177,7 +191,8 @@ impl Run<'_> {
     }
 
     async fn expired(&self, volume: VolumeId) -> Result<Vec<SnapshotInfo>> {
-        let mut expired = self.policy.keep.expired(self.snapshots(volume).await?, |it| it.label.created_ns);
+        let mut expired =
+            self.policy.keep.expired(self.time_zone(), self.snapshots(volume).await?, |it| it.label.created_ns);
         // What another cluster took was kept by that cluster's retention, and may be the only long-term copy.
         expired.retain(|it| Some(it.label.id.cluster) == self.local.client.cluster());
         if !expired.is_empty() && self.policy.copy.is_some() {

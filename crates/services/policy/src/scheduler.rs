@@ -69,7 +69,7 @@ async fn run(handle: &Handle, name: String) -> String {
 
 fn is_due(PolicyInfo { policy, status, .. }: &PolicyInfo, now_ns: u64) -> bool {
     status.as_ref().is_none_or(|status| {
-        policy.period().of(status.run_ns) != policy.period().of(now_ns)
+        policy.period_of(status.run_ns) != policy.period_of(now_ns)
             || (status.error.is_some() && now_ns.abs_diff(status.run_ns) > RETRY_AFTER_NS)
     })
 }

@@ -289,6 +289,8 @@ fn snapshots_clones_jobs_and_streams_of_0_2_0_open() {
     let mut fixture = Fixture::unpack(&V0_2_0.file("layers.tar.xz"));
     fixture.start();
     fixture.check_static_content();
+    let timed = fixture.node.cairn(&["policy", "create", "night", "--keep", "daily=1", "--at", "02:30"]);
+    timed.must_fail("a policy that 0.2.0 could not read", 1, "needs cluster level 4");
     for stream in ["full.stream", "incremental.stream"] {
         fixture.node.done(&["snapshot", "receive", "received", "--file", stream]);
     }

@@ -6,6 +6,7 @@ mod commands;
 mod encoding;
 mod encryption;
 mod faults;
+mod schedules;
 mod streams;
 mod trash;
 

@@ -1,6 +1,8 @@
 // The buckets of all S3 users.
 
+import { Link } from "wouter";
 import { type Schemas, api, call, everything, useLive } from "../../api/client";
+import { useMay } from "../../api/session";
 import { cairn } from "../../lib/command";
 import { bytes, capitalize, plural } from "../../lib/format";
 import { Action, ActionDialog } from "../../ui/dialogs";
@@ -8,7 +10,7 @@ import { Badge } from "../../ui/display";
 import { Checkbox, Fields, SelectField, TextField, useField } from "../../ui/fields";
 import { Empty, Loaded, Page, Panel } from "../../ui/layout";
 import { type Columns, Table } from "../../ui/Table";
-import { POLLED, S3Tabs, TITLE, USAGE_COLUMNS, useQuota, useS3Users } from "./shared";
+import { POLLED, S3Tabs, TITLE, USAGE_COLUMNS, bucketUrl, useQuota, useS3Users } from "./shared";
 
 type Bucket = Schemas["S3Bucket"];
 
@@ -17,7 +19,8 @@ const COLUMNS: Columns<Bucket> = [
     title: "Name",
     cell: ({ name, grants }) => (
       <>
-        {name} {grants.some((grant) => grant.startsWith("(everyone)")) && <Badge tone="warn">Public ACL</Badge>}
+        <BucketName name={name} />{" "}
+        {grants.some((grant) => grant.startsWith("(everyone)")) && <Badge tone="warn">Public ACL</Badge>}
       </>
     ),
   },
@@ -43,6 +46,10 @@ const COLUMNS: Columns<Bucket> = [
     ),
   },
 ];
+
+function BucketName({ name }: { name: string }) {
+  return useMay("admin") ? <Link href={bucketUrl(name)}>{name}</Link> : name;
+}
 
 export function Buckets() {
   const buckets = useLive(["s3", "buckets"], [], () => everything((page) => api.GET("/s3/buckets", page)), POLLED);

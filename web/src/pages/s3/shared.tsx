@@ -16,6 +16,8 @@ export const POLLED = { refetchInterval: GAUGE_PERIOD_MS };
 
 type Quota = Schemas["S3Quota"];
 
+export const bucketUrl = (name: string) => `/s3/buckets/${name}`;
+
 export function S3Tabs() {
   return <Tabs label={TITLE} tabs={{ "/s3": "Status", "/s3/buckets": "Buckets", "/s3/users": "S3 users" }} />;
 }

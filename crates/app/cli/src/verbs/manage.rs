@@ -94,11 +94,11 @@ fn serve(context: &Context, args: &MgmtArgs) -> Result<()> {
     let listener = runtime.block_on(async { listen(addr) }).with_context(|| format!("listen on {addr}"))?;
     let url = format!("{}://{}", if tls.is_some() { "https" } else { "http" }, listener.local_addr()?);
     config.purpose = format!("mgmt {url}");
-    let handle = Handle::spawn(config)?;
+    let handle = Handle::spawn(config.clone())?;
     eprintln!("the management service of cluster {} listens on {url}", context.name()?);
     let stop = async { drop(super::nbd::stop_signal().await) };
     let proxies = args.trusted_proxy.iter().map(IpAddr::to_canonical).collect();
-    let served = runtime.block_on(cairn_mgmt::serve_behind(proxies, handle.clone(), listener, tls, stop));
+    let served = runtime.block_on(cairn_mgmt::serve_behind(proxies, handle.clone(), config, listener, tls, stop));
     let closed = handle.shutdown();
     runtime.shutdown_background();
     served?;

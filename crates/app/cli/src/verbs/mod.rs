@@ -41,6 +41,7 @@ pub mod nodes;
 pub mod nvme;
 pub mod placement;
 pub mod policy;
+mod policy_schedule;
 mod preflight;
 pub mod recover;
 pub mod removal;

@@ -3,15 +3,13 @@
 use super::clusters::{or_dash, print_json, print_notes};
 use super::diagnose::print_table;
 use super::manage::access::with_store;
+use super::policy_schedule::{PolicyScheduleArgs, schedule_text, selectors};
 use crate::context::Context;
-use crate::units::{format_seconds, format_time, period};
+use crate::units::format_time;
 use anyhow::{Result, bail};
-use cairn_command::lists;
 use cairn_policy::{Policy, PolicyCopy, PolicyInfo, Retention};
 use cairn_wire::mds::CsState;
 use clap::{Args, Subcommand};
-
-const EVERY_SECONDS_MAX: u64 = 366 * 86_400;
 
 /// Commands for snapshot policies. `cairn mgmt` runs them.
 #[derive(Subcommand, Debug)]
@@ -44,18 +42,8 @@ pub enum PolicyCommand {
 pub struct PolicyArgs {
     /// Name of the policy.
     name: String,
-    /// The snapshots to keep, such as `hourly=24,daily=7`. The counts are last, hourly, daily, weekly and monthly.
-    #[arg(long, value_name = "COUNTS")]
-    keep: Option<Retention>,
-    /// Time between snapshots, such as 15m. Default, or with 0: the shortest period of --keep.
-    #[arg(long, value_name = "TIME", value_parser = |text: &str| period(text, EVERY_SECONDS_MAX))]
-    every: Option<u64>,
-    /// Applies to volumes with this tag; may be repeated. An empty value removes all.
-    #[arg(long, value_name = "KEY[=VALUE]", value_parser = lists::tag)]
-    tag: Vec<String>,
-    /// Applies to volumes of this template; may be repeated. An empty value removes all.
-    #[arg(long, value_name = "NAME")]
-    template: Vec<String>,
+    #[command(flatten)]
+    schedule: PolicyScheduleArgs,
     /// Applies to volumes that no other policy selects.
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     default: Option<bool>,
@@ -78,12 +66,8 @@ pub struct PolicyArgs {
 
 impl PolicyArgs {
     fn apply(&self, old: Policy) -> cairn_admin::Result<Policy> {
-        let list = |given: &[String], old| match given {
-            [] => old,
-            _ => given.iter().filter(|it| !it.is_empty()).cloned().collect(),
-        };
-        let keep = self.keep.unwrap_or(old.keep);
-        let copy_keep = self.copy_keep.or(old.copy.as_ref().map(|copy| copy.keep)).unwrap_or(keep);
+        let old = self.schedule.apply(old);
+        let copy_keep = self.copy_keep.or(old.copy.as_ref().map(|copy| copy.keep)).unwrap_or(old.keep);
         let copy = match (self.copy_to_tier, self.copy_to.clone()) {
             (None, None) => old.copy.filter(|_| !self.no_copy).map(|copy| PolicyCopy { keep: copy_keep, ..copy }),
             (tier, peer) => Some(PolicyCopy { tier, peer, keep: copy_keep }),
@@ -91,22 +75,14 @@ impl PolicyArgs {
         if copy.is_none() && self.copy_keep.is_some() {
             return Err(cairn_admin::Error::Invalid("--copy-keep needs --copy-to or --copy-to-tier".to_owned()));
         }
-        Ok(Policy {
-            name: self.name.clone(),
-            every_seconds: self.every.or(old.every_seconds).filter(|every| *every > 0),
-            keep,
-            tags: list(&self.tag, old.tags),
-            templates: list(&self.template, old.templates),
-            default: self.default.unwrap_or(old.default),
-            copy,
-        })
+        Ok(Policy { name: self.name.clone(), default: self.default.unwrap_or(old.default), copy, ..old })
     }
 }
 
 /// Runs the command.
 pub fn run(context: &Context, command: &PolicyCommand) -> Result<()> {
     let one = match command {
-        PolicyCommand::Create(PolicyArgs { keep: None, .. }) => {
+        PolicyCommand::Create(args) if args.schedule.keep.is_none() => {
             return Err(crate::exit::usage("say what to keep, as in --keep hourly=24,daily=7"));
         }
         PolicyCommand::Create(args) => change(context, args, None)?,
@@ -194,15 +170,14 @@ fn run_now(context: &Context, name: &str) -> Result<()> {
 
 fn print(context: &Context, all: &[PolicyInfo]) -> Result<()> {
     let row = |PolicyInfo { policy, status, .. }: &PolicyInfo| {
-        let tags = policy.tags.iter().map(|tag| format!("tag {tag}"));
-        let templates = policy.templates.iter().map(|name| format!("template {name}"));
-        let chosen: Vec<String> = tags.chain(templates).chain(policy.default.then(|| "default".to_owned())).collect();
+        let mut chosen = selectors(policy);
+        chosen.extend(policy.default.then(|| "default".to_owned()));
         let copy = policy.copy.as_ref().map(|copy| {
             format!("{} ({})", copy.peer.clone().unwrap_or_else(|| format!("tier {}", or_dash(copy.tier))), copy.keep)
         });
         [
             policy.name.clone(),
-            format_seconds(policy.period_seconds()),
+            schedule_text(policy),
             policy.keep.to_string(),
             if chosen.is_empty() { "nothing".to_owned() } else { chosen.join(", ") },
             or_dash(copy),

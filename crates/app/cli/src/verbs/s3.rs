@@ -1,7 +1,9 @@
 //! `cairn s3`: the users, keys and buckets of the object store.
 
 mod keys;
+mod objects;
 mod serve;
+mod settings;
 
 use crate::context::Context;
 use crate::exit::usage;
@@ -52,6 +54,9 @@ pub enum S3Command {
     /// Manages buckets.
     #[command(subcommand)]
     Bucket(BucketCommand),
+    /// Lists, copies, deletes and shares objects, with the rights of the bucket's owner. A gateway must run.
+    #[command(subcommand)]
+    Object(objects::ObjectCommand),
 }
 
 /// Limits of a user or bucket.
@@ -170,6 +175,9 @@ pub enum BucketCommand {
         #[command(flatten)]
         quota: QuotaArgs,
     },
+    /// Its versioning, lifecycle rules and policy.
+    #[command(flatten)]
+    Settings(settings::SettingsCommand),
     /// Deletes a bucket with all its objects, versions and uploads, including locked ones.
     Delete {
         /// The name of the bucket.
@@ -223,6 +231,7 @@ pub fn run(context: &Context, command: &S3Command) -> Result<()> {
             with_catalog(context, async |it| it.revoke_key(access_key).await)
         }
         S3Command::Bucket(command) => bucket(context, command),
+        S3Command::Object(command) => objects::run(context, command),
     }
 }
 
@@ -277,6 +286,7 @@ fn bucket(context: &Context, command: &BucketCommand) -> Result<()> {
             let limit = async |it: &Catalog| it.configure_bucket(bucket, None, quota).await;
             with_catalog(context, limit)
         }
+        BucketCommand::Settings(command) => settings::run(context, command),
         BucketCommand::Delete { bucket, yes } => {
             let BucketInfo { usage: used, owner, .. } = info(bucket)?;
             let question = format!(

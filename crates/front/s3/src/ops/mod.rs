@@ -1,16 +1,16 @@
 //! The operations of S3. `s3s` answers `NotImplemented` for those that are not listed here.
 
-mod buckets;
+pub mod buckets;
 mod copy;
-mod delete;
+pub mod delete;
 mod listings;
-mod multipart;
+pub mod multipart;
 mod properties;
 mod protection;
-mod read;
-mod source;
+pub mod read;
+pub mod source;
 mod unset;
-mod write;
+pub mod write;
 
 pub use write::post_object;
 

@@ -90,6 +90,10 @@ pub async fn admit(call: &Call, bucket: &Bucket, more: Usage) -> Result {
     if more.bytes > SIZE_MAX {
         return Err(fail!(EntityTooLarge, "one request stores at most 5 GiB; use a multipart upload"));
     }
+    admit_to_quota(call, bucket, more).await
+}
+
+pub async fn admit_to_quota(call: &Call, bucket: &Bucket, more: Usage) -> Result {
     if !call.objects.catalog().admits(bucket, more).await? {
         let message = "the quota of the bucket or of its owner is used up";
         return Err(Failure::custom(StatusCode::FORBIDDEN, "QuotaExceeded", message));

@@ -41,7 +41,7 @@ pub struct Payload {
     pub size: Option<u64>,
     /// Complete once the body has been read.
     pub trailers: Trailers,
-    body: Incoming,
+    body: s3s::Body,
     encoding: Encoding,
     /// Received, and not decoded yet.
     input: Bytes,
@@ -50,8 +50,14 @@ pub struct Payload {
 }
 
 impl Payload {
-    fn with(body: Incoming, size: Option<u64>, encoding: Encoding) -> Self {
+    fn with(body: impl Into<s3s::Body>, size: Option<u64>, encoding: Encoding) -> Self {
+        let body = body.into();
         Self { size, trailers: Vec::new(), body, encoding, input: Bytes::new(), decoded: 0, patience: PATIENCE_MAX }
+    }
+
+    /// Plain bytes that did not come over a connection of the gateway.
+    pub fn plain(body: s3s::Body, size: Option<u64>) -> Self {
+        Self::with(body, size, Encoding::Plain)
     }
 
     pub fn new(body: Incoming, headers: &HeaderMap, chain: Option<Chain>) -> Result<Self> {

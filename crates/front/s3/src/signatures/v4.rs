@@ -13,11 +13,11 @@ use ring::hmac;
 use sha2::{Digest, Sha256};
 
 pub const ALGORITHM: &str = "AWS4-HMAC-SHA256";
-const IN_QUERY: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
+pub const IN_QUERY: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
 pub const IN_PATH: &AsciiSet = &IN_QUERY.remove(b'/');
 const EMPTY_SHA256: &str = "e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";
 /// The longest life of a presigned URL, in seconds.
-const EXPIRES_MAX: i64 = 7 * 86_400;
+pub const EXPIRES_MAX: i64 = 7 * 86_400;
 
 /// The key for a scope: `DATE/REGION/SERVICE/aws4_request`.
 pub fn signing_key(secret: &str, scope: &str) -> hmac::Key {

@@ -280,7 +280,10 @@ pub(super) fn explain(code: &str, live: Option<(&str, &[ClusterEvent])>) -> Opti
     let summary = match logged.last() {
         Some(last) => {
             let (times, at) = (count(logged.len() as u64, "time"), utc(last.wall_ns / SECOND_NS));
-            format!("Event {code} is in the recent log {times}, last at {at}: {}", last.text)
+            format!(
+                "Event {code} is in the recent log {times}, last at {at}: {}",
+                cairn_objects::audit::without_keys(&last.text)
+            )
         }
         None => format!("Event {code} is not in the recent log."),
     };

@@ -49,14 +49,14 @@ pub(crate) async fn expire(
     attempt: &Attempt,
     repository: &Repository,
     series: &Series,
-    (policy, keep): (Option<&String>, Retention),
+    (policy, keep, time_zone): (Option<&String>, Retention, Option<&str>),
 ) -> Result<()> {
     let Attempt { local, store, job: ours, .. } = attempt;
     let all = repository.read(repository.ids(Some(series)).await?).await?.into_iter().filter_map(|(_, it)| it.ok());
     let mut own = Vec::from_iter(all.filter(|it| it.policy.as_ref() == policy));
     own.sort_by_key(Manifest::point_ns);
     let in_use = backups_in_use(store, &ours.target).await?;
-    let expired = keep.expired(own, Manifest::point_ns).into_iter().map(|it| it.id);
+    let expired = keep.expired(time_zone, own, Manifest::point_ns).into_iter().map(|it| it.id);
     let expired = Vec::from_iter(expired.filter(|id| !in_use.contains_key(id)).take(EXPIRED_MAX));
     if !expired.is_empty() {
         backup_jobs::submit(store, vec![job(local, &ours.target, &ours.volume, expired)]).await?;

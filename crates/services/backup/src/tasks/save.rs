@@ -295,7 +295,8 @@ impl Saving<'_> {
         let Some(name) = &self.task.policy else { return Ok(()) };
         match policies::get(store, name).await {
             Ok(info) if info.policy.target == job.target => {
-                prune::expire(self.attempt, &self.repository, &self.series, (Some(name), info.policy.keep)).await
+                let retention = (Some(name), info.policy.keep, info.policy.time_zone.as_deref());
+                prune::expire(self.attempt, &self.repository, &self.series, retention).await
             }
             Err(error) if !error.is_not_found() => Err(error.into()),
             _ => Ok(()),

@@ -128,9 +128,8 @@ impl<'a> Round<'a> {
             expired.pop();
             expired.retain(|it| !kept.contains(&it.created_ns));
             if let Some(policy) = &out.policy {
-                expired.extend(
-                    policy.keep.expired(of(&|name| cairn_policy::owns(&policy.name, name)), |it| it.created_ns),
-                );
+                let copies = of(&|name| cairn_policy::owns(&policy.name, name));
+                expired.extend(policy.keep.expired(policy.time_zone.as_deref(), copies, |it| it.created_ns));
             }
             sender.prune(&mut self.link, expired.into_iter().map(|it| it.name).collect()).await?;
             let mut ours = site.snapshots(out.id()).await?;

@@ -40,6 +40,8 @@ pub(crate) struct SentPolicy {
     pub name: String,
     pub period_seconds: u64,
     pub keep: Retention,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub time_zone: Option<String>,
 }
 
 /// A volume that is sent to a peer while it is the primary.
@@ -137,8 +139,8 @@ impl Outgoing {
 
     pub(crate) fn set_policy(&mut self, policy: Option<&cairn_policy::Policy>) {
         self.policy = policy.and_then(|policy| {
-            let keep = policy.copy.as_ref()?.keep;
-            Some(SentPolicy { name: policy.name.clone(), period_seconds: policy.period_seconds(), keep })
+            let (keep, time_zone) = (policy.copy.as_ref()?.keep, policy.time_zone.clone());
+            Some(SentPolicy { name: policy.name.clone(), period_seconds: policy.period_seconds(), keep, time_zone })
         });
     }
 }

@@ -28,7 +28,7 @@ pub fn bearer_token(headers: &HeaderMap) -> Option<&str> {
 }
 
 /// True when the client itself uses HTTPS.
-pub(super) fn is_https(headers: &HeaderMap, is_tls: bool) -> bool {
+pub(crate) fn is_https(headers: &HeaderMap, is_tls: bool) -> bool {
     let of_origin = text(headers, "origin").and_then(|origin| Some(origin.split_once("://")?.0));
     of_origin.or(outermost(headers, "x-forwarded-proto")).map_or(is_tls, |it| it.eq_ignore_ascii_case("https"))
 }

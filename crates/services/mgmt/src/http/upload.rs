@@ -4,7 +4,6 @@ use super::problem::Problem;
 use crate::App;
 use axum::body::{Body, BodyDataStream, Bytes};
 use axum::extract::FromRequestParts;
-use axum::http::Method;
 use axum::http::request::Parts;
 use futures::future::BoxFuture;
 use futures::{AsyncRead, FutureExt, StreamExt, TryStreamExt};
@@ -13,8 +12,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Mutex;
 
-/// The one route that takes such a body.
-const ROUTE: &str = "/volume-imports";
+/// The routes that take such a body.
+const ROUTES: [(&str, &str); 2] = [("POST", "/volume-imports"), ("PUT", "/s3/buckets/{name}/object")];
 /// How long a client may send nothing.
 const SILENCE_TIME_MAX: Duration = Duration::from_secs(60);
 /// How long the rest of a refused body is discarded, so that the client gets to read the response.
@@ -31,9 +30,9 @@ struct State {
 pub struct Upload(Arc<Mutex<State>>);
 
 impl Upload {
-    /// Moves the body of a request for that route into its extensions.
+    /// Moves the body of a request for such a route into its extensions.
     pub fn divert(route: &str, parts: &mut Parts, body: &mut Body) -> Option<Self> {
-        (route == ROUTE && parts.method == Method::POST).then(|| {
+        ROUTES.contains(&(parts.method.as_str(), route)).then(|| {
             let state = State { body: std::mem::take(body).into_data_stream(), end: std::future::pending().boxed() };
             let upload = Self(Arc::new(Mutex::new(state)));
             parts.extensions.insert(upload.clone());

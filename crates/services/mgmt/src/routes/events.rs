@@ -2,6 +2,7 @@
 
 use crate::http::page::{Order, cursor};
 use crate::prelude::*;
+use cairn_admin::access::Role;
 use cairn_admin::events::{self, Event};
 use cairn_wire::mds::{ClusterEvent, Severity};
 
@@ -49,14 +50,19 @@ impl EventQuery {
 #[utoipa::path(get, path = "/events", tag = "events", params(PageQuery, EventQuery),
     responses((status = 200, body = Page<Event>)))]
 async fn list_events(
-    _: Viewer,
+    Viewer(caller): Viewer,
     app: App,
     Query(page): Query<PageQuery>,
     Query(query): Query<EventQuery>,
 ) -> ApiResult<Json<Page<Event>>> {
     let (from, limit, newest_first) = (page.after()?, page.limit()?, query.order != Some(Order::Asc));
-    let (items, next) = app
+    let (mut items, next) = app
         .run(async move |local| events::search(&local.client, from, newest_first, limit, |it| query.matches(it)).await)
         .await?;
+    if caller.role < Role::Admin {
+        for event in items.iter_mut().filter(|event| event.user.is_some()) {
+            event.text = cairn_objects::audit::without_keys(&event.text);
+        }
+    }
     Ok(Json(Page { items, next_cursor: next.map(|number| cursor(&number)), total: None }))
 }

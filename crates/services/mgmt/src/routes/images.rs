@@ -246,7 +246,7 @@ async fn export_volume(
 }
 
 /// `Content-Disposition` for a file of any name (RFC 6266).
-fn attachment(name: &str) -> HeaderValue {
+pub(super) fn attachment(name: &str) -> HeaderValue {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
     let plain: String = name.bytes().map(|byte| if is_plain(byte) { char::from(byte) } else { '_' }).collect();
     let encode = |byte| if is_plain(byte) { char::from(byte).to_string() } else { format!("%{byte:02X}") };

@@ -23,6 +23,8 @@ mod peers;
 pub(crate) mod policies;
 pub(crate) mod replication;
 mod s3;
+pub(crate) mod s3_objects;
+mod s3_settings;
 mod servers;
 mod services;
 mod session;
@@ -80,6 +82,8 @@ fn api() -> OpenApiRouter<App> {
         nvme::routes(),
         nfs::routes(),
         s3::routes(),
+        s3_objects::routes(),
+        s3_settings::routes(),
     ];
     OpenApiRouter::new().nest(BASE, areas.into_iter().fold(OpenApiRouter::new(), OpenApiRouter::merge))
 }

@@ -3,18 +3,15 @@
 use super::TargetName;
 use crate::context::Context;
 use crate::exit::usage;
-use crate::units::{format_seconds, format_time, period};
+use crate::units::format_time;
 use crate::verbs::clusters::{or_dash, print_json};
 use crate::verbs::diagnose::print_table;
 use crate::verbs::job;
 use crate::verbs::manage::access::with_store;
+use crate::verbs::policy_schedule::{PolicyScheduleArgs, schedule_text, selectors};
 use anyhow::Result;
 use cairn_backup::policies::{self, BackupPolicy, BackupPolicyInfo};
-use cairn_command::lists;
-use cairn_policy::Retention;
 use clap::{Args, Subcommand};
-
-const EVERY_SECONDS_MAX: u64 = 366 * 86_400;
 
 /// Commands for backup policies.
 #[derive(Subcommand, Debug)]
@@ -47,18 +44,8 @@ pub struct BackupPolicyArgs {
     name: String,
     #[command(flatten)]
     target: TargetName,
-    /// The backups to keep, such as `daily=7,monthly=12`. The counts are last, hourly, daily, weekly and monthly.
-    #[arg(long, value_name = "COUNTS")]
-    keep: Option<Retention>,
-    /// Time between backups, such as 6h. Default, or with 0: the shortest period of --keep.
-    #[arg(long, value_name = "TIME", value_parser = |text: &str| period(text, EVERY_SECONDS_MAX))]
-    every: Option<u64>,
-    /// Applies to volumes with this tag; may be repeated. An empty value removes all.
-    #[arg(long, value_name = "KEY[=VALUE]", value_parser = lists::tag)]
-    tag: Vec<String>,
-    /// Applies to volumes of this template; may be repeated. An empty value removes all.
-    #[arg(long, value_name = "NAME")]
-    template: Vec<String>,
+    #[command(flatten)]
+    schedule: PolicyScheduleArgs,
     /// Applies to all volumes.
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     all: Option<bool>,
@@ -66,25 +53,15 @@ pub struct BackupPolicyArgs {
 
 impl BackupPolicyArgs {
     fn apply(&self, old: BackupPolicy) -> BackupPolicy {
-        let list = |given: &[String], old| match given {
-            [] => old,
-            _ => given.iter().filter(|it| !it.is_empty()).cloned().collect(),
-        };
-        BackupPolicy {
-            name: self.name.clone(),
-            target: self.target.target.clone().unwrap_or(old.target),
-            every_seconds: self.every.or(old.every_seconds).filter(|every| *every > 0),
-            keep: self.keep.unwrap_or(old.keep),
-            tags: list(&self.tag, old.tags),
-            templates: list(&self.template, old.templates),
-            all: self.all.unwrap_or(old.all),
-        }
+        let schedule = self.schedule.apply(old.schedule());
+        let new = BackupPolicy::from_schedule(schedule, self.target.target.clone().unwrap_or(old.target));
+        BackupPolicy { name: self.name.clone(), all: self.all.unwrap_or(new.all), ..new }
     }
 }
 
 pub(super) fn run(context: &Context, command: &PolicyCommand) -> Result<()> {
     let one = match command {
-        PolicyCommand::Create(BackupPolicyArgs { keep: None, .. }) => {
+        PolicyCommand::Create(args) if args.schedule.keep.is_none() => {
             return Err(usage("say what to keep, as in --keep daily=7,monthly=12"));
         }
         PolicyCommand::Create(args) => {
@@ -117,15 +94,14 @@ pub(super) fn run(context: &Context, command: &PolicyCommand) -> Result<()> {
 }
 
 fn print(all: &[BackupPolicyInfo]) -> Result<()> {
-    let row = |BackupPolicyInfo { policy, status }: &BackupPolicyInfo| {
-        let tags = policy.tags.iter().map(|tag| format!("tag {tag}"));
-        let templates = policy.templates.iter().map(|name| format!("template {name}"));
+    let row = |BackupPolicyInfo { policy, status, .. }: &BackupPolicyInfo| {
+        let schedule = policy.schedule();
         [
             policy.name.clone(),
             policy.target.clone(),
-            format_seconds(policy.period_seconds()),
+            schedule_text(&schedule),
             policy.keep.to_string(),
-            if policy.all { "all volumes".to_owned() } else { Vec::from_iter(tags.chain(templates)).join(", ") },
+            if policy.all { "all volumes".to_owned() } else { selectors(&schedule).join(", ") },
             or_dash(status.run_ns.map(|_| status.volumes)),
             or_dash(status.run_ns.map(format_time)),
         ]

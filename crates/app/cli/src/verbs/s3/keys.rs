@@ -44,7 +44,7 @@ pub struct NewKeyArgs {
     expires_in: Option<u64>,
 }
 
-fn read(path: &Path) -> Result<String> {
+pub fn read(path: &Path) -> Result<String> {
     let text = if path == Path::new("-") {
         std::io::read_to_string(std::io::stdin().take(FILE_SIZE_MAX))
     } else {

@@ -1,0 +1,215 @@
+//! `cairn s3 object …`: the content of a bucket, with the rights of its owner.
+
+use super::{show, size_text, time_text};
+use crate::context::{Context, block_on_config};
+use crate::exit::usage;
+use crate::verbs::clusters::or_dash;
+use crate::verbs::diagnose::print_table;
+use anyhow::{Context as _, Result, bail};
+use blocking::Unblock;
+use cairn_objects::Node;
+use cairn_s3::direct::{BucketAccess, DirectError, ListQuery, ListedObject, NewLink, NewObject, ObjectName};
+use cairn_service::Local;
+use cairn_types::text::escape;
+use cairn_wire::mds::{MdsError, SessionKind};
+use clap::{Args, Subcommand};
+use futures::{AsyncRead, AsyncWriteExt, TryStreamExt};
+use std::fs::File;
+use std::path::{Path, PathBuf};
+use std::pin::Pin;
+
+const PAGE_SIZE: usize = 1000;
+
+/// Names an object.
+#[derive(Args, Debug)]
+pub struct ObjectArgs {
+    /// The name of the bucket.
+    bucket: String,
+    /// The key of the object.
+    key: String,
+    /// The id of a version, as `list --versions` shows it.
+    #[arg(long, value_name = "ID")]
+    version_id: Option<String>,
+}
+
+/// Commands for objects.
+#[derive(Subcommand, Debug)]
+pub enum ObjectCommand {
+    /// Lists objects and folders.
+    List {
+        /// The name of the bucket.
+        bucket: String,
+        /// Only keys that start with this, such as photos/.
+        #[arg(long)]
+        prefix: Option<String>,
+        /// Lists all keys, and forms no folders.
+        #[arg(long)]
+        recursive: bool,
+        /// Lists all versions and delete markers.
+        #[arg(long)]
+        versions: bool,
+        /// Most entries.
+        #[arg(long, value_name = "COUNT", default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
+        limit: u32,
+    },
+    /// Stores a file as an object.
+    Upload {
+        /// The name of the bucket.
+        bucket: String,
+        /// The key of the object.
+        key: String,
+        /// The file, or - for up to 5 GiB from the standard input.
+        file: PathBuf,
+        /// The media type with which the gateways send it.
+        #[arg(long, value_name = "TYPE")]
+        content_type: Option<String>,
+        /// Replaces an object that has this key.
+        #[arg(long)]
+        overwrite: bool,
+    },
+    /// Writes an object to a new file.
+    Download {
+        /// The object.
+        #[command(flatten)]
+        object: ObjectArgs,
+        /// The file, or - for the standard output.
+        file: PathBuf,
+    },
+    /// Prints a URL with which anyone can download an object until it expires.
+    Share {
+        /// The object.
+        #[command(flatten)]
+        object: ObjectArgs,
+        /// How long the URL works, at most 7d.
+        #[arg(long, value_name = "DURATION", default_value = "1d", value_parser = crate::units::lifetime)]
+        expires_in: u64,
+        /// The URL at which recipients reach the gateways. Default: the address of one of them.
+        #[arg(long, value_name = "URL")]
+        endpoint: Option<String>,
+    },
+    /// Deletes an object, or one version for good. A bucket that keeps versions otherwise gets a delete marker.
+    Delete {
+        /// The object.
+        #[command(flatten)]
+        object: ObjectArgs,
+        /// Does not ask for confirmation.
+        #[arg(long, short)]
+        yes: bool,
+    },
+}
+
+impl ObjectArgs {
+    fn name(&self) -> ObjectName {
+        ObjectName { key: self.key.clone(), version: self.version_id.clone() }
+    }
+}
+
+/// Runs `work` as a guest of the store. Its links are authenticated by the cluster key, so they count as secure.
+pub fn with_bucket<T>(context: &Context, bucket: &str, work: impl AsyncFnOnce(BucketAccess) -> Result<T>) -> Result<T> {
+    let (config, source) = (context.client_config(SessionKind::Client, "command line")?, context.own_ip()?);
+    let outcome = block_on_config(config.clone(), async |client| {
+        let objects = Node::guest(&Local { cluster: cairn_export::attach(&client), client }, &config).await?;
+        work(BucketAccess::new(objects, bucket.to_owned(), source, true)).await
+    });
+    outcome.map_err(|error| match error.downcast_ref() {
+        Some(DirectError::Invalid(why)) => MdsError::Invalid(why.clone()).into(),
+        _ => error,
+    })
+}
+
+pub fn run(context: &Context, command: &ObjectCommand) -> Result<()> {
+    match command {
+        ObjectCommand::List { bucket, prefix, recursive, versions, limit } => {
+            let (prefix, limit) = (prefix.clone().unwrap_or_default(), *limit as usize);
+            let query = ListQuery { prefix, is_recursive: *recursive, with_versions: *versions, after: None, limit };
+            show(context, with_bucket(context, bucket, async |it| list(&it, query).await)?, print_objects)
+        }
+        ObjectCommand::Upload { bucket, key, file, content_type, overwrite } => {
+            let (input, size) = open(file).with_context(|| format!("read {}", file.display()))?;
+            let new = NewObject { key: key.clone(), size, content_type: content_type.clone(), overwrite: *overwrite };
+            let stored = with_bucket(context, bucket, async |it| match it.upload(new, input).await {
+                Err(error @ DirectError::Exists) => bail!("{error}; replace it with --overwrite"),
+                stored => Ok(stored?),
+            });
+            show(context, stored?, |it| println!("uploaded {}", escape(&it.key)))
+        }
+        ObjectCommand::Download { object, file } => download(context, object, file),
+        ObjectCommand::Share { object, expires_in, endpoint } => {
+            let new = NewLink { expires_in_seconds: *expires_in, endpoint: endpoint.clone() };
+            let link = with_bucket(context, &object.bucket, async |it| Ok(it.share(object.name(), new).await?))?;
+            show(context, link, |link| {
+                println!("{}", link.url);
+                eprintln!(
+                    "note: it works until {}, or until key {} is revoked",
+                    time_text(link.expires),
+                    link.access_key
+                );
+            })
+        }
+        ObjectCommand::Delete { object, yes } => {
+            let version = object.version_id.as_ref().map(|id| format!("version {id} of ")).unwrap_or_default();
+            let question = format!("Delete {version}{} in bucket {}?", object.key, object.bucket);
+            match if *yes { Some(true) } else { crate::confirm::ask(&question)? } {
+                Some(true) => with_bucket(context, &object.bucket, async |it| Ok(it.delete(object.name()).await?)),
+                Some(false) => bail!("nothing was deleted"),
+                None => Err(usage("this deletes an object; confirm with --yes")),
+            }
+        }
+    }
+}
+
+async fn list(bucket: &BucketAccess, query: ListQuery) -> Result<Vec<ListedObject>> {
+    let (mut all, mut after) = (Vec::new(), None);
+    while all.len() < query.limit {
+        let limit = PAGE_SIZE.min(query.limit - all.len());
+        let (page, next) = bucket.list(ListQuery { after, limit, ..query.clone() }).await?;
+        all.extend(page);
+        after = next;
+        if after.is_none() {
+            return Ok(all);
+        }
+    }
+    eprintln!("note: more entries follow; give --prefix, or raise --limit");
+    Ok(all)
+}
+
+/// The bytes of a file, and their number if it is a regular one.
+fn open(path: &Path) -> std::io::Result<(Pin<Box<dyn AsyncRead + Send>>, Option<u64>)> {
+    if path == Path::new("-") {
+        return Ok((Box::pin(Unblock::new(std::io::stdin())), None));
+    }
+    let file = File::open(path)?;
+    let metadata = file.metadata()?;
+    if metadata.is_dir() {
+        return Err(std::io::ErrorKind::IsADirectory.into());
+    }
+    // The files in /proc have content, and the size zero.
+    Ok((Box::pin(Unblock::new(file)), Some(metadata.len()).filter(|size| metadata.is_file() && *size > 0)))
+}
+
+fn download(context: &Context, object: &ObjectArgs, path: &Path) -> Result<()> {
+    let copy = |output: Box<dyn std::io::Write + Send>| {
+        with_bucket(context, &object.bucket, async |it| {
+            let (mut body, mut output) =
+                (it.download(object.name(), &Default::default()).await?.body, Unblock::new(output));
+            while let Some(bytes) = body.try_next().await.context("read the object")? {
+                output.write_all(&bytes).await.context("write the file")?;
+            }
+            output.flush().await.context("write the file")
+        })
+    };
+    if path == Path::new("-") {
+        return copy(Box::new(std::io::stdout()));
+    }
+    let file = File::create_new(path).with_context(|| format!("create {}", path.display()))?;
+    let outcome = copy(Box::new(file.try_clone()?)).and_then(|()| file.sync_all().context("write the file"));
+    outcome.inspect_err(|_| drop(std::fs::remove_file(path)))
+}
+
+fn print_objects(all: Vec<ListedObject>) {
+    let row = |it: &ListedObject| {
+        let size = it.size.map_or_else(|| it.kind.replace('_', " "), size_text);
+        [it.key.clone(), size, or_dash(it.modified.map(time_text)), or_dash(it.version.as_ref())]
+    };
+    print_table(["KEY", "SIZE", "MODIFIED", "VERSION"], all.iter().map(row));
+}

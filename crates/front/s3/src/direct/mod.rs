@@ -1,0 +1,115 @@
+//! The operations of the gateway for callers that hold the cluster key: the management service and the command line.
+//!
+//! They run in the caller's process, on a guest of the store, with the rights of the bucket's owner. So they need no S3
+//! key and no route to a gateway's HTTP port, and the bucket's policy, quotas and object lock apply.
+
+mod link;
+mod objects;
+mod rules;
+mod settings;
+mod upload;
+
+pub use link::{Link, NewLink};
+pub use objects::{Download, ListQuery, ListedObject, ObjectName, Position};
+pub use rules::{Rule, RuleTag};
+pub use settings::Settings;
+pub use upload::{NewObject, StoredObject};
+
+use crate::call::{Call, Peer};
+use crate::error::Failure;
+use crate::signatures::Sender;
+use cairn_objects::{Error, Objects};
+use hyper::{Request, StatusCode};
+use s3s::S3ErrorCode;
+use std::net::IpAddr;
+
+/// Why an operation failed. No message names a key, because messages go into the audit log.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the names say it")]
+pub enum DirectError {
+    #[error("no S3 gateway is running; start one with `cairn s3 serve` or `cairn service add s3`")]
+    NoGateway,
+    #[error("an object with this key exists already")]
+    Exists,
+    #[error("{0}")]
+    NotFound(String),
+    #[error("{0}")]
+    Invalid(String),
+    /// By the bucket's policy, a quota, object lock or another setting.
+    #[error("{0}")]
+    Refused(String),
+    #[error("{0}")]
+    NoSpace(String),
+    #[error("the range lies outside the object")]
+    Range,
+    /// A change may have taken effect.
+    #[error("{0}")]
+    Unavailable(String),
+}
+
+type Result<T = ()> = std::result::Result<T, DirectError>;
+
+impl From<Failure> for DirectError {
+    fn from(failure: Failure) -> Self {
+        let (error, message) = (&failure.0, failure.0.message().unwrap_or_default().to_owned());
+        match error.status_code().unwrap_or(StatusCode::BAD_REQUEST) {
+            _ if error.message() == Failure::denied().0.message() => {
+                Self::Refused("the policy of the bucket denies this to its owner".to_owned())
+            }
+            _ if *error.code() == S3ErrorCode::InvalidRange => Self::Range,
+            StatusCode::PRECONDITION_FAILED => Self::Exists,
+            StatusCode::NOT_FOUND | StatusCode::METHOD_NOT_ALLOWED => Self::NotFound(message),
+            StatusCode::FORBIDDEN | StatusCode::CONFLICT | StatusCode::NOT_IMPLEMENTED => Self::Refused(message),
+            StatusCode::INSUFFICIENT_STORAGE => Self::NoSpace(message),
+            status if status.is_server_error() => Self::Unavailable(message),
+            _ => Self::Invalid(message),
+        }
+    }
+}
+
+impl From<Error> for DirectError {
+    fn from(error: Error) -> Self {
+        Failure::from(error).into()
+    }
+}
+
+impl From<cairn_service::Error> for DirectError {
+    fn from(error: cairn_service::Error) -> Self {
+        Self::Unavailable(error.to_string())
+    }
+}
+
+/// One bucket, as its owner sees it. Every method fails with [`DirectError`].
+pub struct BucketAccess {
+    objects: Objects,
+    bucket: String,
+    peer: Peer,
+}
+
+impl BucketAccess {
+    /// `source` and `is_secure` describe the user's connection, for the conditions of the bucket's policy.
+    pub fn new(objects: Objects, bucket: String, source: IpAddr, is_secure: bool) -> Self {
+        Self { objects, bucket, peer: Peer { ip: source, is_secure } }
+    }
+
+    /// A request of the owner, without headers. It sees every change of the bucket that preceded it.
+    async fn call(&self) -> Result<Call> {
+        let view = self.objects.catalog().refresh().await?;
+        let bucket = view.bucket(&self.bucket).await?.ok_or(Error::NoSuchBucket)?;
+        let sender = Sender { user: view.user(&bucket.owner).await?, limits: None };
+        Ok(Call::new(&self.objects, Request::new(()).into_parts().0, self.peer, sender, None)?)
+    }
+
+    /// The same for an operation on objects, which the gateways hold.
+    async fn served_call(&self) -> Result<Call> {
+        let call = self.call().await?;
+        if self.objects.find_gateway().await? { Ok(call) } else { Err(DirectError::NoGateway) }
+    }
+}
+
+fn check_key(key: &str) -> Result {
+    if key.is_empty() || !s3s::path::check_key(key) {
+        return Err(DirectError::Invalid("a key has 1 to 1024 bytes".to_owned()));
+    }
+    Ok(())
+}

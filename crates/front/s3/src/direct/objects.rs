@@ -1,0 +1,142 @@
+//! Listing, reading and deleting objects.
+
+use super::{BucketAccess, DirectError, Result, check_key};
+use crate::call::set;
+use crate::ops::{self, delete, read};
+use bytes::Bytes;
+use cairn_objects::model::Permission;
+use cairn_objects::{After, Entry, Kind, Listing};
+use futures::stream::BoxStream;
+use futures::{StreamExt, TryStreamExt};
+use hyper::HeaderMap;
+use s3s::dto::{DeleteObjectInput, GetObjectInput, HeadObjectInput};
+use serde::Serialize;
+use utoipa::ToSchema;
+
+/// The key and the sequence number after which a listing continues.
+pub type Position = (String, Option<u64>);
+
+/// Names an object, or one of its versions.
+#[derive(Clone, Debug)]
+pub struct ObjectName {
+    /// Its key.
+    pub key: String,
+    /// The id of a version. None means the latest.
+    pub version: Option<String>,
+}
+
+/// Selects a page of a listing.
+#[derive(Clone, Debug)]
+pub struct ListQuery {
+    /// Only keys that start with this.
+    pub prefix: String,
+    /// Lists all keys, and forms no folders at `/`.
+    pub is_recursive: bool,
+    /// Lists all versions and delete markers.
+    pub with_versions: bool,
+    /// Where the page starts.
+    pub after: Option<Position>,
+    /// Most entries.
+    pub limit: usize,
+}
+
+/// An object, a version or a folder.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+#[schema(as = S3Object)]
+pub struct ListedObject {
+    /// The whole key. That of a folder is the prefix of the keys in it.
+    pub key: String,
+    /// `folder`, `object` or `delete_marker`.
+    pub kind: &'static str,
+    /// The size of an object in bytes.
+    pub size: Option<u64>,
+    /// When it was written, in Unix seconds.
+    pub modified: Option<u64>,
+    /// The ETag of an object.
+    pub etag: Option<String>,
+    /// In a listing of versions, its id.
+    pub version: Option<String>,
+    /// No newer version has this key.
+    pub latest: bool,
+}
+
+/// The content of an object.
+pub struct Download {
+    /// The number of bytes that follow.
+    pub size: u64,
+    /// The headers with which a gateway would send it.
+    pub headers: HeaderMap,
+    /// The bytes.
+    pub body: BoxStream<'static, std::io::Result<Bytes>>,
+}
+
+fn describe(Entry { key, object, is_latest }: Entry, with_versions: bool) -> ListedObject {
+    let content = object.as_ref().filter(|it| !it.is_delete_marker);
+    ListedObject {
+        key,
+        kind: object.as_ref().map_or("folder", |it| if it.is_delete_marker { "delete_marker" } else { "object" }),
+        size: content.map(|it| it.size),
+        modified: object.as_ref().map(|it| it.modified_ms / 1000),
+        etag: content.map(|it| it.etag.clone()),
+        version: object.as_ref().filter(|_| with_versions).map(ops::version_id),
+        latest: is_latest || object.is_none(),
+    }
+}
+
+impl BucketAccess {
+    /// A page of entries in the order of their keys, newest version first, and the position of the next page.
+    pub async fn list(&self, query: ListQuery) -> Result<(Vec<ListedObject>, Option<Position>)> {
+        let ListQuery { prefix, is_recursive, with_versions, after, limit } = query;
+        if !s3s::path::check_key(&prefix) {
+            return Err(DirectError::Invalid("a prefix has at most 1024 bytes".to_owned()));
+        }
+        let (mut call, delimiter) = (self.served_call().await?, if is_recursive { "" } else { "/" });
+        // The conditions of a policy read these.
+        let pairs = [("prefix", prefix.as_str()), ("delimiter", delimiter)];
+        let parameters = form_urlencoded::Serializer::new(String::new()).extend_pairs(pairs).finish();
+        call.uri = format!("/?{parameters}").parse().expect("the query is encoded");
+        let (kind, action) =
+            if with_versions { (Kind::Versions, "ListBucketVersions") } else { (Kind::Latest, "ListBucket") };
+        let bucket = call.bucket(&self.bucket, action, Some(Permission::Read)).await?;
+        let after = after.map(|(key, sequence)| After { key, sequence });
+        let listing = Listing { kind, prefix, delimiter: delimiter.to_owned(), after, limit };
+        let page = self.objects.list(&bucket, &listing).await?;
+        let position =
+            |last: &Entry| (last.key.clone(), last.object.as_ref().filter(|_| with_versions).map(|it| it.sequence));
+        let next = page.entries.last().filter(|_| page.is_truncated).map(position);
+        Ok((page.entries.into_iter().map(|entry| describe(entry, with_versions)).collect(), next))
+    }
+
+    /// Checks that an object can be read.
+    pub async fn check_readable(&self, ObjectName { key, version }: ObjectName) -> Result {
+        check_key(&key)?;
+        let input = HeadObjectInput { bucket: self.bucket.clone(), key, version_id: version, ..Default::default() };
+        read::head_object(&mut self.served_call().await?, input).await?;
+        Ok(())
+    }
+
+    /// Reads an object, or the part that `Range` and `If-Range` in `headers` select.
+    pub async fn download(&self, ObjectName { key, version }: ObjectName, headers: &HeaderMap) -> Result<Download> {
+        check_key(&key)?;
+        let mut call = self.served_call().await?;
+        for name in ["range", "if-range"] {
+            headers.get(name).into_iter().for_each(|value| set(&mut call.headers, name, value));
+        }
+        let input = GetObjectInput { bucket: self.bucket.clone(), key, version_id: version, ..Default::default() };
+        let output = read::get_object(&mut call, input).await?;
+        let (size, body) = output.content_length.zip(output.body).expect("an object has a body and a size");
+        Ok(Download {
+            size: size.cast_unsigned(),
+            headers: call.reply,
+            body: body.map_err(std::io::Error::other).boxed(),
+        })
+    }
+
+    /// Deletes a version for good. Without one, a bucket that keeps versions gets a delete marker.
+    pub async fn delete(&self, ObjectName { key, version }: ObjectName) -> Result {
+        check_key(&key)?;
+        let input = DeleteObjectInput { bucket: self.bucket.clone(), key, version_id: version, ..Default::default() };
+        delete::delete_object(&mut self.served_call().await?, input).await?;
+        Ok(())
+    }
+}

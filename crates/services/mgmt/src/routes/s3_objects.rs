@@ -1,0 +1,275 @@
+//! The objects in buckets. Only admins reach them, and reads are audited as changes are.
+//!
+//! Keys travel in the query: a path would lose `..`, and the event log hides the query from other roles.
+
+use super::images::attachment;
+use crate::http::page::cursor;
+use crate::http::server::Peer;
+use crate::http::upload::Upload;
+use crate::http::{audit, auth, proxy};
+use crate::prelude::*;
+use axum::body::Body;
+use axum::extract::{FromRequestParts, OriginalUri};
+use axum::http::request::Parts;
+use axum::http::{HeaderValue, Method, header};
+use axum::response::{IntoResponse, Response};
+use cairn_admin::audit::Outcome;
+use cairn_client::ClientConfig;
+use cairn_objects::{Node, Objects};
+use cairn_s3::direct::{
+    BucketAccess, DirectError, Download, Link, ListQuery, ListedObject, NewLink, NewObject, ObjectName, StoredObject,
+};
+use cairn_service::{Batch, Local};
+use futures::StreamExt;
+use std::net::Ipv4Addr;
+use tokio::sync::{OnceCell, Semaphore, SemaphorePermit};
+
+/// Uploads and downloads at a time. Each holds about 6 MB.
+const TRANSFERS_MAX: usize = 32;
+
+static TRANSFERS: Semaphore = Semaphore::const_new(TRANSFERS_MAX);
+
+pub fn routes() -> OpenApiRouter<App> {
+    OpenApiRouter::new()
+        .routes(routes!(list_s3_objects))
+        .routes(routes!(download_s3_object, upload_s3_object, delete_s3_object))
+        .routes(routes!(share_s3_object))
+}
+
+/// The store, which this instance joins as a guest at the first request.
+pub struct State {
+    config: ClientConfig,
+    objects: OnceCell<Objects>,
+}
+
+impl State {
+    pub fn new(config: ClientConfig) -> Self {
+        Self { config, objects: OnceCell::new() }
+    }
+}
+
+/// The bucket in the path, for a caller with the role admin.
+pub(super) struct AdminBucket {
+    pub access: BucketAccess,
+    /// The caller and the request, for the audit event of a read.
+    request: String,
+}
+
+impl FromRequestParts<App> for AdminBucket {
+    type Rejection = Problem;
+
+    async fn from_request_parts(parts: &mut Parts, app: &App) -> ApiResult<Self> {
+        let Admin(caller) = Admin::from_request_parts(parts, app).await?;
+        let Path(name) = Path::<String>::from_request_parts(parts, app).await?;
+        let join = || {
+            let config = app.s3.config.clone();
+            app.handle.run(async move |local: Local| Node::guest(&local, &config).await)
+        };
+        let objects = app.s3.objects.get_or_try_init(join).await?.clone();
+        let source = parts.extensions.get::<Peer>().map_or(Ipv4Addr::UNSPECIFIED.into(), |peer| peer.0);
+        let access = BucketAccess::new(objects, name, source, proxy::is_https(&parts.headers, app.is_tls));
+        // The router has removed the prefix, which other audit events have.
+        let mut whole = parts.clone();
+        whole.uri = parts.extensions.get::<OriginalUri>().map_or(&parts.uri, |uri| &uri.0).clone();
+        Ok(Self { access, request: format!("{}: {}", audit::who(&caller, parts), audit::what(&whole, &[])) })
+    }
+}
+
+impl AdminBucket {
+    /// Records a read. Its result reaches the caller only after that.
+    async fn audited<T>(&self, app: &App, result: Result<T, DirectError>) -> ApiResult<T> {
+        let refusal = result.as_ref().err().map(|error| Outcome::Refused(format!("was refused or failed: {error}")));
+        let outcome = refusal.unwrap_or(Outcome::Done);
+        tracing::info!("audit: {}", outcome.event(&self.request).2);
+        app.store.commit(outcome.add_to(Batch::new(), &self.request)).await?;
+        Ok(result?)
+    }
+}
+
+impl From<DirectError> for Problem {
+    fn from(error: DirectError) -> Self {
+        let detail = error.to_string();
+        match error {
+            DirectError::NoGateway => Self::new(StatusCode::CONFLICT, "no_gateway", detail),
+            DirectError::Exists => Self::exists(detail),
+            DirectError::NotFound(_) => Self::not_found(detail),
+            DirectError::Invalid(_) => Self::invalid(detail),
+            DirectError::Refused(_) => Self::refused(detail),
+            DirectError::NoSpace(_) => Self::new(StatusCode::CONFLICT, "no_space", detail),
+            DirectError::Range => Self::new(StatusCode::RANGE_NOT_SATISFIABLE, "invalid", detail),
+            DirectError::Unavailable(_) => Self::unavailable(detail),
+        }
+    }
+}
+
+/// The content of an object.
+#[derive(ToSchema)]
+#[schema(value_type = String, format = Binary)]
+#[expect(dead_code, reason = "it only describes a body")]
+struct ObjectBytes(Vec<u8>);
+
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+struct ListingQuery {
+    /// Only keys that start with this. That of a folder ends with `/`.
+    prefix: Option<String>,
+    /// Lists all keys, and forms no folders.
+    recursive: Option<bool>,
+    /// Lists all versions and delete markers, the newest of each key first.
+    versions: Option<bool>,
+}
+
+/// A misspelled `version` must not select the latest one.
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+struct ObjectQuery {
+    /// The key of the object.
+    key: String,
+    /// The id of a version.
+    version: Option<String>,
+}
+
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+struct DownloadQuery {
+    /// The key of the object.
+    key: String,
+    /// The id of a version. Default: the latest.
+    version: Option<String>,
+    /// Only checks that the download can start.
+    dry_run: Option<bool>,
+}
+
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+struct UploadQuery {
+    /// The key of the object.
+    key: String,
+    /// The media type with which the gateways send it.
+    media_type: Option<String>,
+    /// False refuses a key that has an object. Default: true.
+    overwrite: Option<bool>,
+    /// Stores nothing, and only checks that an object of this many bytes would be accepted.
+    dry_run_size: Option<u64>,
+}
+
+/// Takes a place among the transfers. The link to a manager carries no large bodies, and drops the headers that keep a
+/// browser from running a download.
+fn admit(parts: &Parts) -> ApiResult<SemaphorePermit<'static>> {
+    if parts.extensions.get::<Peer>().is_none() {
+        return Err(Problem::refused(
+            "objects do not pass through a manager; use the cluster's own management service",
+        ));
+    }
+    let full = |_| Problem::unavailable(format!("this instance transfers its maximum of {TRANSFERS_MAX} objects"));
+    TRANSFERS.try_acquire().map_err(full)
+}
+
+/// Lists the objects and folders of a bucket by key. It needs the role admin, and is audited.
+#[utoipa::path(get, path = "/s3/buckets/{name}/objects", tag = "s3",
+    params(("name" = String, Path), PageQuery, ListingQuery), responses((status = 200, body = Page<ListedObject>)))]
+async fn list_s3_objects(
+    bucket: AdminBucket,
+    app: App,
+    Query(page): Query<PageQuery>,
+    Query(query): Query<ListingQuery>,
+) -> ApiResult<Json<Page<ListedObject>>> {
+    let query = ListQuery {
+        prefix: query.prefix.unwrap_or_default(),
+        is_recursive: query.recursive == Some(true),
+        with_versions: query.versions == Some(true),
+        after: page.after()?,
+        limit: page.limit()?,
+    };
+    let (items, next) = bucket.audited(&app, bucket.access.list(query).await).await?;
+    Ok(Json(Page { items, next_cursor: next.map(|position| cursor(&position)), total: None }))
+}
+
+/// Downloads an object, or the part that a `Range` header selects. It needs the role admin, and is audited.
+#[utoipa::path(get, path = "/s3/buckets/{name}/object", tag = "s3", params(("name" = String, Path), DownloadQuery),
+    responses((status = 200, body = inline(ObjectBytes), content_type = "application/octet-stream"),
+    (status = 206, body = inline(ObjectBytes), content_type = "application/octet-stream"),
+    (status = 204, description = "The dry run has found no obstacle")))]
+async fn download_s3_object(
+    bucket: AdminBucket,
+    app: App,
+    parts: Parts,
+    Query(DownloadQuery { key, version, dry_run }): Query<DownloadQuery>,
+) -> ApiResult<Response> {
+    auth::check_origin(&parts.headers)?;
+    let disposition = attachment(key.rsplit('/').next().unwrap_or_default());
+    let (name, permit) = (ObjectName { key, version }, admit(&parts)?);
+    if dry_run == Some(true) || parts.method == Method::HEAD {
+        bucket.access.check_readable(name).await?;
+        return Ok(StatusCode::NO_CONTENT.into_response());
+    }
+    let download = bucket.access.download(name, &parts.headers).await;
+    let Download { size, headers: stored, body } = bucket.audited(&app, download).await?;
+    let body = Body::from_stream(body.inspect(move |_| {
+        let _held = &permit;
+    }));
+    // Whoever wrote the object has chosen its type and its other headers, so the browser gets none of them.
+    let headers = [
+        (header::CONTENT_TYPE, HeaderValue::from_static("application/octet-stream")),
+        (header::CONTENT_DISPOSITION, disposition),
+        (header::CONTENT_SECURITY_POLICY, HeaderValue::from_static("sandbox; default-src 'none'")),
+        (header::CONTENT_LENGTH, size.into()),
+        (header::HeaderName::from_static("x-accel-buffering"), HeaderValue::from_static("no")),
+    ];
+    let status = if stored.contains_key(header::CONTENT_RANGE) { StatusCode::PARTIAL_CONTENT } else { StatusCode::OK };
+    let mut response = (status, headers, body).into_response();
+    for name in [header::ACCEPT_RANGES, header::CONTENT_RANGE, header::ETAG, header::LAST_MODIFIED] {
+        response.headers_mut().extend(stored.get(&name).map(|value| (name.clone(), value.clone())));
+    }
+    Ok(response)
+}
+
+/// Stores the body as an object of up to 5 TiB, or of up to 5 GiB without `Content-Length`. It needs the role admin.
+#[utoipa::path(put, path = "/s3/buckets/{name}/object", tag = "s3", params(("name" = String, Path), UploadQuery),
+    request_body(content = inline(ObjectBytes), content_type = "application/octet-stream"),
+    responses((status = 201, body = StoredObject), (status = 204, description = "The dry run has found no obstacle")))]
+async fn upload_s3_object(
+    bucket: AdminBucket,
+    parts: Parts,
+    upload: Upload,
+    Query(UploadQuery { key, media_type, overwrite, dry_run_size }): Query<UploadQuery>,
+) -> ApiResult<Response> {
+    let text = |name| parts.headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    let is_form = text(header::CONTENT_TYPE).to_ascii_lowercase().starts_with("multipart/form-data");
+    if is_form || !matches!(text(header::CONTENT_ENCODING), "" | "identity") {
+        let detail = "send the object itself as the body, without a form or a content encoding";
+        return Err(Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "unsupported_media_type", detail));
+    }
+    let (size, _permit) = (dry_run_size.or(text(header::CONTENT_LENGTH).parse().ok()), admit(&parts)?);
+    let new = NewObject { key, size, content_type: media_type, overwrite: overwrite != Some(false) };
+    if dry_run_size.is_some() {
+        bucket.access.check_upload(&new).await?;
+        return Ok(StatusCode::NO_CONTENT.into_response());
+    }
+    Ok((StatusCode::CREATED, Json(bucket.access.upload(new, Box::pin(upload.into_reader())).await?)).into_response())
+}
+
+/// Deletes an object, or one version for good. A bucket that keeps versions otherwise gets a delete marker.
+#[utoipa::path(delete, path = "/s3/buckets/{name}/object", tag = "s3", params(("name" = String, Path), ObjectQuery),
+    responses((status = 204)))]
+async fn delete_s3_object(
+    bucket: AdminBucket,
+    Query(ObjectQuery { key, version }): Query<ObjectQuery>,
+) -> ApiResult<StatusCode> {
+    bucket.access.delete(ObjectName { key, version }).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Makes a presigned URL of a gateway, with which anyone can download an object until it expires.
+#[utoipa::path(post, path = "/s3/buckets/{name}/links", tag = "s3", params(("name" = String, Path), ObjectQuery),
+    request_body = NewLink, responses((status = 201, body = Link)))]
+async fn share_s3_object(
+    bucket: AdminBucket,
+    Query(ObjectQuery { key, version }): Query<ObjectQuery>,
+    Json(new): Json<NewLink>,
+) -> ApiResult<(StatusCode, Json<Link>)> {
+    Ok((StatusCode::CREATED, Json(bucket.access.share(ObjectName { key, version }, new).await?)))
+}

@@ -1,0 +1,239 @@
+//! Objects and the settings of buckets through the REST API, the command line and the console.
+
+use super::*;
+use crate::console::{has_packages, web};
+use crate::needs;
+use cairn_tests::api::Api;
+use cairn_tests::process;
+use serde_json::json;
+use std::io::Write;
+
+const BUCKET: &str = "/s3/buckets/files";
+const ODD_KEYS: [&str; 11] =
+    ["a b ", "a+b", "100%", "%2F", "..", "up/../x", "a//b", "/top", "<img src=x>\"&.html", "Größe/日本語", "q?x=1#y"];
+
+fn encode(text: &str) -> String {
+    text.bytes().map(|byte| format!("%{byte:02X}")).collect()
+}
+
+/// The target of an object. `key` is followed by `more` parameters.
+fn object(key: &str, more: &str) -> String {
+    format!("{BUCKET}/object?key={}{more}", encode(key))
+}
+
+fn upload(api: &Api, key: &str, more: &str, content: &str) -> cairn_tests::api::Reply {
+    api.send("PUT", &format!("/api/v1{}", object(key, more)), Some(content))
+}
+
+fn keys(api: &Api, query: &str) -> Vec<String> {
+    let entries = api.list(&format!("{BUCKET}/objects?{query}"));
+    entries.iter().map(|it| it["key"].as_str().expect("a key").to_owned()).collect()
+}
+
+fn share(api: &Api, key: &str, more: &str, seconds: u64) -> cairn_tests::api::Reply {
+    api.post(&format!("{BUCKET}/links?key={}{more}", encode(key)), json!({"expires_in_seconds": seconds}))
+}
+
+/// Follows a link without credentials.
+fn follow(s3: &S3, link: &Value) -> Reply {
+    let target = link["url"].as_str().and_then(|url| url.strip_prefix(&format!("http://{}", s3.host)));
+    s3.anonymous().get(target.expect("a URL of the gateway"))
+}
+
+fn odd_keys_are_stored_listed_read_and_shared(api: &Api, s3: &S3) {
+    for key in ODD_KEYS {
+        assert_eq!(upload(api, key, "&media_type=text/html", key).expect(201)["key"], key);
+        let stored = s3.get(&format!("/files/{}", encode(key))).ok();
+        assert_eq!((&*stored.text(), stored.header("content-type")), (key, "text/html"));
+        let read = api.get(&object(key, ""));
+        assert_eq!((&*read.text, read.header("content-type")), (key, "application/octet-stream"));
+        assert!(read.header("content-disposition").starts_with("attachment;"));
+        assert!(read.header("content-security-policy").starts_with("sandbox"));
+        let shared = follow(s3, &share(api, key, "", 3600).expect(201)).ok();
+        assert!(shared.text() == key && shared.header("content-disposition").starts_with("attachment;"), "{key}");
+    }
+    let mut sorted = ODD_KEYS;
+    sorted.sort_unstable();
+    assert_eq!(keys(api, "recursive=true&limit=3"), sorted);
+    let top = ["%2F", "..", "/", "100%", "<img src=x>\"&.html", "Größe/", "a b ", "a+b", "a/", "q?x=1#y", "up/"];
+    assert_eq!(keys(api, "limit=1"), top);
+    assert_eq!([keys(api, "prefix=a/"), keys(api, "prefix=a//")], [["a//"], ["a//b"]]);
+    let part = api.with_header("range", "bytes=1-2").get(&object("100%", ""));
+    assert_eq!((part.status, &*part.text, part.header("content-range")), (206, "00", "bytes 1-2/4"));
+    upload(api, "a+b", "&overwrite=false", "new").expect_problem(409, "exists");
+    api.delete(&object("a+b", "&versionId=null")).expect_problem(400, "invalid");
+    for key in ODD_KEYS {
+        api.delete(&object(key, "")).expect(204);
+        api.get(&object(key, "")).expect_problem(404, "not_found");
+    }
+    for key in ["", &"k".repeat(1025)] {
+        assert_eq!(upload(api, key, "", "x").expect_problem(400, "invalid"), "a key has 1 to 1024 bytes");
+    }
+}
+
+fn versions_are_listed_read_and_deleted(api: &Api, s3: &S3) {
+    assert_eq!(api.put(&format!("{BUCKET}/versioning"), json!({"enabled": true})).expect(200)["versioning"], "enabled");
+    let [first, second] = ["one", ""].map(|content| upload(api, "doc", "", content).expect(201)["version"].clone());
+    api.delete(&object("doc", "")).expect(204);
+    assert_eq!(keys(api, "prefix=doc"), [""; 0]);
+    let all = api.list(&format!("{BUCKET}/objects?versions=true&limit=1"));
+    let seen: Vec<Value> = all.iter().map(|it| json!([it["kind"], it["latest"], it["size"]])).collect();
+    assert_eq!(json!(seen), json!([["delete_marker", true, null], ["object", false, 0], ["object", false, 3]]));
+    let at = |version: &Value| format!("&version={}", version.as_str().expect("a version"));
+    assert_eq!(follow(s3, &share(api, "doc", &at(&first), 60).expect(201)).ok().text(), "one");
+    for version in [&all[0]["version"], &second] {
+        api.delete(&object("doc", &at(version))).expect(204);
+    }
+    assert_eq!(api.get(&object("doc", "")).text, "one");
+}
+
+fn settings_are_checked_and_applied_as_by_the_gateway(api: &Api, s3: &S3) {
+    let (lifecycle, policy) = (format!("{BUCKET}/lifecycle"), format!("{BUCKET}/policy"));
+    let filter = "<And><Prefix> a&amp;b </Prefix><Tag><Key>k</Key><Value>v</Value></Tag>\
+        <ObjectSizeLessThan>9</ObjectSizeLessThan></And>";
+    let action = "<Expiration><Date>2099-01-01T00:00:00Z</Date></Expiration>";
+    let rule = format!("<Rule><ID>r</ID><Status>Enabled</Status><Filter>{filter}</Filter>{action}</Rule>");
+    s3.put("/files?lifecycle", format!("<LifecycleConfiguration>{rule}</LifecycleConfiguration>")).ok();
+    let (before, rules) = (s3.get("/files?lifecycle").ok().text(), api.get(&format!("{BUCKET}/settings")).expect(200));
+    assert_eq!(rules["lifecycle"][0]["prefix"], " a&b ");
+    api.put(&lifecycle, json!({"rules": rules["lifecycle"]})).expect(200);
+    let refusal = api.put(&lifecycle, json!({"rules": [{"expire_days": 0}]})).expect_problem(400, "invalid");
+    assert!(refusal.contains("must be positive"), "{refusal}");
+    assert_eq!(s3.get("/files?lifecycle").ok().text(), before);
+    api.put(&lifecycle, json!({"rules": []})).expect(200);
+    s3.get("/files?lifecycle").fails(404, "NoSuchLifecycleConfiguration");
+
+    let set = |effect: &str, bucket: &str| {
+        let resource = format!("arn:aws:s3:::{bucket}/*");
+        let statement = json!({"Effect": effect, "Principal": "*", "Action": "s3:GetObject", "Resource": resource});
+        api.put(&policy, json!({"policy": json!({"Statement": [statement]}).to_string()}))
+    };
+    set("Allow", "other").expect_problem(400, "invalid");
+    assert_eq!(set("Allow", "files").expect(200)["policy_is_public"], true);
+    s3.anonymous().get("/files/doc").ok();
+    set("Deny", "files").expect(200);
+    assert!(api.get(&object("doc", "")).expect_problem(409, "refused").contains("policy"));
+    api.delete(&policy).expect(204);
+    s3.anonymous().get("/files/doc").fails(403, "AccessDenied");
+
+    api.patch(BUCKET, json!({"max_bytes": 1 << 20})).expect(200);
+    assert!(upload(api, "big", "&dry_run_size=2000000", "").expect_problem(409, "refused").contains("quota"));
+    api.patch(BUCKET, json!({"max_bytes": 0})).expect(200);
+    upload(api, "big", "&dry_run_size=6000000000", "").expect(204);
+}
+
+fn only_admins_reach_objects_and_their_keys(cluster: &Cluster, admin: &Api) {
+    let secret = "payroll";
+    admin.send("PUT", &format!("/api/v1{BUCKET}/object?key={secret}"), Some("x")).expect(201);
+    admin.get(&format!("{BUCKET}/objects?prefix={secret}")).expect(200);
+    admin.post(&format!("{BUCKET}/links?key={secret}"), json!({"expires_in_seconds": 60})).expect(201);
+    cluster.cairn(&["s3", "object", "share", "files", secret]).must_succeed("share");
+    assert_eq!(admin.get(&format!("{BUCKET}/object?key={secret}")).text, "x");
+    let naming = |api: &Api| {
+        let texts = api.list("/events").into_iter().map(|it| it["text"].as_str().expect("a text").to_owned());
+        texts.filter(|text| text.contains(secret)).collect::<Vec<_>>()
+    };
+    let events = naming(admin);
+    let requests = ["GET /api/v1/s3/buckets/files/object?", "object share", "/links?", "/objects?", "PUT "];
+    assert!(events.len() == 5 && events.iter().zip(requests).all(|(it, part)| it.contains(part)), "{events:?}");
+    assert!(!admin.get("/explain?thing=API-1001").text.contains(secret));
+
+    let tagged = admin.post("/tokens", json!({"name": "t", "role": "operator", "tag": "team=a"})).expect(201);
+    let (viewer, operator) = (admin.with_role("viewer"), admin.with_role("operator"));
+    for api in [&viewer, &operator] {
+        assert_eq!(naming(api), [""; 0]);
+        assert!(!api.get("/s3/users/ann").text.contains("secret"));
+    }
+    for api in [&viewer, &operator, &admin.with_token(tagged["token"].as_str().expect("a token"))] {
+        let of_bucket = "GET /objects, GET /object?key=doc, PUT /object?key=doc, DELETE /object?key=doc, \
+            POST /links?key=doc, GET /settings, PUT /policy, DELETE /policy, PUT /lifecycle, PUT /versioning, PATCH ";
+        let of_bucket = of_bucket.split(", ").map(|request| request.replacen(' ', &format!(" {BUCKET}"), 1));
+        let others = ["POST /s3/keys", "POST /s3/users", "POST /s3/users/ann/keys", "PATCH /s3/users/ann"];
+        for request in of_bucket.chain(others.map(str::to_owned)) {
+            let (method, path) = request.split_once(' ').expect("a request");
+            api.send(method, &format!("/api/v1{path}"), (method != "GET").then_some("{}"))
+                .expect_problem(403, "forbidden");
+        }
+    }
+    admin.with_header("sec-fetch-site", "same-site").get(&object("doc", "")).expect_problem(403, "forbidden");
+}
+
+fn large_objects_go_in_parts_and_a_broken_upload_leaves_nothing(cluster: &Cluster, api: &Api, s3: &S3) {
+    let (content, paths) = (pattern(3, (64 << 20) + 5), ["large", "large.copy"].map(|it| cluster.beside(it)));
+    let [file, copy] = paths.each_ref().map(|path| path.to_str().expect("UTF-8"));
+    std::fs::write(file, &content).expect("write");
+    let stored = cluster.json(&["s3", "object", "upload", "files", "large", file]).expect("upload");
+    assert!(stored["etag"].as_str().is_some_and(|etag| etag.ends_with("-2")), "{stored}");
+    cluster.cairn(&["s3", "object", "upload", "files", "large", file]).must_fail("upload", 1, "--overwrite");
+    cluster.cairn(&["s3", "object", "download", "files", "large", copy]).must_succeed("download");
+    assert!(std::fs::read(copy).expect("read") == content);
+    cluster.cairn(&["s3", "object", "download", "files", "doc", copy]).must_fail("download", 1, "exists");
+
+    let token = std::fs::read_to_string(cluster.dir().join("etc/api-token")).expect("read the token");
+    let mut stream = std::net::TcpStream::connect(&api.url["http://".len()..]).expect("connect");
+    let headers = format!("host: a\r\nauthorization: Bearer {}\r\ncontent-length: 99000000", token.trim());
+    write!(stream, "PUT /api/v1{} HTTP/1.1\r\n{headers}\r\n\r\nstart", object("cut", "")).expect("send");
+    let uploads = || s3.get("/files?uploads").ok().all("UploadId").len();
+    poll("the upload has begun", HANGS, || (uploads() == 1).then_some(()));
+    drop(stream);
+    poll("the upload is aborted", HANGS, || (uploads() == 0).then_some(()));
+    s3.get("/files/cut").fails(404, "NoSuchKey");
+}
+
+fn links_end_with_their_time_and_their_key(api: &Api, s3: &S3) {
+    share(api, "doc", "", 7 * 86_400 + 1).expect_problem(400, "invalid");
+    share(api, "absent", "", 60).expect_problem(404, "not_found");
+    let (short, long) = (share(api, "doc", "", 1).expect(201), share(api, "doc", "", 7 * 86_400).expect(201));
+    poll("the link expires", HANGS, || (follow(s3, &short).status == 403).then_some(()));
+    assert!(short["expires"].as_u64().is_some_and(|end| end <= now_ms() / 1000));
+    follow(s3, &long).ok();
+    api.delete(&format!("/s3/keys/{}", long["access_key"].as_str().expect("a key"))).expect(204);
+    follow(s3, &long).fails(403, "InvalidAccessKeyId");
+    assert!(share(api, "doc", "", 60).expect_problem(409, "refused").contains("has no key"));
+    assert_eq!(api.get(&object("doc", "")).text, "one");
+}
+
+#[test]
+fn admins_and_nobody_else_use_objects_through_the_api() {
+    let mut cluster = Cluster::start(4 * HANGS);
+    let (api, ann) = (Api::of(&cluster), cluster.json(&["s3", "user", "create", "ann"]).expect("create a user"));
+    api.post("/s3/buckets", json!({"name": "files", "owner": "ann"})).expect(201);
+    assert!(api.get(&format!("{BUCKET}/objects")).expect_problem(409, "no_gateway").contains("cairn s3 serve"));
+    upload(&api, "a", "", "x").expect_problem(409, "no_gateway");
+    cluster.cairn(&["s3", "object", "list", "files"]).must_fail("list", 1, "no S3 gateway is running");
+    assert_eq!(cluster.json(&["s3", "bucket", "get-config", "files"]).expect("settings")["versioning"], "off");
+
+    let s3 = S3::at("", &ann).start(&mut cluster, "s3", &["--shards", "3"]);
+    odd_keys_are_stored_listed_read_and_shared(&api, &s3);
+    assert_eq!(api.get("/s3").expect(200)["shards"], 3, "the store is created as the gateway would");
+    versions_are_listed_read_and_deleted(&api, &s3);
+    settings_are_checked_and_applied_as_by_the_gateway(&api, &s3);
+    only_admins_reach_objects_and_their_keys(&cluster, &api);
+    large_objects_go_in_parts_and_a_broken_upload_leaves_nothing(&cluster, &api, &s3);
+    links_end_with_their_time_and_their_key(&api, &s3);
+
+    assert!(cluster.stop_by_hand("s3").success());
+    api.get(&object("doc", "")).expect_problem(409, "no_gateway");
+    s3.start(&mut cluster, "s3-next", &[]);
+    assert_eq!(api.get(&object("doc", "")).text, "one");
+}
+
+#[test]
+#[ignore = "soak"]
+fn buckets_and_policies_are_used_from_the_console() {
+    needs!("node", "chromium");
+    if !has_packages() {
+        return;
+    }
+    let mut cluster = Cluster::start(2 * HANGS);
+    S3::first(&mut cluster);
+    let token = std::fs::read_to_string(cluster.dir().join("etc/api-token")).expect("read quickstart's token");
+    let mut node = cluster.command("node");
+    node.arg("tests/buckets.js")
+        .current_dir(web())
+        .env("CHROMIUM", process::find_tool("chromium").expect("it was found above"))
+        .env("CAIRN_API", Api::of(&cluster).url)
+        .env("CAIRN_API_TOKEN", token.trim());
+    process::die_with_test(&mut node, libc::SIGTERM);
+    process::run(&mut node, HANGS).must_succeed("buckets.js");
+}

@@ -1,0 +1,40 @@
+// The frame of a bucket's pages.
+
+import type { ReactNode } from "react";
+import { api, call, useLive } from "../../api/client";
+import { useMay } from "../../api/session";
+import { bytes, plural } from "../../lib/format";
+import { Empty, Page, Panel, Tabs, dataOf } from "../../ui/layout";
+import { POLLED, bucketUrl } from "./shared";
+
+export const inBucket = (name: string) => ({ params: { path: { name } } });
+
+export function useBucket(name: string) {
+  return dataOf(useLive(["s3", "bucket", name], [], () => call(api.GET("/s3/buckets/{name}", inBucket(name))), POLLED));
+}
+
+export function BucketPage({ name, actions, children }: { name: string; actions?: ReactNode; children: ReactNode }) {
+  const [bucket, isAdmin] = [useBucket(name), useMay("admin")];
+  const status = bucket && (
+    <span className="muted">
+      {plural(bucket.usage.objects, "object")}, {bytes(bucket.usage.bytes)}, owned by {bucket.owner}
+    </span>
+  );
+  return (
+    <Page title={name} parent={["Buckets", "/s3/buckets"]} status={status} actions={actions}>
+      {isAdmin ? (
+        <>
+          <Tabs
+            label="Bucket"
+            tabs={{ [bucketUrl(name)]: "Objects", [`${bucketUrl(name)}/settings`]: "Bucket settings" }}
+          />
+          {children}
+        </>
+      ) : (
+        <Panel>
+          <Empty title="Not available to you">The objects and settings of a bucket need the role admin.</Empty>
+        </Panel>
+      )}
+    </Page>
+  );
+}
