@@ -70,8 +70,8 @@ impl Calendar {
     /// The period that holds a time.
     ///
     /// Periods of up to an hour follow elapsed time, so that a repeated hour has its own. Longer ones follow the local
-    /// clock, so that each begins once: at the first of two repeated times, and after a skipped time as if the clock had
-    /// not been changed yet.
+    /// clock, so that each begins once: at the first of two repeated times, and after a skipped time as if the clock
+    /// had not been changed yet.
     pub(crate) fn period(&self, period: Period, time_ns: u64) -> std::ops::Range<i64> {
         let time = (time_ns / SECOND_NS).cast_signed();
         let local = time + i64::from(self.zone.to_offset(timestamp(time)).seconds()) - self.at;

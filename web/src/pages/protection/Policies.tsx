@@ -61,7 +61,7 @@ function EditPolicy({ policy }: { policy?: Policy }) {
     others: ["default", "All volumes that no other policy selects", policy?.default],
   });
   const place = useField(policy ? placeOf(policy) : "");
-  const copyKeep = useKeep(policy?.copy?.keep ?? policy?.keep ?? NEW_KEEP, "Copies to keep", " copies");
+  const copyKeep = useKeep(policy?.copy?.keep ?? policy?.keep ?? NEW_KEEP, "Copies to keep");
   const places = [...[0, 1, 2, 3].map((tier) => `tier ${tier}`), ...(usePeers().data ?? []).map((peer) => peer.name)];
 
   const tier = place.value.startsWith("tier ") ? Number(place.value.slice(5)) : undefined;

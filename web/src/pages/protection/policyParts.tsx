@@ -40,7 +40,7 @@ function describeSchedule({ every_seconds: every, at, keep }: Policy): string {
   return isWithinDay ? `${rhythm}${at ? ` from ${at}` : ""}` : `${rhythm} at ${at ?? "00:00"}`;
 }
 
-/** The columns from the schedule to the last run. `others` describes the volumes that a policy has without naming them. */
+/** The columns from the schedule to the last run. `others` describes the volumes that a policy does not name. */
 export function policyColumns<T extends PolicyRow>(others: (row: T) => string | false | undefined): Column<T>[] {
   const chosen = (row: T) => {
     const { tags = [], templates = [] } = row.policy;
@@ -96,8 +96,8 @@ export function actionsColumn<T extends PolicyRow>(
   return { title: "Actions", kind: "actions", width: 160, cell };
 }
 
-/** A field for each count of a retention. `place` tells the fields of a second retention apart. */
-export function useKeep(initial: Retention, legend: string, place = "") {
+/** A field for each count of a retention. */
+export function useKeep(initial: Retention, legend: string) {
   const texts = useField(Object.fromEntries(keptNames(initial).map((name) => [name, String(initial[name])])));
   const countOf = (name: string) => parseCount(texts.value[name]?.trim() || "0");
   const value: Retention = Object.fromEntries(COUNT_NAMES.map((name) => [name, countOf(name) ?? 0]));
@@ -115,7 +115,7 @@ export function useKeep(initial: Retention, legend: string, place = "") {
           {COUNT_NAMES.map((name) => (
             <TextField
               key={name}
-              label={COUNTS[name] + place}
+              label={COUNTS[name]}
               placeholder="0"
               error={countOf(name) === undefined && "A number"}
               value={texts.value[name] ?? ""}

@@ -1,4 +1,4 @@
-//! The versioning, lifecycle rules and policy of a bucket. Only admins see them: a condition of a policy can be a secret.
+//! The versioning, lifecycle rules and policy of a bucket. Only admins see them: a policy can hold a secret.
 
 use super::s3_objects::AdminBucket;
 use crate::prelude::*;
