@@ -11,6 +11,8 @@ import "./styles/base.css";
 import "./styles/components.css";
 import "./styles/hosts.css";
 import "./styles/selection.css";
+import "./styles/buckets.css";
+import "./styles/policies.css";
 
 createRoot(document.getElementById("root") as HTMLElement).render(
   <StrictMode>
