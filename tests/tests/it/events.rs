@@ -76,7 +76,8 @@ fn what_is_stopped_missing_or_asked_for_stands_in_the_log_of_events() {
     let late = ["kv", "put", "site/owner", "second", "--revision", "0"];
     node.cairn(&late).must_fail("a key that somebody else has made", 1, "the key is at revision");
     assert_eq!(node.done(&["kv", "get", "site/owner"]), "first");
-    assert!(node.done(&["kv", "list", "site/"]).lines().nth(1).is_some_and(|line| line.ends_with(" 5  site/owner")));
+    let listed = node.done(&["kv", "list", "site/"]);
+    assert!(listed.lines().nth(1).is_some_and(|line| line.split_whitespace().skip(1).eq(["5", "site/owner"])));
     node.done(&["kv", "delete", "site/owner"]);
     node.cairn(&["kv", "get", "site/owner"]).must_fail("a deleted key", 1, "there is no key");
 

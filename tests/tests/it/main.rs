@@ -11,6 +11,7 @@ mod bench;
 mod by_hand;
 mod chaos;
 mod clusters;
+mod command_line;
 mod compat;
 mod console;
 mod crash;

@@ -35,6 +35,7 @@ pub fn run(context: &Context, args: &BenchArgs) -> Result<()> {
     }
     if std::env::var(LINKS).as_deref() != Ok("tcp") {
         let mut again = Command::new(std::env::current_exe()?);
+        cairn_command::json::release();
         return Err(again.args(std::env::args_os().skip(1)).env(LINKS, "tcp").exec().into());
     }
     switch_tls_off(context)?;

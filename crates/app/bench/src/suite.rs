@@ -9,6 +9,7 @@ use cairn_client::LocalClient;
 use cairn_command::context::Context as Cluster;
 use cairn_wire::mds::{MdsRequest, VolumeOptions};
 use std::path::{Path, PathBuf};
+use std::process::{Output, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -74,7 +75,13 @@ pub fn run_in_quickstart(cluster: &Cluster, args: &BenchArgs, options: &[&str], 
         command.args(["-o", "json"]);
     }
     command.env(BEGUN, wall_ms().to_string());
-    let status = command.args(words).status().context("start a quickstart cluster")?;
+    // Under `-o json`, the result is passed on as that of this command.
+    let stdout = if cluster.json() { Stdio::piped() } else { Stdio::inherit() };
+    let child = command.args(words).stdout(stdout).spawn().context("start a quickstart cluster")?;
+    let Output { status, stdout, .. } = child.wait_with_output()?;
+    if !stdout.is_empty() {
+        println!("{}", String::from_utf8_lossy(&stdout).trim_end());
+    }
     std::fs::remove_dir_all(&dir).with_context(|| format!("remove {}", dir.display()))?;
     if !status.success() {
         bail!("the suite ended with {status}");

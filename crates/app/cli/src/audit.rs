@@ -2,10 +2,9 @@
 //!
 //! A command counts as a change unless it is listed here, so a new one cannot be forgotten.
 
-use crate::Cli;
-use cairn_command::audit::{self, Change};
+use cairn_command::audit::Change;
+use clap::ArgMatches;
 use clap::parser::ValueSource;
-use clap::{ArgMatches, CommandFactory, FromArgMatches};
 use std::ffi::OsString;
 
 /// The last words of commands that only read, and of daemons.
@@ -30,23 +29,10 @@ const SECRET_ARGUMENTS: [&str; 4] = ["command", "token", "url", "value"];
 const TOKEN_START: &str = "cairn_";
 const TOKEN_SIZE_MIN: usize = 64;
 
-/// Parses the arguments of this process, and arms the audit event if the command changes something.
-pub fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<Cli, clap::Error> {
-    let arguments: Vec<OsString> = arguments.into_iter().collect();
-    let matches = Cli::command().try_get_matches_from(&arguments)?;
-    if let Some(change) = change_of(&arguments, &matches) {
-        audit::arm(change);
-    }
-    Cli::from_arg_matches(&matches)
-}
-
-fn change_of(arguments: &[OsString], matches: &ArgMatches) -> Option<Change> {
-    let (mut path, mut leaf) = (Vec::new(), matches);
-    while let Some((name, inner)) = leaf.subcommand() {
-        path.push(name);
-        leaf = inner;
-    }
-    let (command, last) = (path.join(" "), *path.last()?);
+/// The audit event of a command that changes something. It has the `arguments` as they were typed.
+pub fn change_of(arguments: &[OsString], matches: &ArgMatches) -> Option<Change> {
+    let (command, leaf) = crate::spelling::command_of(matches);
+    let last = command.rsplit(' ').next()?;
     let is_given = |id: &str| leaf.ids().any(|it| it == id) && leaf.value_source(id) == Some(ValueSource::CommandLine);
     let only_reads = READING_WORDS.split_whitespace().any(|word| word == last)
         || READING_COMMANDS.split(',').any(|other| other.trim() == command)
@@ -70,6 +56,8 @@ fn change_of(arguments: &[OsString], matches: &ArgMatches) -> Option<Change> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::Cli;
+    use clap::CommandFactory;
 
     fn recorded(line: &str) -> Option<String> {
         let arguments: Vec<OsString> = ["cairn"].into_iter().chain(line.split(' ')).map(OsString::from).collect();

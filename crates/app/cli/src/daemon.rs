@@ -27,7 +27,8 @@ pub fn protect(verb: &Verb) {
     }
 }
 
-fn is_daemon(verb: &Verb) -> bool {
+/// True for a command that runs until it is stopped.
+pub fn is_daemon(verb: &Verb) -> bool {
     match verb {
         Verb::Agent
         | Verb::Clusters(ClustersCommand::Bridge(_))

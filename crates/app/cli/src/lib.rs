@@ -10,7 +10,11 @@ extern crate cairn_command;
 mod audit;
 mod confirm;
 mod daemon;
+mod help;
+mod output;
 mod password;
+mod spelling;
+mod table;
 pub mod verbs;
 
 pub use cairn_bench as bench;
@@ -34,8 +38,8 @@ pub struct Cli {
     /// Output format.
     #[arg(short = 'o', long, global = true, value_enum, default_value = "text")]
     pub output: Output,
-    /// Finds the volume of a volume or snapshot command in any member of the multi-cluster; `nbd serve`,
-    /// `iscsi lun-add` and `nvme ns-add` move it here. Write it before the command.
+    /// Finds the volume in any member of the multi-cluster; commands that serve it move it here. Write it before the
+    /// command.
     #[arg(short = 'M', long)]
     pub multi_cluster: bool,
     /// Runs the command through a multi-system manager, as the user of CAIRN_MSM_TOKEN. Write it before the command.
@@ -66,7 +70,7 @@ impl context::GlobalOptions for Cli {
     }
 }
 
-/// The commands.
+/// The commands. `spelling` gives some of them the names that the help shows.
 #[derive(Subcommand, Debug)]
 pub enum Verb {
     /// Starts a test cluster on this machine: 3 metadata servers, 4 chunk servers, a mount and an NBD export.
@@ -77,7 +81,7 @@ pub enum Verb {
     ConfigureMds(verbs::mds::ConfigureMdsArgs),
     /// Removes a metadata server.
     RmMds(verbs::mds::RmMdsArgs),
-    /// Runs a metadata server.
+    /// Manages and runs metadata servers.
     #[command(subcommand)]
     Mds(verbs::mds::MdsVerb),
     /// Lists the clusters that DNS or zeroconf announces on this network.
@@ -92,7 +96,7 @@ pub enum Verb {
     RmCs(verbs::cs::RmCsArgs),
     /// Replaces the disk of a chunk server. The server keeps its id and its location.
     ReplaceCs(verbs::cs::ReplaceCsArgs),
-    /// Runs a chunk server, sets its location, or lists its replicas for a recovery.
+    /// Manages and runs chunk servers.
     #[command(subcommand)]
     Cs(verbs::cs::CsVerb),
     /// Commands for disks and services.
@@ -233,22 +237,20 @@ fn run() -> i32 {
     if let Some(code) = verbs::mount::run_as_mount_helper() {
         return code;
     }
-    let cli = match audit::parse(verbs::mount::with_mount_options(std::env::args_os())) {
-        Ok(cli) => cli,
-        Err(error) => {
-            let _ = error.print();
-            return if error.use_stderr() { exit::USAGE } else { exit::DONE };
-        }
-    };
-    let result = dispatch(&cli);
-    cairn_command::audit::finish(&result);
-    match result {
-        Ok(code) => code,
-        Err(error) => {
-            eprintln!("cairn: {}", exit::in_words(&error));
-            exit::code_of(&error)
-        }
+    let typed = verbs::mount::with_mount_options(std::env::args_os());
+    if help::is_request_for_all(&typed) {
+        help::print_all();
+        return exit::DONE;
     }
+    let invocation = match spelling::parse(&typed) {
+        Ok(invocation) => invocation,
+        Err(error) => return output::print_parser_error(&error, &typed),
+    };
+    if let Some(change) = audit::change_of(&typed, &invocation.matches) {
+        cairn_command::audit::arm(change);
+    }
+    verbs::clusters::multi::set_own_words(&invocation.words);
+    output::run(&invocation, || dispatch(&invocation.cli))
 }
 
 fn dispatch(cli: &Cli) -> anyhow::Result<i32> {

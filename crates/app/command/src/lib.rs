@@ -11,6 +11,7 @@ pub mod chunk_server;
 pub mod context;
 mod discovery;
 pub mod exit;
+pub mod json;
 pub mod lists;
 pub mod metadata_server;
 pub mod operations;

@@ -30,8 +30,7 @@ macro_rules! tell {
 /// `cairn stat | head` ends when `head` has seen enough, as other tools do, without a word. Any other failure is one: a
 /// program that reads half an answer must not take it for whole.
 pub fn out(line: Arguments<'_>) {
-    let written = writeln!(std::io::stdout().lock(), "{line}");
-    let Err(error) = written else { return };
+    let Err(error) = write(line) else { return };
     if error.kind() != ErrorKind::BrokenPipe {
         err(format_args!("cairn: write to standard output: {error}"));
         std::process::exit(exit::FAILED);
@@ -46,5 +45,9 @@ pub fn err(line: Arguments<'_>) {
 
 /// See `tell!` above.
 pub fn tell(line: Arguments<'_>) {
-    let _ = writeln!(std::io::stdout().lock(), "{}", escape(&line.to_string()));
+    let _ = write(format_args!("{}", escape(&line.to_string())));
+}
+
+fn write(line: Arguments<'_>) -> std::io::Result<()> {
+    crate::json::write(line).unwrap_or_else(|| writeln!(std::io::stdout().lock(), "{line}"))
 }

@@ -16,6 +16,9 @@ fn the_api_finds_volumes_in_any_member_and_runs_routes_there() {
     let id = keyed.post(&format!("/volumes?{there}"), new.clone()).expect(201)["global_id"].clone();
     assert_eq!(keyed.post(&format!("/volumes?{there}"), new.clone()).expect(201)["global_id"], id);
     assert_eq!(b.json("volume info vm")["global_id"], id);
+    assert_eq!(a.json("-M volume show vm")["global_id"], id);
+    assert_eq!(a.json("cluster cmd quickstart2 cs show 1025")["id"], 1025);
+    assert_eq!(a.json("peer show quickstart2")["member"], true);
     assert_eq!(viewer.list(&format!("/volumes?{there}"))[0]["global_id"], id);
     assert_eq!(viewer.get(&format!("/cluster?{there}")).expect(200)["name"], "quickstart2");
     assert!(b.done("get-event --code API-1001").contains("of member quickstart: POST /api/v1/volumes"));

@@ -164,6 +164,11 @@ fn a_manager_shows_its_clusters_and_lets_users_manage_them_under_their_roles() {
     done(&admin, "-c quickstart2 volume create db 4M");
     assert!(done(&viewer, "-c quickstart2 volume list").contains("db"));
     a.through_manager(&viewer, "-c quickstart2 volume delete db --yes").must_fail("delete", 1, "the role viewer");
+    assert!(done(&viewer, "-c quickstart2 volume show db").contains("db"));
+    assert!(done(&viewer, "-c quickstart2 cs list").contains("\n1025  "));
+    assert!(done(&admin, "msm user show ann").ends_with("role  viewer\n"));
+    let refusal = a.through_manager(&viewer, "-c quickstart2 -o json volume show none");
+    assert_eq!(refusal.stdout.parse::<Value>().expect("JSON")["error"]["exit_code"], refusal.code);
     a.through_manager(&viewer, "msm user create bob --role admin").must_fail("create", 1, "the role admin");
     a.through_manager(&join, "msm status").must_fail("status", 1, "the token is wrong");
     a.through_manager(&admin, "-c other stat").must_fail("stat", 1, "no cluster `other`");

@@ -68,7 +68,15 @@ fn collect(command: &str, facts: &mut Facts) {
     cairn.args(command.split(' ').skip(1)).arg("-h").env("COLUMNS", "100").env("NO_COLOR", "1");
     let help = process::run(&mut cairn, HANGS).must_succeed(command);
     facts.extend(facts_of(command, &help));
-    for (name, description) in entries(&help, |heading| heading == "Commands") {
+    // The root names its commands, and the aliases of all, under headings of their own.
+    let commands = match command {
+        "cairn" => {
+            let all = process::run(Command::new(process::binary()).args(["help", "--all"]), HANGS);
+            entries(&all.must_succeed("help --all"), |_| true)
+        }
+        _ => entries(&help, |heading| heading == "Commands"),
+    };
+    for (name, description) in commands {
         for name in aliases(&description).into_iter().chain([name.as_str()]).filter(|name| *name != "help") {
             collect(&format!("{command} {name}"), facts);
         }

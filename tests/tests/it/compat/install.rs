@@ -26,7 +26,13 @@ fn bash_completes_commands_and_flags() {
     let scratch = scratch();
     let node = Node::new(scratch.path(), "etc");
     let script = node.done(&["completions", "bash"]);
-    for (words, wanted) in [("cairn vol", "volume"), ("cairn volume create --rep", "--replicas")] {
+    for (words, wanted) in [
+        ("cairn vol", "volume"),
+        ("cairn volume create --rep", "--replicas"),
+        ("cairn cs del", "delete"),
+        ("cairn iscsi account create --sec", "--secret-file"),
+        ("cairn rm-cs --can", "--cancel"),
+    ] {
         let complete = format!(
             r#"COMP_WORDS=({words}); COMP_CWORD=$((${{#COMP_WORDS[@]}} - 1))
             _cairn cairn "${{COMP_WORDS[-1]}}" "${{COMP_WORDS[-2]}}"; echo "${{COMPREPLY[@]}}""#

@@ -201,7 +201,9 @@ fn a_new_cluster_restores_from_the_target_alone_and_damage_is_named() {
     done(&new, &format!("backup delete {ours}"));
     assert_eq!(files(&dir), before);
 
+    assert!(backups(&new, "www")[0]["verified"].is_null());
     done(&new, &format!("backup verify {theirs}"));
+    assert_eq!(backups(&new, "www")[0]["verified"], "ok");
     let name = |path: &Path| path.strip_prefix(&dir).expect("below it").display().to_string();
     let mut bytes = std::fs::read(&next).expect("read");
     bytes[5000] ^= 1;
@@ -209,6 +211,8 @@ fn a_new_cluster_restores_from_the_target_alone_and_damage_is_named() {
     refused(&new, &format!("backup restore {theirs} --name x"), 1, &format!("{} is damaged", name(&next)));
     std::fs::remove_file(&object).expect("remove");
     refused(&new, &format!("backup verify {theirs}"), 1, &format!("2 object(s) of backup {theirs} are bad"));
+    assert!(done(&new, "backup list www").ends_with(" failed\n"));
+    assert_eq!(new.json(&["backup", "show", &theirs]).expect("shown")["verified"], "failed");
     refused(&new, &format!("backup restore {theirs} --name x"), 1, &format!("{} is missing", name(&object)));
     let volumes = done(&new, "volume list");
     assert!(!volumes.contains("incoming") && !volumes.contains("\nx "), "{volumes}");

@@ -2,6 +2,7 @@
 
 mod policy;
 mod target;
+mod verification;
 
 use super::clusters::{or_dash, print_json};
 use super::diagnose::print_table;
@@ -17,6 +18,7 @@ use cairn_command::lists;
 use cairn_service::Handle;
 use cairn_types::format_size;
 use clap::{Args, Subcommand};
+use verification::Verifications;
 
 /// Commands for backups to S3 buckets and directories. `cairn agent` does the work.
 #[derive(Subcommand, Debug)]
@@ -149,10 +151,12 @@ pub fn run(context: &Context, command: &BackupCommand) -> Result<()> {
         BackupCommand::Policy(command) => policy::run(context, command),
         BackupCommand::FetchMetadata(args) => target::fetch_metadata(args),
         BackupCommand::List { volume, target } => {
-            let read = async |local: &Local| Ok(catalog::list(local, &target.resolve(local).await?, None).await?);
-            let mut all = context.with_local(read)?;
+            let (mut all, verified) = context.with_local(async |local| {
+                let all = catalog::list(local, &target.resolve(local).await?, None).await?;
+                Ok((all, Verifications::new(cairn_admin::jobs::list(&local.cluster, false).await?)))
+            })?;
             all.retain(|it| volume.as_ref().is_none_or(|name| it.volume == *name || it.error.is_some()));
-            print(context, &all)
+            print(context, &all, &verified)
         }
         BackupCommand::Create { volumes, tag, metadata, full, encrypt, run } => context.with_local(async |local| {
             let new = NewBackup {
@@ -205,7 +209,7 @@ pub fn run(context: &Context, command: &BackupCommand) -> Result<()> {
     }
 }
 
-fn print(context: &Context, all: &[Backup]) -> Result<()> {
+fn print(context: &Context, all: &[Backup], verified: &Verifications) -> Result<()> {
     let row = |it: &Backup| {
         let snapshot = it.snapshot.as_ref().filter(|name| cairn_admin::backup_jobs::target_of_snapshot(name).is_none());
         let size = |bytes: u64| or_dash(it.error.is_none().then(|| format_size(bytes)));
@@ -222,12 +226,21 @@ fn print(context: &Context, all: &[Backup]) -> Result<()> {
             size(it.sent_bytes),
             or_dash(it.encryption_key.as_ref().map(|_| "yes")),
             or_dash(it.policy.as_ref()),
+            or_dash(verified.of(&it.id)),
         ]
     };
     if context.json() {
+        #[derive(serde::Serialize)]
+        struct Listed<'a> {
+            #[serde(flatten)]
+            backup: &'a Backup,
+            verified: Option<&'static str>,
+        }
+        let all: Vec<_> = all.iter().map(|backup| Listed { backup, verified: verified.of(&backup.id) }).collect();
         return print_json(&all);
     }
-    print_table(["ID", "VOLUME", "CLUSTER", "TIME", "SIZE", "SENT", "ENCRYPTED", "POLICY"], all.iter().map(row));
+    let header = ["ID", "VOLUME", "CLUSTER", "TIME", "SIZE", "SENT", "ENCRYPTED", "POLICY", "VERIFIED"];
+    print_table(header, all.iter().map(row));
     for error in all.iter().filter_map(|it| it.error.as_ref()) {
         eprintln!("warning: {}", crate::quote::escape(error));
     }

@@ -9,7 +9,7 @@ pub(super) use cairn_admin::cluster::{mds_condition, mds_word};
 use super::placement;
 use crate::context::Context;
 use crate::exit::usage;
-use crate::quote::escape;
+use crate::table::print_table;
 use anyhow::Result;
 use cairn_admin::cluster::{MetadataServer, Server};
 use cairn_types::{ClientId, HostId, InodeId};
@@ -85,16 +85,14 @@ pub fn list_services(context: &Context, args: &ListServicesArgs) -> Result<()> {
         println!("{}", serde_json::to_string_pretty(&json!({"mds": mds, "cs": cs}))?);
         return Ok(());
     }
-    println!("{:<5} {:>6}  {:<22} {:<11} {:<5} REPOSITORY", "TYPE", "ID", "ADDRESS", "STATE", "FLAGS");
-    for server in mds {
-        let (state, repository) = (mds_label(&stat, server), escape(&server.repository));
-        println!("{:<5} {:>6}  {:<22} {state:<11} {:<5} {repository}", "MDS", server.mds.0, server.addr, "");
-    }
-    for server in cs {
-        let state = state_word(server.state);
-        let (flags, repository) = (server.stats.flags, escape(&server.repository));
-        println!("{:<5} {:>6}  {:<22} {state:<11} {flags:<5} {repository}", "CS", server.cs.0, server.addr);
-    }
+    let mds = mds.iter().map(|it| ("MDS", it.mds.0, it.addr, mds_label(&stat, it), String::new(), &it.repository));
+    let cs = cs.iter().map(|it| {
+        ("CS", u64::from(it.cs.0), it.addr, state_word(it.state), it.stats.flags.to_string(), &it.repository)
+    });
+    let rows = mds.chain(cs).map(|(kind, id, addr, state, flags, repository)| {
+        [kind.to_owned(), id.to_string(), addr.to_string(), state.to_owned(), flags, repository.clone()]
+    });
+    print_table(["TYPE", "ID", "ADDRESS", "STATE", "FLAGS", "REPOSITORY"], rows);
     Ok(())
 }
 

@@ -7,6 +7,7 @@ mod tests;
 
 use crate::context::Context;
 use crate::exit;
+pub(super) use crate::table::print_table;
 use anyhow::Result;
 use cairn_alerts::{Alerts, Explanation};
 use cairn_service::Handle;
@@ -53,18 +54,6 @@ fn outage_error() -> anyhow::Error {
 fn print_json(value: &impl serde::Serialize) -> Result<()> {
     println!("{}", serde_json::to_string_pretty(value)?);
     Ok(())
-}
-
-/// Prints aligned columns, with control characters escaped.
-pub(super) fn print_table<const N: usize>(header: [&str; N], rows: impl IntoIterator<Item = [String; N]>) {
-    let mut table = comfy_table::Table::new();
-    table
-        .set_header(header)
-        .add_rows(rows.into_iter().map(|row| row.map(|cell| crate::quote::escape(&cell).into_owned())));
-    table.load_style(comfy_table::presets::NOTHING).column_iter_mut().for_each(|column| {
-        column.set_padding((0, 2));
-    });
-    println!("{}", table.trim_fmt());
 }
 
 fn explain(context: &Context, thing: Option<&str>) -> Result<()> {

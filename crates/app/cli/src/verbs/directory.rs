@@ -87,14 +87,14 @@ fn list(context: &Context, quotas: &[Quota]) {
     if context.json() {
         return println!("{:#}", json!(quotas));
     }
-    println!("{:>10} {:>10} {:>12} {:>12}  PATH", "USED", "QUOTA", "FILES", "FILE QUOTA");
-    for quota in quotas {
+    let row = |quota: &Quota| {
         let used = format_size(quota.used_bytes).to_string();
         let bytes = quota.quota_bytes.map_or("-".into(), |limit| format_size(limit).to_string());
         let files = quota.quota_files.map_or("-".into(), |limit| limit.to_string());
         let note = if quota.counting { " (still being counted)" } else { "" };
-        println!("{used:>10} {bytes:>10} {:>12} {files:>12}  {}{note}", quota.used_files, escape(&quota.path));
-    }
+        [used, bytes, quota.used_files.to_string(), files, format!("{}{note}", quota.path)]
+    };
+    crate::table::print_table(["USED", "QUOTA", "FILES", "FILE QUOTA", "PATH"], quotas.iter().map(row));
 }
 
 fn delete(context: &Context, path: &str, recursive: bool, yes: bool) -> Result<()> {

@@ -174,7 +174,7 @@ fn list(context: &Context) -> Result<()> {
             context.name()?
         );
     } else {
-        println!("{}", cairn_top::drives::table(&drives).lines(2).join("\n"));
+        crate::table::print_screen_table(cairn_top::drives::table(&drives));
     }
     Ok(())
 }

@@ -2,6 +2,7 @@
 
 use crate::context::{Context, block_on_config};
 use crate::quote::escape;
+use crate::table::print_table;
 use crate::units::format_time;
 use anyhow::{Result, anyhow, bail};
 use cairn_admin::Local;
@@ -222,19 +223,11 @@ fn print_many(context: &Context, jobs: &[Job]) {
     if context.json() {
         return println!("{:#}", json!(jobs));
     }
-    let width = jobs.iter().map(|job| job.id.to_string().len()).fold(6, usize::max);
-    println!("{:>width$}  {:<9} {:<10} {:<22} {:<7} SUBJECT", "JOB", "KIND", "STATE", "PROGRESS", "LEFT");
-    for job in jobs {
-        println!(
-            "{:>width$}  {:<9} {:<10} {:<22} {:<7} {}",
-            job.id,
-            job.kind,
-            job.state,
-            progress(job),
-            time_left(job).as_deref().unwrap_or("-"),
-            escape(&job.subject)
-        );
-    }
+    let row = |job: &Job| {
+        let left = time_left(job).unwrap_or_else(|| "-".to_owned());
+        [job.id.to_string(), job.kind.to_owned(), job.state.to_owned(), progress(job), left, job.subject.clone()]
+    };
+    print_table(["JOB", "KIND", "STATE", "PROGRESS", "LEFT", "SUBJECT"], jobs.iter().map(row));
     for (id, error) in
         jobs.iter().filter(|job| job.state == "queued").filter_map(|it| Some((it.id, it.error.as_ref()?)))
     {

@@ -2,6 +2,7 @@
 
 use crate::context::Context;
 use crate::exit::usage;
+use crate::table::print_table;
 use crate::units::format_time;
 use anyhow::{Context as _, Result};
 use cairn_admin::keys::{self, SecretSource, WrappedKey};
@@ -155,7 +156,7 @@ async fn list(context: &Context, local: &Local) -> Result<()> {
         println!("{}", serde_json::to_string_pretty(&keys)?);
         return Ok(());
     }
-    println!("{:<20} {:<16} {:>7}  {:<3} {:<6} SECRET SET", "NAME", "ID", "VOLUMES", "S3", "LOADED");
+    let mut rows = Vec::new();
     let word = |is_true| if is_true { "yes" } else { "no" };
     for key in keys {
         // A rotation on another host leaves this one with a source that no longer works.
@@ -170,10 +171,11 @@ async fn list(context: &Context, local: &Local) -> Result<()> {
             _ => "no",
         };
         let (s3, set) = (word(key.s3), format_time(key.rotated_ns.unwrap_or(key.created_ns)));
-        println!("{:<20} {:<16} {:>7}  {s3:<3} {loaded:<6} {set}", key.name, key.id, key.volumes);
+        rows.push([key.name.clone(), key.id.clone(), key.volumes.to_string(), s3.to_owned(), loaded.to_owned(), set]);
         if key.secrets {
             eprintln!("key {} wraps the stored secrets of services", key.name);
         }
     }
+    print_table(["NAME", "ID", "VOLUMES", "S3", "LOADED", "SECRET SET"], rows);
     Ok(())
 }

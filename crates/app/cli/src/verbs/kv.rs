@@ -1,7 +1,6 @@
 //! `cairn kv …`: the small key-value store of the cluster, for scripts and services.
 
 use crate::context::{Context, unexpected};
-use crate::quote::escape;
 use anyhow::{Context as _, Result, bail};
 use cairn_wire::mds::{KV_VALUE_MAX, MdsReply, MdsRequest};
 use clap::Subcommand;
@@ -122,7 +121,7 @@ fn list(context: &Context, prefix: &str) -> Result<()> {
         println!("{}", serde_json::to_string_pretty(&all)?);
         return Ok(());
     }
-    println!("{:>8} {:>8}  KEY", "REVISION", "BYTES");
-    pairs.for_each(|(key, size, revision)| println!("{revision:>8} {size:>8}  {}", escape(&key)));
+    let rows = pairs.map(|(key, size, revision)| [revision.to_string(), size.to_string(), key.into_owned()]);
+    crate::table::print_table(["REVISION", "BYTES", "KEY"], rows);
     Ok(())
 }

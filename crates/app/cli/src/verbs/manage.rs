@@ -4,13 +4,13 @@ pub(crate) mod access;
 
 use crate::context::Context;
 use crate::exit::usage;
+use crate::table::print_table;
 use anyhow::{Context as _, Result};
 use cairn_admin::usage::TagUsage;
 use cairn_client::PATIENCE_MAX;
 use cairn_mgmt::http::server::Tls;
 use cairn_service::Handle;
 use cairn_types::format_size;
-use cairn_types::text::escape;
 use cairn_wire::mds::SessionKind;
 use clap::{Args, Subcommand};
 use std::net::{IpAddr, SocketAddr};
@@ -127,11 +127,11 @@ fn print_usage(context: &Context, key: &str) -> Result<()> {
         println!("{}", serde_json::to_string_pretty(&sums)?);
         return Ok(());
     }
-    println!("{:<24} {:>8} {:>12} {:>12} {:>12}", "VALUE", "VOLUMES", "PROVISIONED", "ALLOCATED", "RAW");
-    for TagUsage { value, volumes, provisioned, allocated, allocated_raw } in sums {
-        let [provisioned, allocated, raw] = [provisioned, allocated, allocated_raw].map(format_size);
-        let value = escape(value.as_deref().unwrap_or("(no tag)"));
-        println!("{value:<24} {volumes:>8} {provisioned:>12} {allocated:>12} {raw:>12}");
-    }
+    let row = |TagUsage { value, volumes, provisioned, allocated, allocated_raw }| {
+        let [provisioned, allocated, raw] =
+            [provisioned, allocated, allocated_raw].map(|it| format_size(it).to_string());
+        [value.unwrap_or_else(|| "(no tag)".to_owned()), volumes.to_string(), provisioned, allocated, raw]
+    };
+    print_table(["VALUE", "VOLUMES", "PROVISIONED", "ALLOCATED", "RAW"], sums.into_iter().map(row));
     Ok(())
 }

@@ -1,8 +1,8 @@
 //! `completions` and `man-pages`: help that is generated from the definition of the command line.
 
-use crate::Cli;
+use crate::spelling;
 use anyhow::{Context, Result};
-use clap::{Args, CommandFactory};
+use clap::Args;
 use clap_complete::Shell;
 use std::path::PathBuf;
 
@@ -24,13 +24,13 @@ pub struct ManPagesArgs {
 pub fn completions(args: &CompletionsArgs) {
     // The generator panics when a write fails, so it does not get standard output itself.
     let mut script = Vec::new();
-    clap_complete::generate(args.shell, &mut Cli::command(), "cairn", &mut script);
+    clap_complete::generate(args.shell, &mut spelling::tree(), "cairn", &mut script);
     println!("{}", String::from_utf8_lossy(&script).trim_end());
 }
 
 /// Runs `man-pages`.
 pub fn man_pages(args: &ManPagesArgs) -> Result<()> {
     std::fs::create_dir_all(&args.dir)
-        .and_then(|()| clap_mangen::generate_to(Cli::command(), &args.dir))
+        .and_then(|()| clap_mangen::generate_to(spelling::tree(), &args.dir))
         .with_context(|| format!("write man pages to {}", args.dir.display()))
 }

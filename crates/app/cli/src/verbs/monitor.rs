@@ -150,7 +150,7 @@ fn history(context: &Context, args: &HistoryArgs) -> Result<()> {
     };
     let titles = ["TIME"].into_iter().chain(columns.map(|(title, ..)| title)).collect();
     let table = Table { titles, rows: graph.times.iter().enumerate().map(row).collect(), troubled: Vec::new() };
-    println!("{}", table.lines(2).join("\n"));
+    crate::table::print_screen_table(table);
     Ok(())
 }
 

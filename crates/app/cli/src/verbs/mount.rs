@@ -29,7 +29,7 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// Appended to the arguments of the background process.
 const FOREGROUND: &str = "--foreground";
 /// Set for the background process, to the id of its parent. That process reports a failure on standard output.
-const BACKGROUND: &str = "CAIRN_MOUNT_BACKGROUND";
+pub(crate) const BACKGROUND: &str = "CAIRN_MOUNT_BACKGROUND";
 
 /// Options of `mount`.
 #[derive(Args, Debug)]

@@ -107,15 +107,14 @@ async fn configure(context: &Context, handle: &Handle, command: &ExportCommand) 
 }
 
 fn print_table(exports: &[Export]) {
-    let width = exports.iter().map(|it| it.path.chars().count()).fold(16, usize::max);
-    println!("{:<width$} {:<11} {:<9} {:<11} NETWORKS", "PATH", "ACCESS", "ROOT", "PORTS");
-    for it in exports {
+    let row = |it: &Export| {
         let access = if it.read_only { "read-only" } else { "read-write" };
         let root = if it.root_squash { "squashed" } else { "trusted" };
         let ports = if it.privileged_ports { "privileged" } else { "any" };
         let networks = if it.networks.is_empty() { "loopback only".to_owned() } else { it.networks.join(" ") };
-        println!("{:<width$} {access:<11} {root:<9} {ports:<11} {networks}", it.path);
-    }
+        [it.path.clone(), access.to_owned(), root.to_owned(), ports.to_owned(), networks]
+    };
+    crate::table::print_table(["PATH", "ACCESS", "ROOT", "PORTS", "NETWORKS"], exports.iter().map(row));
 }
 
 async fn serve(client: LocalClient, backend: ClientBackend, addresses: &[SocketAddr]) -> Result<()> {

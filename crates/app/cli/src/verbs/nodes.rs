@@ -3,7 +3,7 @@
 use crate::confirm;
 use crate::context::{Context, block_on_config};
 use crate::password::Password;
-use crate::quote::escape;
+use crate::table::print_table;
 use crate::units::format_time;
 use anyhow::{Context as _, Result, bail};
 use cairn_admin::nodes::{self, LinkSecurity};
@@ -102,14 +102,13 @@ fn expel(context: &Context, name: &str, force: bool, yes: bool) -> Result<LinkSe
 fn show(state: &LinkSecurity) {
     let tls = if state.tls { "on" } else { "off" };
     println!("TLS: {tls}; password: {}; open invitations: {}\n", state.password, state.invitations);
-    println!("{:<24} {:<16}  {:<32}  STATE", "NAME", "KEY", "HOST ID");
-    for node in &state.nodes {
+    let rows = state.nodes.iter().map(|node| {
         let joined = if node.removed { "removed; joined" } else { "joined" };
         let (word, time) = node.expelled_ns.map_or((joined, node.joined_ns), |time| ("expelled", time));
-        let (name, host, time) = (escape(&node.name), escape(&node.host_id), format_time(time));
-        let this = if node.local { " (this host)" } else { "" };
-        println!("{name:<24} {:.16}  {host:<32}  {word} {time}{this}", escape(&node.key));
-    }
+        let (time, this) = (format_time(time), if node.local { " (this host)" } else { "" });
+        [node.name.clone(), format!("{:.16}", node.key), node.host_id.clone(), format!("{word} {time}{this}")]
+    });
+    print_table(["NAME", "KEY", "HOST ID", "STATE"], rows);
 }
 
 /// Registers this host, which has just stored the `key` of the current password. An expelled host gets a new key.

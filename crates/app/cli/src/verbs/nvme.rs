@@ -3,6 +3,7 @@
 use super::nbd::stop_signal;
 use crate::context::{Context, block_on_config};
 use crate::exit::usage;
+use crate::table::print_table;
 use crate::units::VolumeSize;
 use anyhow::{Context as _, Result, bail};
 use cairn_client::{ClientConfig, LocalClient, PATIENCE_MAX};
@@ -220,33 +221,33 @@ fn access(subsystem: &Subsystem, hosts: String) -> String {
 }
 
 fn print_list(subsystems: &[Subsystem]) {
-    let width = subsystems.iter().map(|it| it.name.len()).fold(16, usize::max);
-    println!("{:<width$} {:<8} {:<10} {:<13} NQN", "NAME", "STATE", "NAMESPACES", "HOSTS");
-    for it in subsystems {
+    let row = |it: &Subsystem| {
         let hosts = access(it, it.hosts.len().to_string());
-        println!("{:<width$} {:<8} {:<10} {hosts:<13} {}", it.name, state(it), it.namespaces.len(), it.nqn);
-    }
+        [it.name.clone(), state(it).to_owned(), it.namespaces.len().to_string(), hosts, it.nqn.clone()]
+    };
+    print_table(["NAME", "STATE", "NAMESPACES", "HOSTS", "NQN"], subsystems.iter().map(row));
 }
 
 fn print_subsystem(subsystem: &Subsystem) {
     println!("name   {}\nnqn    {}\nstate  {}", subsystem.name, subsystem.nqn, state(subsystem));
     println!("hosts  {}", access(subsystem, subsystem.hosts.join("\n       ")));
-    if !subsystem.namespaces.is_empty() {
-        println!("\n{:<5} {:<10} {:<6} {:<11} VOLUME", "NSID", "SIZE", "BLOCK", "ACCESS");
-    }
-    for it in &subsystem.namespaces {
+    let rows = subsystem.namespaces.iter().map(|it| {
         let size = it.size.map_or("-".to_owned(), |size| format_size(size).to_string());
         let volume = it.volume.clone().unwrap_or_else(|| format!("(volume {} was deleted)", it.volume_id));
         let mode = if it.read_only { "read-only" } else { "read-write" };
-        println!("{:<5} {size:<10} {:<6} {mode:<11} {volume}", it.id, it.block_size);
+        [it.id.to_string(), size, it.block_size.to_string(), mode.to_owned(), volume]
+    });
+    if !subsystem.namespaces.is_empty() {
+        println!();
+        print_table(["NSID", "SIZE", "BLOCK", "ACCESS", "VOLUME"], rows);
     }
 }
 
 fn print_gateways(gateways: &[Gateway]) {
-    println!("{:<5} {:<6} {:<24} ADDRESSES", "PORT", "STATE", "HOST");
-    for it in gateways {
-        println!("{:<5} {:<6} {:<24} {}", it.port, if it.up { "up" } else { "down" }, it.host, it.addresses.join(" "));
-    }
+    let row = |it: &Gateway| {
+        [it.port.to_string(), if it.up { "up" } else { "down" }.to_owned(), it.host.clone(), it.addresses.join(" ")]
+    };
+    print_table(["PORT", "STATE", "HOST", "ADDRESSES"], gateways.iter().map(row));
 }
 
 async fn serve(client: LocalClient, config: &ClientConfig, addresses: &[SocketAddr], own_ip: IpAddr) -> Result<()> {

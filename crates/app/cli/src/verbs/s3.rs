@@ -5,6 +5,7 @@ mod serve;
 
 use crate::context::Context;
 use crate::exit::usage;
+use crate::table::print_table;
 use crate::units::format_time;
 use anyhow::{Result, bail};
 use cairn_admin::protection::Protection;
@@ -13,7 +14,6 @@ use cairn_objects::Scheme;
 use cairn_objects::admin::{BucketInfo, Credentials, KeyInfo, QuotaChange, Status, UserInfo};
 use cairn_objects::catalog::{Catalog, Quota};
 use cairn_objects::model::Versioning;
-use cairn_types::text::escape;
 use cairn_types::{InodeId, Redundancy};
 use cairn_wire::mds::catalog::Settings;
 use cairn_wire::mds::stripes::Encoding;
@@ -334,12 +334,12 @@ fn print_credentials(Credentials { user, user_id, access_key, secret_key }: Cred
 }
 
 fn print_users(users: Vec<UserInfo>) {
-    println!("{:<24} {:<8} {:>4} {:>7} {:>10} {:>10}  QUOTA", "NAME", "STATE", "KEYS", "BUCKETS", "OBJECTS", "SIZE");
-    for user in users {
-        let (state, keys, buckets) = (state_text(&user), user.keys.len(), user.buckets.len());
+    let row = |user: UserInfo| {
+        let (state, keys, buckets) = (state_text(&user).to_owned(), user.keys.len(), user.buckets.len());
         let (objects, size, quota) = (user.usage.objects, size_text(user.usage.bytes), quota_text(user.quota));
-        println!("{:<24} {state:<8} {keys:>4} {buckets:>7} {objects:>10} {size:>10}  {quota}", user.name);
-    }
+        [user.name, state, keys.to_string(), buckets.to_string(), objects.to_string(), size, quota]
+    };
+    print_table(["NAME", "STATE", "KEYS", "BUCKETS", "OBJECTS", "SIZE", "QUOTA"], users.into_iter().map(row));
 }
 
 fn print_user(user: UserInfo) {
@@ -358,11 +358,10 @@ fn print_user(user: UserInfo) {
 }
 
 fn print_buckets(buckets: Vec<BucketInfo>) {
-    println!("{:<32} {:<16} {:<10} {:>10} {:>10}  QUOTA", "NAME", "OWNER", "VERSIONING", "OBJECTS", "SIZE");
-    for BucketInfo { name, owner, versioning, usage, quota, .. } in buckets {
-        let (versioning, size, quota) = (versioning_text(versioning), size_text(usage.bytes), quota_text(quota));
-        println!("{name:<32} {owner:<16} {versioning:<10} {:>10} {size:>10}  {quota}", usage.objects);
-    }
+    let row = |BucketInfo { name, owner, versioning, usage, quota, .. }| {
+        [name, owner, versioning_text(versioning), usage.objects.to_string(), size_text(usage.bytes), quota_text(quota)]
+    };
+    print_table(["NAME", "OWNER", "VERSIONING", "OBJECTS", "SIZE", "QUOTA"], buckets.into_iter().map(row));
 }
 
 fn print_bucket(bucket: BucketInfo) {
@@ -408,9 +407,8 @@ fn print_status(status: Status) {
     if status.gateways.is_empty() {
         return println!("No gateway is running; start one with `cairn s3 serve`.");
     }
-    println!("{:<32} {:<24} SHARDS", "GATEWAY", "HOST");
-    for gateway in status.gateways {
-        let shards = list_text(gateway.shards.iter().map(u16::to_string));
-        println!("{:<32} {:<24} {shards}", gateway.endpoint, escape(&gateway.host));
-    }
+    let rows = status.gateways.iter().map(|gateway| {
+        [gateway.endpoint.to_string(), gateway.host.clone(), list_text(gateway.shards.iter().map(u16::to_string))]
+    });
+    print_table(["GATEWAY", "HOST", "SHARDS"], rows);
 }

@@ -3,6 +3,7 @@
 use super::volume::settings;
 use crate::context::Context;
 use crate::exit::usage;
+use crate::table::print_table;
 use anyhow::Result;
 use cairn_admin::templates::{self, Template};
 use clap::Subcommand;
@@ -70,12 +71,12 @@ pub fn run(context: &Context, verb: &TemplateVerb) -> Result<()> {
         (TemplateVerb::List, true) => println!("{:#}", json!(templates.iter().map(Template::from).collect::<Vec<_>>())),
         (_, true) => println!("{:#}", json!(Template::from(&templates[0]))),
         _ => {
-            println!("{:<24} SETTINGS", "NAME");
-            for (name, settings) in &templates {
+            let rows = templates.iter().map(|(name, settings)| {
                 let words: Vec<String> =
                     settings::words(settings).iter().map(|(key, value)| format!("{key}={value}")).collect();
-                println!("{name:<24} {}", words.join(" "));
-            }
+                [name.clone(), words.join(" ")]
+            });
+            print_table(["NAME", "SETTINGS"], rows);
         }
     }
     Ok(())

@@ -55,7 +55,6 @@ pub enum TargetCommand {
     /// Lists the targets.
     List,
     /// Forgets a target. Its backups stay on it.
-    #[command(visible_alias = "delete")]
     Remove {
         /// Name of the target.
         name: String,

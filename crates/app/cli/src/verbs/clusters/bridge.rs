@@ -19,7 +19,7 @@ use cairn_objects::catalog::Catalog;
 use cairn_service::{Batch, Handle};
 use cairn_wire::mds::jobs::BRIDGE_PURPOSE;
 use cairn_wire::mds::{MdsError, SessionKind};
-use clap::{Args, Parser};
+use clap::Args;
 use futures::future::LocalBoxFuture;
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -95,8 +95,8 @@ pub(super) fn run(context: &Context, args: &BridgeArgs) -> Result<()> {
 /// servers, users and peers of this cluster.
 fn check(words: &[String]) -> Result<Cli, Error> {
     use crate::verbs::volume::VolumeVerb as V;
-    let cli = Cli::try_parse_from(["cairn"].into_iter().chain(words.iter().map(String::as_str)));
-    let cli = cli.map_err(|error| Error::Invalid(error.to_string()))?;
+    let words: Vec<_> = ["cairn"].into_iter().chain(words.iter().map(String::as_str)).map(Into::into).collect();
+    let cli = crate::spelling::parse(&words).map_err(|error| Error::Invalid(error.to_string()))?.cli;
     let is_allowed = match &cli.verb {
         _ if cli.msm.is_some() => false,
         Verb::Msm(command) => matches!(command, MsmCommand::Witness(WitnessCommand::Status)),
@@ -225,6 +225,8 @@ mod tests {
             assert!(!check(line), "{line}");
         }
         assert!(!check("volume attach a") && !check("volume detach a --force") && !check("volume serve-device a"));
+        assert!(check("--as-viewer volume show a") && check("--as-viewer cs list") && check("peer show a"));
+        assert!(!check("cs delete 1025") && !check("user show a") && !check("cs list -c other"));
         assert!(!check("volume import disk.raw a") && !check("volume export a disk.raw"));
     }
 }

@@ -13,6 +13,10 @@ use anyhow::{Result, bail};
 use cairn_bridge::{CommandOutput, members};
 use cairn_service::Handle;
 use serde_json::Value;
+use std::ffi::OsString;
+use std::sync::OnceLock;
+
+static OWN_WORDS: OnceLock<Vec<String>> = OnceLock::new();
 
 fn run_in(context: &Context, cluster: &str, mut words: Vec<String>) -> Result<CommandOutput> {
     let has_format = words.iter().any(|word| word.starts_with("-o") || word.starts_with("--output"));
@@ -23,7 +27,10 @@ fn run_in(context: &Context, cluster: &str, mut words: Vec<String>) -> Result<Co
 }
 
 pub(crate) fn print(output: &CommandOutput) {
-    output.stdout.lines().for_each(|line| println!("{}", quote::escape(line)));
+    match cairn_command::json::is_value(&output.stdout) && cairn_command::json::is_active() {
+        true => println!("{}", output.stdout.trim_end()),
+        false => output.stdout.lines().for_each(|line| println!("{}", quote::escape(line))),
+    }
     output.stderr.lines().for_each(|line| eprintln!("{}", quote::escape(line)));
 }
 
@@ -50,8 +57,13 @@ fn portable(arguments: impl IntoIterator<Item = String>) -> Vec<String> {
     words
 }
 
+/// Keeps the arguments of this process, with the program first, in the spelling that every release knows.
+pub(crate) fn set_own_words(words: &[OsString]) {
+    OWN_WORDS.get_or_init(|| portable(words.iter().skip(1).map(|word| word.to_string_lossy().into_owned())));
+}
+
 pub(crate) fn own_words() -> Vec<String> {
-    portable(std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned()))
+    OWN_WORDS.get().expect("the command line has been read").clone()
 }
 
 /// The volumes and snapshots that a command is about, and whether it must still be confirmed.
@@ -165,9 +177,10 @@ fn list_everywhere(context: &Context) -> Result<Option<i32>> {
                 items.iter_mut().for_each(|item| drop(item.insert("cluster".to_owned(), cluster.as_str().into())));
                 merged.extend(items);
             }
-            Ok(output) => {
-                if !context.json() {
-                    println!("Cluster {cluster}:");
+            Ok(mut output) => {
+                match context.json() {
+                    true => output.stdout.clear(),
+                    false => println!("Cluster {cluster}:"),
                 }
                 print(&output);
                 code = code.max(output.code);

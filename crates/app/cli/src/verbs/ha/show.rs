@@ -2,6 +2,7 @@
 
 use crate::context::Context;
 use crate::quote::escape;
+use crate::table::print_screen_table;
 use crate::units::format_time;
 use anyhow::Result;
 use cairn_ha::status::{GroupStatus, Status};
@@ -13,7 +14,7 @@ pub fn json(value: &impl serde::Serialize) -> Result<()> {
 }
 
 fn groups(groups: &[GroupStatus]) {
-    println!("{}", resources(groups).lines(2).join("\n"));
+    print_screen_table(resources(groups));
     for (group, error) in groups.iter().filter_map(|group| Some((group, group.error.as_ref()?))) {
         let past = if group.state == "running" { "runs, after this error: " } else { "" };
         println!("{}: {past}{}", escape(&group.name), escape(error));
@@ -51,7 +52,7 @@ pub fn status(context: &Context, status: &Status) -> Result<()> {
     }
     match status.nodes.is_empty() {
         true => println!("No host has joined; run `cairn ha join` on each."),
-        false => println!("{}", nodes(&status.nodes).lines(2).join("\n")),
+        false => print_screen_table(nodes(&status.nodes)),
     }
     if !status.groups.is_empty() {
         println!();

@@ -1,6 +1,7 @@
 //! The output of `cairn iscsi`.
 
 use crate::context::Context;
+use crate::table::print_table;
 use anyhow::Result;
 use cairn_iscsi::config::{AccountInfo, LunInfo, TargetInfo, TargetStatus};
 use cairn_types::format_size;
@@ -9,14 +10,6 @@ use cairn_types::text::escape;
 fn print_json(value: &impl serde::Serialize) -> Result<()> {
     println!("{}", serde_json::to_string_pretty(value)?);
     Ok(())
-}
-
-fn print_table<const N: usize>(header: [&str; N], rows: impl Iterator<Item = [String; N]>) {
-    let mut table = comfy_table::Table::new();
-    table.load_style(comfy_table::presets::NOTHING).set_header(header);
-    table.add_rows(rows.map(|row| row.map(|cell| escape(&cell).into_owned())));
-    table.column_iter_mut().for_each(|column| _ = column.set_padding((0, 2)));
-    println!("{}", table.trim_fmt());
 }
 
 fn or_dash(text: Option<impl ToString>) -> String {

@@ -3,7 +3,7 @@
 use crate::context::Context;
 use crate::exit::usage;
 use crate::password::Password;
-use crate::quote::escape;
+use crate::table::print_table;
 use crate::units::format_time;
 use anyhow::Result;
 use cairn_admin::access::Role;
@@ -197,18 +197,18 @@ fn print(context: &Context, value: &impl serde::Serialize, as_text: impl FnOnce(
 }
 
 fn print_users(users: &[User]) {
-    println!("{:<24} {:<9} CREATED", "NAME", "ROLE");
-    users.iter().for_each(|user| println!("{:<24} {:<9} {}", user.name, user.role, format_time(user.created_ns)));
+    let row = |user: &User| [user.name.clone(), user.role.to_string(), format_time(user.created_ns)];
+    print_table(["NAME", "ROLE", "CREATED"], users.iter().map(row));
 }
 
 fn print_tokens(tokens: &[Token]) {
-    println!("{:<17} {:<20} {:<9} {:<16} {:<21} TAG", "ID", "NAME", "ROLE", "USER", "EXPIRES");
-    for Token { id, name, role, user, tag, keys, templates, expires_ns, .. } in tokens {
+    let row = |Token { id, name, role, user, tag, keys, templates, expires_ns, .. }: &Token| {
         let given =
             keys.iter().map(|it| format!(", key {it}")).chain(templates.iter().map(|it| format!(", template {it}")));
         let given: String = given.collect();
-        let (user, tag) = (user.as_deref().unwrap_or("-"), escape(tag.as_deref().unwrap_or("-")));
+        let (user, tag) = (user.as_deref().unwrap_or("-"), tag.as_deref().unwrap_or("-"));
         let expires = expires_ns.map_or("never".to_owned(), format_time);
-        println!("{id:<17} {name:<20} {role:<9} {user:<16} {expires:<21} {tag}{given}");
-    }
+        [id.clone(), name.clone(), role.to_string(), user.to_owned(), expires, format!("{tag}{given}")]
+    };
+    print_table(["ID", "NAME", "ROLE", "USER", "EXPIRES", "TAG"], tokens.iter().map(row));
 }

@@ -2,6 +2,7 @@
 
 use crate::context::Context;
 use crate::quote::escape;
+use crate::table::print_table;
 use crate::units::format_time;
 use crate::verbs::volume::show;
 use anyhow::Result;
@@ -43,18 +44,14 @@ pub(super) fn print_many(context: &Context, snapshots: &[SnapshotInfo], protecte
     }
     let names: BTreeMap<LayerId, String> =
         snapshots.iter().map(|snapshot| (snapshot.layer, full_name(snapshot))).collect();
-    let mut lines = vec![format!("{:<32} {:>10}  {:<20}  {:<9}  PARENT", "SNAPSHOT", "SIZE", "CREATED", "STATE")];
-    for snapshot in snapshots {
+    let row = |snapshot: &SnapshotInfo| {
         let parent =
             snapshot.parent.map_or("-", |parent| names.get(&parent).map_or("(another volume)", String::as_str));
-        let (size, created) = (format_size(snapshot.size), format_time(snapshot.label.created_ns));
-        lines.push(format!(
-            "{:<32} {size:>10}  {created:<20}  {:<9}  {parent}",
-            names[&snapshot.layer],
-            if protected.contains(snapshot) { "protected" } else { Snapshot::from(snapshot).state }
-        ));
-    }
-    println!("{}", lines.join("\n"));
+        let (size, created) = (format_size(snapshot.size).to_string(), format_time(snapshot.label.created_ns));
+        let state = if protected.contains(snapshot) { "protected" } else { Snapshot::from(snapshot).state };
+        [names[&snapshot.layer].clone(), size, created, state.to_owned(), parent.to_owned()]
+    };
+    print_table(["SNAPSHOT", "SIZE", "CREATED", "STATE", "PARENT"], snapshots.iter().map(row));
     Ok(())
 }
 

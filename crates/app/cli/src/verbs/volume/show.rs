@@ -2,6 +2,7 @@
 
 use crate::context::Context;
 use crate::quote::escape;
+use crate::table::print_table;
 use anyhow::Result;
 use cairn_admin::dependents::{self, Dependent, Operation};
 use cairn_admin::locks;
@@ -125,15 +126,15 @@ pub(super) async fn one(
             .filter(|it| **it != Dependent::Original)
             .for_each(|it| row("dependent", &format!("it {}", it.describe())));
     }
-    if !snapshots.is_empty() {
-        println!("\n{:<24} {:>10} {:>10}", "SNAPSHOT", "EXCLUSIVE", "SHARED");
-    }
-    for snapshot in &snapshots {
+    let rows = snapshots.iter().map(|snapshot| {
         let size = |pick: fn(&Usage) -> u64| {
             usage_of(&snapshot.layer).map_or("?".to_owned(), |usage| format_size(pick(usage)).to_string())
         };
-        let (exclusive, shared) = (size(|usage| usage.exclusive), size(|usage| usage.shared));
-        println!("{:<24} {exclusive:>10} {shared:>10}", escape(&snapshot.label.name));
+        [snapshot.label.name.clone(), size(|usage| usage.exclusive), size(|usage| usage.shared)]
+    });
+    if !snapshots.is_empty() {
+        println!();
+        print_table(["SNAPSHOT", "EXCLUSIVE", "SHARED"], rows);
     }
     Ok(())
 }
@@ -156,20 +157,13 @@ pub(super) async fn list(
         return Ok(());
     }
     let forwarders = locks::forwarders(cluster).await?;
-    let mut lines =
-        vec![format!("{:<24} {:>10} {:>9} {:>8} {:>5}  IN USE BY", "NAME", "SIZE", "REPLICAS", "CHUNKS", "TIER")];
-    for (info, details) in listed {
+    let rows = listed.map(|(info, details)| {
         let replicas = details.encoding.map_or(info.redundancy.to_string(), |encoding| encoding.to_string());
-        let size = format_size(info.size);
+        let size = format_size(info.size).to_string();
         let holder = info.holder.map(|(client, _)| client).or(forwarders.get(&info.volume).copied());
         let holder = holder.map_or("-".to_owned(), |client| client.to_string());
-        lines.push(format!(
-            "{:<24} {size:>10} {replicas:>9} {:>8} {:>5}  {holder}",
-            escape(&info.name),
-            info.chunks,
-            info.tier
-        ));
-    }
-    println!("{}", lines.join("\n"));
+        [info.name.clone(), size, replicas, info.chunks.to_string(), info.tier.to_string(), holder]
+    });
+    print_table(["NAME", "SIZE", "REPLICAS", "CHUNKS", "TIER", "IN USE BY"], rows);
     Ok(())
 }

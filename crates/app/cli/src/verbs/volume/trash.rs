@@ -4,12 +4,14 @@ use super::show;
 use crate::confirm;
 use crate::context::Context;
 use crate::quote::escape;
+use crate::table::print_table;
 use crate::units::{self, format_seconds, format_time};
 use anyhow::{Result, bail};
 use cairn_admin::access::Scope;
 use cairn_admin::trash::{self, Choice, Entry, RETENTION_SECONDS_MAX, TrashState, TrashedVolume};
 use cairn_types::format_size;
 use cairn_wire::mds::VolumeInfo;
+use serde_json::json;
 
 /// Volumes that a question names.
 const NAMED_MAX: usize = 10;
@@ -54,6 +56,10 @@ pub(super) fn put(context: &Context, info: &VolumeInfo, seconds: u64, args: &Tra
     }
     context.with_local(async |local| Ok(trash::put(local, info.volume, seconds).await?))?;
     eprintln!("volume {name} is in the trash for {time}; `cairn volume restore {}` brings it back", info.volume.0);
+    if context.json() {
+        let trashed = json!({"id": info.volume.0, "name": info.name, "seconds_left": seconds});
+        println!("{}", json!({"ok": true, "trashed": trashed}));
+    }
     Ok(())
 }
 
@@ -64,15 +70,12 @@ pub(super) fn list(context: &Context) -> Result<()> {
         println!("{}", serde_json::to_string_pretty(&all)?);
         return Ok(());
     }
-    println!(
-        "{:<24} {:>8} {:>10} {:>10} {:>9}  {:<20}  TIME LEFT",
-        "NAME", "ID", "SIZE", "ALLOCATED", "SNAPSHOTS", "DELETED"
-    );
-    for it in &all {
-        let (name, size, allocated) = (escape(&it.name), format_size(it.size), format_size(it.allocated));
-        let (deleted, left) = (it.deleted_ns.map_or("-".to_owned(), format_time), time_left(it));
-        println!("{name:<24} {:>8} {size:>10} {allocated:>10} {:>9}  {deleted:<20}  {left}", it.id, it.snapshots);
-    }
+    let row = |it: &TrashedVolume| {
+        let [size, allocated] = [it.size, it.allocated].map(|bytes| format_size(bytes).to_string());
+        let deleted = it.deleted_ns.map_or("-".to_owned(), format_time);
+        [it.name.clone(), it.id.to_string(), size, allocated, it.snapshots.to_string(), deleted, time_left(it)]
+    };
+    print_table(["NAME", "ID", "SIZE", "ALLOCATED", "SNAPSHOTS", "DELETED", "TIME LEFT"], all.iter().map(row));
     Ok(())
 }
 
@@ -115,7 +118,12 @@ pub(super) fn purge(context: &Context, names: &[String], yes: bool) -> Result<()
         errors.iter().for_each(|error| eprintln!("error: {}", escape(&error.to_string())));
         let has_purged_some = errors.len() + 1 < entries.len();
         Err(if has_purged_some { cairn_admin::Error::Partial(last.into()) } else { last }.into())
-    })
+    })?;
+    if context.json() {
+        let purged: Vec<_> = entries.iter().map(|it| json!({"id": it.info.volume.0, "name": it.name()})).collect();
+        println!("{}", json!({"ok": true, "purged": purged}));
+    }
+    Ok(())
 }
 
 fn confirm_purge(entries: &[Entry]) -> Result<()> {

@@ -5,7 +5,8 @@ mod daemon;
 
 use crate::context::Context;
 use crate::exit::{Ended, usage};
-use crate::quote::{escape, shell};
+use crate::quote::shell;
+use crate::table::print_table;
 use anyhow::{Context as _, Result, bail, ensure};
 use cairn_admin::attachments::{self, Attachment};
 use cairn_admin::{Local, volumes};
@@ -339,10 +340,9 @@ fn list(context: &Context) -> Result<()> {
         println!("{}", serde_json::to_string_pretty(&all)?);
         return Ok(());
     }
-    println!("{:<24} {:<20} {:<14} {:<10} DEVICE", "VOLUME", "HOST", "KERNEL DEVICE", "ACCESS");
-    for Attachment { volume, host, device, kernel_device, read_only, .. } in &all {
-        let access = if *read_only { "read-only" } else { "read-write" };
-        println!("{}", escape(&format!("{volume:<24} {host:<20} {kernel_device:<14} {access:<10} {device}")));
-    }
+    let row = |Attachment { volume, host, device, kernel_device, read_only, .. }| {
+        [volume, host, kernel_device, if read_only { "read-only" } else { "read-write" }.to_owned(), device]
+    };
+    print_table(["VOLUME", "HOST", "KERNEL DEVICE", "ACCESS", "DEVICE"], all.into_iter().map(row));
     Ok(())
 }

@@ -1,0 +1,144 @@
+//! Prints the `list` or the `show` of a [`Thing`].
+
+use super::things::{Place, Thing};
+use crate::exit::usage;
+use crate::quote::escape;
+use crate::table;
+use crate::units::format_time;
+use anyhow::{Result, bail};
+use cairn_types::format_size;
+use serde_json::{Value, json};
+
+/// Fields that hold a time, besides those that end in `_ns`.
+const TIMES: [&str; 6] = ["changed", "created", "expires", "since", "time", "until"];
+/// A time below this is in seconds, and any other in nanoseconds.
+const TIME_SECONDS_MAX: u64 = 1 << 34;
+/// Fields that hold bytes, besides those that end in `_bytes`.
+const SIZES: [&str; 3] = ["capacity", "size", "used"];
+
+/// What is wanted of the output of a command.
+#[derive(Debug)]
+pub struct View {
+    pub thing: &'static Thing,
+    /// The argument of `show`; none for `list`.
+    pub wanted: Option<String>,
+}
+
+impl View {
+    /// Prints its part of the values that the source of the thing has printed.
+    pub fn print(&self, values: Vec<Value>, as_json: bool) -> Result<()> {
+        let Thing { noun, label, place, is_shared, columns, .. } = self.thing;
+        let mut items: Vec<Value> = values.into_iter().flat_map(|value| items(value, *place)).collect();
+        if let Some(wanted) = &self.wanted {
+            items.retain(|item| self.thing.keys.split(' ').any(|key| is_called(field(item, key), wanted)));
+            match items.len() {
+                0 => bail!("no {label} matches `{wanted}`; see `cairn {noun} list`"),
+                2.. if !is_shared => {
+                    return Err(usage(format!("more than one {label} matches `{wanted}`; give its id")));
+                }
+                _ => {}
+            }
+        }
+        match (&self.wanted, as_json) {
+            (Some(_), true) if !is_shared => println!("{:#}", items[0]),
+            (_, true) => println!("{:#}", Value::Array(items)),
+            (Some(_), false) => println!("{}", items.iter().map(|it| self.text(it)).collect::<Vec<_>>().join("\n\n")),
+            (None, false) => {
+                let row = |item: &Value| columns.iter().map(|(_, key)| cell(key, field(item, key))).collect();
+                table::print_rows(columns.iter().map(|(title, _)| *title), items.iter().map(row));
+            }
+        }
+        Ok(())
+    }
+
+    /// One line for each field, those that identify the item first.
+    fn text(&self, item: &Value) -> String {
+        let mut fields = Vec::new();
+        flatten("", item, &mut fields);
+        fields.sort_by_key(|(path, _)| self.thing.keys.split(' ').position(|key| key == path).unwrap_or(usize::MAX));
+        let title = |path: &str| path.trim_end_matches("_ns").trim_end_matches("_bytes").replace('_', " ");
+        let width = fields.iter().map(|(path, _)| title(path).chars().count()).max().unwrap_or(0);
+        let line = |(path, text): &(String, String)| escape(&format!("{:width$}  {text}", title(path))).into_owned();
+        fields.iter().map(line).collect::<Vec<_>>().join("\n")
+    }
+}
+
+fn items(value: Value, place: Place) -> Vec<Value> {
+    match (place, value) {
+        (Place::Top, Value::Array(all)) => all,
+        (Place::Top, line) => vec![line],
+        (Place::Field(name), whole) => whole[name].as_array().cloned().unwrap_or_default(),
+        (Place::Pairs, whole) => {
+            whole.as_object().into_iter().flatten().map(|(key, value)| json!({"key": key, "value": value})).collect()
+        }
+        (Place::Owned(name, owner_field), owners) => {
+            let mut all = Vec::new();
+            for owner in owners.as_array().into_iter().flatten() {
+                for item in owner[name].as_array().into_iter().flatten() {
+                    let mut item = if item.is_object() { item.clone() } else { json!({"name": item}) };
+                    item[owner_field] = owner["name"].clone();
+                    all.push(item);
+                }
+            }
+            all
+        }
+    }
+}
+
+fn field<'a>(item: &'a Value, path: &str) -> &'a Value {
+    path.split('.').fold(item, |value, name| &value[name])
+}
+
+/// A number may be given as messages print it, such as `CS#1025`.
+fn is_called(key: &Value, wanted: &str) -> bool {
+    match key.as_u64() {
+        Some(number) => wanted.split_once('#').map_or(wanted, |(_, digits)| digits).parse() == Ok(number),
+        None => key == wanted,
+    }
+}
+
+fn flatten(path: &str, value: &Value, fields: &mut Vec<(String, String)>) {
+    let below = |name: &str| if path.is_empty() { name.to_owned() } else { format!("{path}.{name}") };
+    match value {
+        Value::Object(all) if !all.is_empty() => all.iter().for_each(|(name, it)| flatten(&below(name), it, fields)),
+        Value::Array(all) if all.iter().any(Value::is_object) => {
+            all.iter().enumerate().for_each(|(index, it)| flatten(&below(&index.to_string()), it, fields));
+        }
+        _ => fields.push((path.to_owned(), cell(path, value))),
+    }
+}
+
+fn cell(path: &str, value: &Value) -> String {
+    let is_time = path.ends_with("_ns") || TIMES.contains(&path);
+    let text = match (value, value.as_u64()) {
+        (_, Some(0)) if is_time => String::new(),
+        (_, Some(time)) if is_time => format_time(if time < TIME_SECONDS_MAX { time * 1_000_000_000 } else { time }),
+        (_, Some(size)) if path.ends_with("_bytes") || SIZES.contains(&path) => format_size(size).to_string(),
+        (Value::Null | Value::Object(_), _) => String::new(),
+        (Value::Bool(is_true), _) => if *is_true { "yes" } else { "no" }.to_owned(),
+        // As in `stat`.
+        (Value::String(text), _) if path == "state" && text == "silent" => "unreachable".to_owned(),
+        (Value::String(text), _) => text.clone(),
+        (Value::Array(all), _) => all.iter().map(|it| cell(path, it)).collect::<Vec<_>>().join(", "),
+        (Value::Number(number), _) => number.to_string(),
+    };
+    if text.is_empty() { "-".to_owned() } else { text }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::spelling::things::THINGS;
+
+    #[test]
+    fn fields_are_shown_with_their_units_and_escaped() {
+        let view = View { thing: THINGS.iter().find(|it| it.noun == "user").unwrap(), wanted: None };
+        let item = json!({
+            "created_ns": 86_400_000_000_000_u64, "expires": 86_400, "io": {"read_bytes": 1024}, "name": "a\nb",
+            "tags": ["x", "y"], "user": null, "voter": true,
+        });
+        let expected = "name     a\\nb\ncreated  1970-01-02T00:00:00Z\nexpires  1970-01-02T00:00:00Z\n\
+                        io.read  1.00 KiB\ntags     x, y\nuser     -\nvoter    yes";
+        assert_eq!(view.text(&item), expected);
+    }
+}
