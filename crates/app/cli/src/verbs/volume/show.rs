@@ -2,6 +2,7 @@
 
 use crate::context::Context;
 use crate::quote::escape;
+use crate::table::print_table;
 use anyhow::Result;
 use cairn_admin::dependents::{self, Dependent, Operation};
 use cairn_admin::health::{self, VolumeHealth};
@@ -128,15 +129,15 @@ pub(super) async fn one(
             .filter(|it| **it != Dependent::Original)
             .for_each(|it| row("dependent", &format!("it {}", it.describe())));
     }
-    if !snapshots.is_empty() {
-        println!("\n{:<24} {:>10} {:>10}", "SNAPSHOT", "EXCLUSIVE", "SHARED");
-    }
-    for snapshot in &snapshots {
+    let rows = snapshots.iter().map(|snapshot| {
         let size = |pick: fn(&Usage) -> u64| {
             usage_of(&snapshot.layer).map_or("?".to_owned(), |usage| format_size(pick(usage)).to_string())
         };
-        let (exclusive, shared) = (size(|usage| usage.exclusive), size(|usage| usage.shared));
-        println!("{:<24} {exclusive:>10} {shared:>10}", escape(&snapshot.label.name));
+        [snapshot.label.name.clone(), size(|usage| usage.exclusive), size(|usage| usage.shared)]
+    });
+    if !snapshots.is_empty() {
+        println!();
+        print_table(["SNAPSHOT", "EXCLUSIVE", "SHARED"], rows);
     }
     Ok(())
 }
@@ -156,23 +157,14 @@ pub(super) async fn list(context: &Context, local: &Local, tags: &[String], all:
         return Ok(());
     }
     let forwarders = locks::forwarders(cluster).await?;
-    let mut lines = vec![format!(
-        "{:<24} {:>10} {:>9} {:>8} {:>5} {:>10}  {:<8}  IN USE BY",
-        "NAME", "SIZE", "REPLICAS", "CHUNKS", "TIER", "USED", "HEALTH"
-    )];
-    for volume in &listed {
-        let replicas = volume.encoding.as_ref().unwrap_or(&volume.replicas);
-        let (size, used) = (format_size(volume.size), format_size(volume.used));
+    let rows = listed.iter().map(|volume| {
+        let replicas = volume.encoding.as_ref().unwrap_or(&volume.replicas).clone();
+        let [size, used] = [volume.size, volume.used].map(|bytes| format_size(bytes).to_string());
         let holder = volume.holder.map(|it| ClientId(it.client)).or(forwarders.get(&VolumeId(volume.id)).copied());
         let holder = holder.map_or("-".to_owned(), |client| client.to_string());
-        lines.push(format!(
-            "{:<24} {size:>10} {replicas:>9} {:>8} {:>5} {used:>10}  {:<8}  {holder}",
-            escape(&volume.name),
-            volume.chunks,
-            volume.tier,
-            volume.health.map_or("-", VolumeHealth::name)
-        ));
-    }
-    println!("{}", lines.join("\n"));
+        let health = volume.health.map_or("-", VolumeHealth::name).to_owned();
+        [volume.name.clone(), size, replicas, volume.chunks.to_string(), volume.tier.to_string(), used, health, holder]
+    });
+    print_table(["NAME", "SIZE", "REPLICAS", "CHUNKS", "TIER", "USED", "HEALTH", "IN USE BY"], rows);
     Ok(())
 }
