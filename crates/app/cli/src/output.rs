@@ -57,8 +57,8 @@ fn mode(Invocation { words, matches, cli, view, is_json }: &Invocation) -> Optio
         "cluster cmd" if asks_for_json(words) => Some(Mode::Value),
         _ if !is_json => None,
         "completions" | "ha supervisor" => None,
-        "make-report" | "volume export" if words.iter().any(names_stdout) => None,
-        "volume export" if raw("file").is_some_and(|file| file == "-") => None,
+        "backup-metadata" | "make-report" | "volume export" if words.iter().any(names_stdout) => None,
+        "s3 object download" | "volume export" if raw("file").is_some_and(|file| file == "-") => None,
         "snapshot send" if raw("file").is_none() => None,
         "quickstart" if raw("command").is_some() => None,
         // It reports to the process that has started it.

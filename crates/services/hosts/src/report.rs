@@ -73,7 +73,9 @@ impl Report {
             cairn.arg(format!("--cluster={name}")).args(["--mds-addr", &servers, "-o", "json"]);
             let output = cairn.args(command.split(' ')).stdin(Stdio::null()).output();
             let output = output.map_err(|error| failed(format!("run cairn: {error}")))?;
-            if output.stdout.is_empty() {
+            // Some commands report a finding with their exit code, and still have a result.
+            let result = serde_json::from_slice::<serde_json::Value>(&output.stdout);
+            if output.stdout.is_empty() || result.is_ok_and(|it| it["ok"] == false) {
                 problems.push(format!("`{command}` failed: {}", String::from_utf8_lossy(&output.stderr).trim()));
                 continue;
             }

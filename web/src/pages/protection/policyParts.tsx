@@ -11,7 +11,7 @@ import type { Column } from "../../ui/Table";
 import { WhenNs, exactInterval, parseInterval } from "./shared";
 
 type Retention = Schemas["Retention"];
-type Policy = Omit<Schemas["Policy"], "default" | "copy">;
+export type Policy = Omit<Schemas["Policy"], "default" | "copy">;
 
 interface PolicyRow {
   policy: Policy;
@@ -34,7 +34,13 @@ function rhythmOf(keep: Retention): string | undefined {
   return name && RHYTHMS[name];
 }
 
-function describeSchedule({ every_seconds: every, at, keep }: Policy): string {
+export function describeKeep(keep: Retention): string {
+  return keptNames(keep)
+    .map((name) => `${keep[name]} ${COUNTS[name].toLowerCase()}`)
+    .join(", ");
+}
+
+export function describeSchedule({ every_seconds: every, at, keep }: Policy): string {
   const rhythm = every ? `Every ${exactInterval(every)}` : rhythmOf(keep);
   const isWithinDay = every ? every < 86_400 : Boolean(keep.hourly);
   return isWithinDay ? `${rhythm}${at ? ` from ${at}` : ""}` : `${rhythm} at ${at ?? "00:00"}`;
@@ -61,10 +67,7 @@ export function policyColumns<T extends PolicyRow>(others: (row: T) => string | 
     {
       title: "Keeps",
       kind: "wrap",
-      cell: ({ policy: { keep } }) =>
-        keptNames(keep)
-          .map((name) => `${keep[name]} ${COUNTS[name].toLowerCase()}`)
-          .join(", "),
+      cell: ({ policy }) => describeKeep(policy.keep),
     },
     { title: "Applies to", kind: "wrap", cell: (row) => chosen(row).join(", ") || <None /> },
     { title: "Volumes", width: 76, kind: "number", cell: ({ status }) => status?.volumes ?? <None /> },

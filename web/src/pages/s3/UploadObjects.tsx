@@ -2,7 +2,7 @@
 
 import { useId, useState } from "react";
 import { messageOf } from "../../api/client";
-import { put, urlOf } from "../../api/transfer";
+import { send, urlOf } from "../../api/transfer";
 import { cairn } from "../../lib/command";
 import { bytes, plural } from "../../lib/format";
 import { Button } from "../../ui/Button";
@@ -37,9 +37,9 @@ export function UploadObjects({ bucket, folder: initial }: { bucket: string; fol
       setProgress({ name: file.name, sent: before + sent, total: sizeOf(files), stop: () => control.abort() });
     report(0);
     if (file.size > UNCHECKED_SIZE_MAX) {
-      await put(urlOf(path, { ...query, dry_run_size: file.size }), new Blob(), control.signal);
+      await send("PUT", urlOf(path, { ...query, dry_run_size: file.size }), new Blob(), control.signal);
     }
-    await put(urlOf(path, query), file, control.signal, report);
+    await send("PUT", urlOf(path, query), file, control.signal, report);
   };
   const run = async () => {
     const [control, askBeforeLeaving] = [new AbortController(), (event: Event) => event.preventDefault()];

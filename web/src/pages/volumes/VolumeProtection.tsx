@@ -8,6 +8,7 @@ import { Facts, None, Status, When } from "../../ui/display";
 import { Loaded, Panel } from "../../ui/layout";
 import { useTargets } from "../backups/Targets";
 import { PairState } from "../protection/Mirrors";
+import { type Policy as Rules, describeKeep, describeSchedule } from "../protection/policyParts";
 import { type Volume, at } from "./dialogs";
 
 const PERIOD_MS = 15_000;
@@ -46,18 +47,15 @@ export function VolumeProtection({ volume }: { volume: Volume }) {
 
 interface PolicyProps {
   href: string;
-  policy: { name: string; keep: Schemas["Retention"] };
+  policy: Rules;
   status?: { run_ns?: number | null; error?: string | null } | null;
 }
 
-function Policy({ href, policy: { name, keep }, status }: PolicyProps) {
-  const kept = Object.entries(keep).flatMap(([period, number]) =>
-    number ? [period === "last" ? `the last ${number}` : `${number} ${period}`] : [],
-  );
+function Policy({ href, policy, status }: PolicyProps) {
   return (
     <div>
       <p>
-        <Link href={href}>{name}</Link> keeps {kept.join(", ")}.{" "}
+        <Link href={href}>{policy.name}</Link> keeps {describeKeep(policy.keep)}. {describeSchedule(policy)} ({policy.time_zone ?? "UTC"}).{" "}
         {status?.run_ns ? (
           <None>
             Last run: <When seconds={status.run_ns / 1e9} />

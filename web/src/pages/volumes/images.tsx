@@ -1,9 +1,10 @@
 // Importing a volume from an image by upload, and downloading a volume as an image.
 
 import { useId, useState } from "react";
-import { ApiError, BASE, HEADERS, api, call } from "../../api/client";
+import { api, call } from "../../api/client";
 import { managedCluster } from "../../api/manager";
 import { useKeys, useTemplates, volumeUrl } from "../../api/queries";
+import { type Parameters, send, urlOf } from "../../api/transfer";
 import { cairn } from "../../lib/command";
 import { bytes, withWarnings } from "../../lib/format";
 import { navigate } from "../../lib/root";
@@ -15,7 +16,6 @@ import { type Volume, at } from "./dialogs";
 import { parseTags, tagText, useSettings } from "./settings";
 
 type Format = "raw" | "qcow2";
-type Parameters = Record<string, string | number | boolean | string[] | undefined>;
 
 const THROUGH_MANAGER = managedCluster !== null && "Images do not pass through a manager. Use the cluster’s console.";
 /** The server tells the format and checks the header from this many bytes. */
@@ -37,40 +37,17 @@ export function ExportAction(props: { volume: Volume; snapshots: string[] }) {
   );
 }
 
-/** The address of a route. An empty parameter is left out, and a list repeats it. */
-function urlOf(path: string, parameters: Parameters): string {
-  const pairs = Object.entries(parameters).flatMap(([key, values]) =>
-    [values].flat().flatMap((value) => (value === undefined || value === "" ? [] : [[key, String(value)]])),
-  );
-  return `${BASE}${path}?${new URLSearchParams(pairs)}`;
-}
-
 interface Upload {
   sent: number;
   stop: () => void;
 }
 
-/** Posts an image. Unlike `fetch`, this kind of request tells how much it has sent. */
 function post<T>(parameters: Parameters, image: Blob, onProgress?: (upload: Upload) => void): Promise<T> {
-  const request = new XMLHttpRequest();
-  const report = (sent: number) => onProgress?.({ sent, stop: () => request.abort() });
-  const answer = new Promise<{ data: T; error: unknown; response: Response }>((resolve, reject) => {
-    request.onload = () => {
-      const body: unknown = request.response;
-      resolve({ data: body as T, error: body, response: new Response(null, { status: request.status }) });
-    };
-    request.onabort = () => reject(new ApiError(0, "The upload was stopped, and no volume was created."));
-    request.onerror = () => reject(new ApiError(0, "The connection was lost. The audit log has the outcome."));
-  });
-  request.upload.onprogress = ({ loaded }) => report(loaded);
-  request.responseType = "json";
-  request.open("POST", urlOf("/volume-imports", parameters));
-  for (const [name, value] of Object.entries({ ...HEADERS, "Content-Type": "application/octet-stream" })) {
-    request.setRequestHeader(name, value);
-  }
-  request.send(image);
+  const control = new AbortController();
+  const stop = () => control.abort("The upload was stopped, and no volume was created.");
+  const report = (sent: number) => onProgress?.({ sent, stop });
   report(0);
-  return call(answer);
+  return send("POST", urlOf("/volume-imports", parameters), image, control.signal, report);
 }
 
 function askBeforeLeaving(event: Event): void {

@@ -98,9 +98,16 @@ const ROUTES: &str = "
     rm-mds: DELETE /metadata-servers/{id}
     s3 bucket create: POST /s3/buckets
     s3 bucket delete: DELETE /s3/buckets/{name}
+    s3 bucket set-lifecycle: PUT /s3/buckets/{name}/lifecycle
+    s3 bucket set-policy: PUT /s3/buckets/{name}/policy
+    s3 bucket set-versioning: PUT /s3/buckets/{name}/versioning
     s3 bucket set-owner, s3 bucket set-quota: PATCH /s3/buckets/{name}
     s3 key create: POST /s3/keys
     s3 key revoke: DELETE /s3/keys/{access_key}
+    s3 object delete: DELETE /s3/buckets/{name}/object
+    s3 object download: GET /s3/buckets/{name}/object
+    s3 object share: POST /s3/buckets/{name}/links
+    s3 object upload: PUT /s3/buckets/{name}/object
     s3 set, s3 split: PATCH /s3
     s3 user create: POST /s3/users
     s3 user delete: DELETE /s3/users/{name}

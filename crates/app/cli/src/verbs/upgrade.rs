@@ -45,12 +45,12 @@ pub fn run(context: &Context, args: &UpgradeArgs) -> Result<()> {
         return Ok(());
     }
     let (cluster, leader) = (Level(status.level), Level(status.leader_level));
-    println!("Cluster: {cluster}; metadata leader: {leader}");
-    println!("\n{:<7} {:>6}  {:<6} WHERE", "TYPE", "ID", "LEVEL");
-    for UpgradeMember { kind, id, level, place } in status.leader.iter().chain(&status.members) {
+    println!("Cluster: {cluster}; metadata leader: {leader}\n");
+    let rows = status.leader.iter().chain(&status.members).map(|UpgradeMember { kind, id, level, place }| {
         let level = level.map_or_else(|| "?".to_owned(), |level| level.to_string());
-        println!("{kind:<7} {id:>6}  {level:<6} {}", crate::quote::escape(place));
-    }
+        [(*kind).to_string(), id.to_string(), level, place.clone()]
+    });
+    crate::table::print_table(["TYPE", "ID", "LEVEL", "WHERE"], rows);
     println!();
     if leader <= cluster {
         println!("Nothing to finalize.");

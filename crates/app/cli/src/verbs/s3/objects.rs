@@ -3,8 +3,8 @@
 use super::{show, size_text, time_text};
 use crate::context::{Context, block_on_config};
 use crate::exit::usage;
+use crate::table::print_table;
 use crate::verbs::clusters::or_dash;
-use crate::verbs::diagnose::print_table;
 use anyhow::{Context as _, Result, bail};
 use blocking::Unblock;
 use cairn_objects::Node;
@@ -51,6 +51,13 @@ pub enum ObjectCommand {
         /// Most entries.
         #[arg(long, value_name = "COUNT", default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
         limit: u32,
+    },
+    /// Shows the size and the time of an object.
+    Show {
+        /// The name of the bucket.
+        bucket: String,
+        /// The key of the object.
+        key: String,
     },
     /// Stores a file as an object.
     Upload {
@@ -123,6 +130,14 @@ pub fn run(context: &Context, command: &ObjectCommand) -> Result<()> {
             let (prefix, limit) = (prefix.clone().unwrap_or_default(), *limit as usize);
             let query = ListQuery { prefix, is_recursive: *recursive, with_versions: *versions, after: None, limit };
             show(context, with_bucket(context, bucket, async |it| list(&it, query).await)?, print_objects)
+        }
+        ObjectCommand::Show { bucket, key } => {
+            let query =
+                ListQuery { prefix: key.clone(), is_recursive: true, with_versions: false, after: None, limit: 1 };
+            let (first, _) = with_bucket(context, bucket, async |it| Ok(it.list(query).await?))?;
+            let object = first.into_iter().find(|it| it.key == *key);
+            let object = object.with_context(|| format!("bucket {} has no object {}", escape(bucket), escape(key)))?;
+            show(context, object, |it| print_objects(vec![it]))
         }
         ObjectCommand::Upload { bucket, key, file, content_type, overwrite } => {
             let (input, size) = open(file).with_context(|| format!("read {}", file.display()))?;
