@@ -144,7 +144,8 @@ pub async fn count_expired(local: &Local, policy: &Policy) -> Result<u64> {
         // Release 0.2.0 refuses a record with a field that it does not know, and would then run no policy at all.
         let levels = local.cluster.call(MdsRequest::Levels).await?;
         if !matches!(levels, MdsReply::Levels { cluster, .. } if cluster >= Level::CONTINUITY) {
-            let why = "a time of day or a time zone needs cluster level 4; run `cairn upgrade --finalize`";
+            let why = "a time of day or a time zone needs cluster level 4; leave the time empty and the zone at UTC, \
+                       or run `cairn upgrade --finalize`";
             return Err(cairn_admin::Error::Refused(why.to_owned()));
         }
     }

@@ -84,7 +84,7 @@ fn two_instances_are_active_at_once_and_killing_one_loses_nothing() {
     assert_eq!(texts(&audited, "text").iter().filter(|text| text.contains("POST /api/v1/volumes {")).count(), 37);
 
     // The sums that one instance has kept from events equal those that another has just read, and the command's.
-    let listed = cluster.json(&["volume", "list"]).expect("volume list");
+    let listed = cluster.json(&["volume", "list", "--health"]).expect("volume list");
     assert_eq!(json!(one.list("/volumes?limit=10")), listed);
     assert_eq!(sums(&one), (json!(38), json!((4096 + 37) * MIB)));
     assert_eq!(sums(&three), sums(&one));

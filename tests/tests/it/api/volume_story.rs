@@ -35,7 +35,7 @@ fn a_volume_shows_its_health_and_its_disks_and_a_disk_its_volumes() {
     let has_health = |cluster: &Cluster, expected: [&str; 5]| {
         poll("the list shows the health", HANGS, || {
             let listed = api.list("/volumes?tag=story");
-            let is_same = cluster.json(&["volume", "list", "--tag", "story"]) == Some(json!(listed));
+            let is_same = cluster.json(&["volume", "list", "--tag", "story", "--health"]) == Some(json!(listed));
             (is_same && texts(&listed, "health") == expected).then_some(listed)
         })
     };

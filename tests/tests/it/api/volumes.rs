@@ -26,7 +26,7 @@ fn a_volume_lives_through_the_api_and_reads_as_on_the_command_line() {
     let change = json!({"name": "api-life", "iops_limit": 0, "tags": {"a": null, "api-life": ""}});
     let changed = api.patch("/volumes/api%20life", change).expect(200);
     assert_eq!(changed["tags"], json!({"b": "2", "api-life": ""}));
-    assert_eq!(cluster.json(&["volume", "list", "--tag", "api-life"]), Some(json!([as_listed(&changed)])));
+    assert_eq!(cluster.json(&["volume", "list", "--tag", "api-life"]), Some(json!([changed])));
     assert_eq!(api.list("/volumes?tag=api-life"), [as_listed(&changed)]);
     assert_eq!(api.list("/volumes?tag=api-life&health=false"), [changed]);
 

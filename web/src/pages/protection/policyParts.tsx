@@ -5,7 +5,7 @@ import type { Schemas } from "../../api/client";
 import type { Role } from "../../api/session";
 import { parseCount, parseList } from "../../lib/format";
 import { Action } from "../../ui/dialogs";
-import { None, Status } from "../../ui/display";
+import { None, Notice, Status } from "../../ui/display";
 import { Checkbox, Fields, SelectField, TextField, useField } from "../../ui/fields";
 import type { Column } from "../../ui/Table";
 import { WhenNs, exactInterval, parseInterval } from "./shared";
@@ -182,6 +182,12 @@ function useSchedule(policy: Policy | undefined, keep: Retention) {
             {...zone}
           />
         </Fields>
+        {policy && body.time_zone !== (policy.time_zone ?? undefined) && (
+          <Notice tone="warn">
+            Days, weeks and months will end at another time. Of two kept copies that then share one, the older is
+            deleted, in a peer too.
+          </Notice>
+        )}
       </>
     ),
   };

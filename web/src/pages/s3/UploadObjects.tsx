@@ -30,7 +30,7 @@ export function UploadObjects({ bucket, folder: initial }: { bucket: string; fol
   const keyOf = (name: string) => folder.value + (/(^|\/)$/.test(folder.value) ? "" : "/") + name;
   const sizeOf = (some: File[]) => some.reduce((sum, file) => sum + file.size, 0);
 
-  const send = async (file: File, before: number, control: AbortController) => {
+  const upload = async (file: File, before: number, control: AbortController) => {
     const path = `/s3/buckets/${encodeURIComponent(bucket)}/object`;
     const query = { key: keyOf(file.name), media_type: file.type, overwrite: overwrite.value };
     const report = (sent: number) =>
@@ -47,7 +47,7 @@ export function UploadObjects({ bucket, folder: initial }: { bucket: string; fol
     try {
       // After a failure it goes on with the file that failed.
       for (const [index, file] of [...files.entries()].slice(done)) {
-        await send(file, sizeOf(files.slice(0, index)), control).catch((error: unknown) => {
+        await upload(file, sizeOf(files.slice(0, index)), control).catch((error: unknown) => {
           throw new Error(`File “${file.name}”: ${messageOf(error)} ${index} of ${files.length} are uploaded.`);
         });
         setDone(index + 1);

@@ -37,10 +37,17 @@ impl PolicyScheduleArgs {
             [] => old,
             _ => given.iter().filter(|it| !it.is_empty()).cloned().collect(),
         };
+        let time_zone = self.time_zone.clone().or(old.time_zone.clone()).filter(|it| !it.is_empty());
+        if old.keep.total() > 0 && time_zone != old.time_zone {
+            eprintln!(
+                "warning: days, weeks and months now end at another time. Of two kept copies that then share one, \
+                 the older is deleted, in a peer too"
+            );
+        }
         Policy {
             every_seconds: self.every.or(old.every_seconds).filter(|every| *every > 0),
             at: self.at.clone().or(old.at).filter(|it| !it.is_empty()),
-            time_zone: self.time_zone.clone().or(old.time_zone).filter(|it| !it.is_empty()),
+            time_zone,
             keep: self.keep.unwrap_or(old.keep),
             tags: list(&self.tag, old.tags),
             templates: list(&self.template, old.templates),

@@ -53,6 +53,9 @@ pub enum VolumeVerb {
         /// Also lists the volumes of the S3 store, as JSON output always does.
         #[arg(long)]
         all: bool,
+        /// Adds the health to JSON output. While the cluster is degraded, that takes up to 5 s.
+        #[arg(long)]
+        health: bool,
     },
     /// Shows one volume, with the space that it and its snapshots use.
     Info {
@@ -223,7 +226,7 @@ pub fn run(context: &Context, verb: &VolumeVerb) -> Result<()> {
         let Local { client, cluster } = local;
         let shown = (cluster, client.cluster().unwrap_or_default());
         let volume = match (verb, create) {
-            (VolumeVerb::List { tag, all }, _) => return show::list(context, local, tag, *all).await,
+            (VolumeVerb::List { tag, all, health }, _) => return show::list(context, local, tag, *all, *health).await,
             (VolumeVerb::Info { name, wait, brief }, _) => {
                 return show::one(context, shown, cluster.volume(name).await?.volume, (!brief).then_some(*wait)).await;
             }

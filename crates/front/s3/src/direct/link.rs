@@ -72,7 +72,9 @@ impl BucketAccess {
         }
         self.check_readable(name.clone()).await?;
         let gateways = self.objects.catalog().gateways().await?;
-        let endpoint = endpoint.or_else(|| gateways.iter().map(endpoint_of).max()).ok_or(DirectError::NoGateway)?;
+        let rank = |url: &String| (!url.contains("://127.") && !url.contains("://[::1]"), url.starts_with("https:"));
+        let endpoint =
+            endpoint.or_else(|| gateways.iter().map(endpoint_of).max_by_key(rank)).ok_or(DirectError::NoGateway)?;
         let malformed = "the endpoint is a URL without a path, such as https://s3.example.com";
         let (scheme, host) = split_endpoint(&endpoint).ok_or_else(|| DirectError::Invalid(malformed.to_owned()))?;
         let owner = self.call().await?.signed_in()?;

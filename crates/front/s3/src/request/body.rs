@@ -46,18 +46,27 @@ pub struct Payload {
     /// Received, and not decoded yet.
     input: Bytes,
     decoded: u64,
-    patience: Duration,
+    /// None for a sender that may pause for as long as it likes.
+    patience: Option<Duration>,
 }
 
 impl Payload {
     fn with(body: impl Into<s3s::Body>, size: Option<u64>, encoding: Encoding) -> Self {
         let body = body.into();
-        Self { size, trailers: Vec::new(), body, encoding, input: Bytes::new(), decoded: 0, patience: PATIENCE_MAX }
+        Self {
+            size,
+            trailers: Vec::new(),
+            body,
+            encoding,
+            input: Bytes::new(),
+            decoded: 0,
+            patience: Some(PATIENCE_MAX),
+        }
     }
 
     /// Plain bytes that did not come over a connection of the gateway.
     pub fn plain(body: s3s::Body, size: Option<u64>) -> Self {
-        Self::with(body, size, Encoding::Plain)
+        Self { patience: None, ..Self::with(body, size, Encoding::Plain) }
     }
 
     pub fn new(body: Incoming, headers: &HeaderMap, chain: Option<Chain>) -> Result<Self> {
@@ -96,14 +105,18 @@ impl Payload {
     /// Fills `input`. Returns false at the end of the body.
     async fn receive(&mut self) -> Result<bool> {
         let (frame, begun) = (std::future::poll_fn(|cx| Pin::new(&mut self.body).poll_frame(cx)), Instant::now());
-        let Some(frame) = timeout(self.patience, frame).await.map_err(too_slow)? else { return Ok(false) };
+        let frame = match self.patience {
+            Some(patience) => timeout(patience, frame).await.map_err(too_slow)?,
+            None => frame.await,
+        };
+        let Some(frame) = frame else { return Ok(false) };
         let frame = frame.map_err(|_| incomplete())?;
         for (name, value) in frame.trailers_ref().into_iter().flatten() {
             self.trailers.push((name.to_string(), String::from_utf8_lossy(value.as_bytes()).into_owned()));
         }
         self.input = frame.into_data().unwrap_or_default();
         let earned = PATIENCE_PER_BYTE * self.input.len() as u32;
-        self.patience = (self.patience.saturating_sub(begun.elapsed()) + earned).min(PATIENCE_MAX);
+        self.patience = self.patience.map(|left| (left.saturating_sub(begun.elapsed()) + earned).min(PATIENCE_MAX));
         Ok(true)
     }
 

@@ -143,7 +143,7 @@ pub(super) async fn one(
 }
 
 /// Prints the volumes that have all of `tags`. Those of the S3 store are left out unless they are asked for.
-pub(super) async fn list(context: &Context, local: &Local, tags: &[String], all: bool) -> Result<()> {
+pub(super) async fn list(context: &Context, local: &Local, tags: &[String], all: bool, health: bool) -> Result<()> {
     let (cluster, cluster_id) = (&local.cluster, local.client.cluster().unwrap_or_default());
     let (volumes, details) = cairn_admin::volumes::list(cluster).await?;
     let wanted: Vec<_> = tags.iter().map(|word| split_tag(word)).collect();
@@ -151,7 +151,10 @@ pub(super) async fn list(context: &Context, local: &Local, tags: &[String], all:
     let listed = volumes.iter().zip(details).filter(|(_, details)| matches(details));
     let listed = listed.filter(|(info, _)| all || context.json() || !tags.is_empty() || !is_of_s3(&info.name));
     let mut listed: Vec<_> = listed.map(|(info, details)| Volume::new(cluster_id, info, details)).collect();
-    health::fill(local, &mut listed, HEALTH_PATIENCE).await?;
+    // Scripts poll this list, also while the metadata servers are busy with a repair.
+    if health || !context.json() {
+        health::fill(local, &mut listed, HEALTH_PATIENCE).await?;
+    }
     if context.json() {
         println!("{}", serde_json::to_string_pretty(&listed)?);
         return Ok(());
