@@ -55,7 +55,8 @@ function Policy({ href, policy, status }: PolicyProps) {
   return (
     <div>
       <p>
-        <Link href={href}>{policy.name}</Link> keeps {describeKeep(policy.keep)}. {describeSchedule(policy)} ({policy.time_zone ?? "UTC"}).{" "}
+        <Link href={href}>{policy.name}</Link> keeps {describeKeep(policy.keep)}. {describeSchedule(policy)} (
+        {policy.time_zone ?? "UTC"}).{" "}
         {status?.run_ns ? (
           <None>
             Last run: <When seconds={status.run_ns / 1e9} />

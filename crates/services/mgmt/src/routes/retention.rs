@@ -52,6 +52,6 @@ async fn set_metrics_retention(
 ) -> ApiResult<Json<MetricsRetention>> {
     let MetricsRetentionUpdate { space_bytes, per_second_seconds, per_minute_seconds, reset } = update;
     let given = Settings { space_bytes, per_second_seconds, per_minute_seconds };
-    let settings = Settings::change(&app.store, &given, reset, |rule| Problem::invalid(rule)).await?;
+    let settings = Settings::change(&app.store, &given, reset, Problem::invalid).await?;
     in_force(&app, settings).await.map_err(Problem::partial)
 }

@@ -20,6 +20,8 @@ use std::pin::Pin;
 
 const PAGE_SIZE: usize = 1000;
 
+type Input = Pin<Box<dyn AsyncRead + Send>>;
+
 /// Names an object.
 #[derive(Args, Debug)]
 pub struct ObjectArgs {
@@ -189,7 +191,7 @@ async fn list(bucket: &BucketAccess, query: ListQuery) -> Result<Vec<ListedObjec
 }
 
 /// The bytes of a file, and their number if it is a regular one.
-fn open(path: &Path) -> std::io::Result<(Pin<Box<dyn AsyncRead + Send>>, Option<u64>)> {
+fn open(path: &Path) -> std::io::Result<(Input, Option<u64>)> {
     if path == Path::new("-") {
         return Ok((Box::pin(Unblock::new(std::io::stdin())), None));
     }
