@@ -176,7 +176,7 @@ const steps = {
     await button(dialog, "Import").click();
     await heading(page, "uploaded").waitFor();
     const started = page.waitForEvent("download");
-    await act(page, "Export", { Format: { option: "raw" } });
+    await act(page, "Download image", { Format: { option: "raw" } });
     const download = await started;
     assert.equal(download.suggestedFilename(), "uploaded.raw");
     assert.ok(disk.equals(Buffer.concat(await (await download.createReadStream()).toArray())));
@@ -213,7 +213,7 @@ const steps = {
     const session = await fetch(`${API}/api/v1/session`, { headers: { authorization: `Bearer ${secret}` } });
     assert.equal((await session.json()).role, "viewer");
     await visit(page, "Settings");
-    await act(page, "Change mds.wd.offline_tout", { Value: "3000" });
+    await act(page, "Change mds.wd.offline_tout", { Value: "3000 s" });
     await row("mds.wd.offline_tout").getByText("Changed").waitFor();
     await visit(page, "Events and audit", "Audit");
     await row("vera").first().waitFor();

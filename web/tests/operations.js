@@ -48,7 +48,7 @@ try {
   let dialog = await open(page, "Add a disk", { Disk: { option: DRIVE } });
   await dialog.getByLabel("Erase what it holds").check();
   await dialog.getByText(`This erases ${DRIVE} on ${hostname()}`).waitFor();
-  assert.equal(await commandOf(dialog), `cairn disk add ${DRIVE} --force`);
+  assert.equal(await commandOf(dialog), `cairn disk create ${DRIVE} --force`);
   await dialog.getByText("Type the confirmation first.").waitFor();
   await confirm(dialog, `${hostname()}:${DRIVE}`);
   await check();

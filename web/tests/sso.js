@@ -90,7 +90,7 @@ const post = (path, body) =>
   });
 
 // A certificate that nobody has vouched for is refused, and nothing is stored.
-await assert.rejects(shell(`cairn sso set --issuer ${issuer} --client-id cairn --viewer-group staff`), /certificate/);
+await assert.rejects(shell(`cairn sso set --issuer ${issuer} --client-id cairn --viewer-group staff`), /UnknownIssuer/);
 await assert.rejects(shell("cairn sso show"), /not set up/);
 
 const admin = await newPage(`/sso#token=${setting("CAIRN_API_TOKEN")}`);

@@ -40,9 +40,15 @@ const SYNONYMS = new Map([
   ["finalize", "finalize"],
 ]);
 const PAST = new Map(
-  Object.entries({ forget: "forgot", grow: "grew", leave: "left", run: "ran", take: "took", set: "set" }).concat(
-    Object.entries({ stop: "stopped", expel: "expelled", log: "logged", cancel: "cancelled" }),
-  ),
+  Object.entries({
+    forget: "forgot",
+    grow: "grew",
+    leave: "left",
+    run: "ran",
+    take: "took",
+    set: "set",
+    read: "read",
+  }).concat(Object.entries({ stop: "stopped", expel: "expelled", log: "logged", cancel: "cancelled" })),
 );
 const SPELLINGS = new Map(
   Object.entries({
@@ -60,6 +66,7 @@ const SPELLINGS = new Map(
     mds: "metadata server",
     config: "settings",
     msm: "multi-system manager",
+    sso: "single sign-on",
   }),
 );
 /** First words that only qualify the noun after them. */
@@ -85,6 +92,14 @@ const ROUTES: Record<string, [verb: string, object: string]> = {
   "DELETE moves/*": ["cancel", "the move of volume $1"],
   "PATCH alerts/catalogue/*": ["change", "alert rule $1"],
   "POST backup-targets/*/restore": ["restore", "backups from target $1"],
+  "GET s3/buckets/*/objects": ["list", "the objects of S3 bucket $1"],
+  "GET s3/buckets/*/object": ["download", "an object from S3 bucket $1"],
+  "PUT s3/buckets/*/object": ["upload", "an object to S3 bucket $1"],
+  "DELETE s3/buckets/*/object": ["delete", "an object in S3 bucket $1"],
+  "GET support-bundle": ["download", "the support bundle"],
+  "GET metadata-backup": ["download", "a backup of the metadata"],
+  "PATCH sso": ["change", "single sign-on"],
+  "DELETE sso": ["switch off", "single sign-on"],
   "PATCH s3": ["change", "the S3 store"],
 };
 
@@ -167,13 +182,15 @@ function deedOfPath(method: string, segments: string[], fields: Map<string, unkn
 }
 
 function detailsOf(key: string, value: unknown, format: Format): string[] {
-  const isNothing = value == null || value === "(hidden)" || (typeof value === "object" && !Object.keys(value).length);
+  const isNothing =
+    value == null || value === "" || value === "(hidden)" || (typeof value === "object" && !Object.keys(value).length);
   if (isNothing) return [];
   const name = spelled(key.replace(/_(seconds|bytes)$/, ""));
   if (Array.isArray(value)) return [`${name} ${value.map(plain).join(" ")}`];
   if (typeof value === "object") {
     const noun = key === "values" ? "" : `${singular(name)} `;
-    return Object.entries(value).map(([at, it]) => `${noun}${at}${it === null ? " removed" : `=${plain(it)}`}`);
+    const entries = Object.entries(value).filter(([, it]) => key !== "keep" || it !== 0);
+    return entries.map(([at, it]) => `${noun}${at}${it === null ? " removed" : `=${plain(it)}`}`);
   }
   if (typeof value === "number" && key.endsWith("_seconds")) return [`${name} ${format(value, "seconds")}`];
   if (typeof value === "number" && /^size$|_size$|_bytes$/.test(key)) return [`${name} ${format(value, "bytes")}`];

@@ -94,7 +94,7 @@ function Revoke({ client: { id, host, purpose, leases } }: { client: Client }) {
       title={`Revoke CL#${id}`}
       submit="Revoke"
       loses={`Writes that it has not flushed may be lost. All its I/O fails until it is restarted, and it gives up ${plural(leases, "lease")}.`}
-      command={cairn("revoke", [id])}
+      command={cairn("client delete", [id])}
       run={async () => {
         const revoked = await call(api.DELETE("/clients/{id}", { params: { path: { id } } }));
         const missed = revoked.unreachable_servers.map((server) => `CS#${server}`).join(", ");

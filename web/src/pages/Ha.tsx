@@ -200,7 +200,7 @@ function Add() {
       submit="Add"
       blocked={name.value === "" || subject.value === "" ? "Fill in the name and what to run." : memoryError}
       command={[
-        cairn("ha add", [name.value || "NAME"], options),
+        cairn("ha create", [name.value || "NAME"], options),
         ...(args.length ? ["--", ...args.map(quote)] : []),
       ].join(" ")}
       run={async () => {
@@ -269,7 +269,7 @@ function Remove({ name }: { name: string }) {
       title={`Remove ${name}`}
       submit="Remove"
       loses={`${name} is stopped. No data is deleted.`}
-      command={cairn("ha remove", [name])}
+      command={cairn("ha delete", [name])}
       run={async () => {
         await call(api.DELETE("/ha/resources/{name}", named(name)));
         return `${name} is removed once it has stopped.`;

@@ -129,7 +129,11 @@ function Capacity({ cluster: { used, capacity, provisioned, stripes } }: { clust
         {{
           "Free for data": <span title="After replication and the reserve">{bytes(forecast?.allocatable_bytes)}</span>,
           "Raw free": bytes(Math.max(0, capacity - used)),
-          Provisioned: <span title="The sum of the sizes of all volumes">{bytes(provisioned)}</span>,
+          Provisioned: (
+            <span title="The sum of the sizes of all volumes, including those of the S3 store">
+              {bytes(provisioned)}
+            </span>
+          ),
         }}
       </Figures>
     </div>

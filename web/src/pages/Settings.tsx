@@ -107,7 +107,9 @@ function Change({ parameter }: { parameter: Parameter }) {
   const { key, min, max, unit } = parameter;
   const shown = (value: number) => quantity(value, unit);
   const text = useField(shown(parameter.value));
-  const value = parseQuantity(text.value, unit);
+  // Whoever replaces `7 days` with `14` does not mean seconds.
+  const lacksUnit = (unit === "seconds" || unit === "bytes") && /^\s*[1-9][\d,.]*\s*$/.test(text.value);
+  const value = lacksUnit ? undefined : parseQuantity(text.value, unit);
   const range = max < Number.MAX_SAFE_INTEGER ? `from ${shown(min)} to ${shown(max)}` : `of at least ${shown(min)}`;
   const examples = EXAMPLES[unit ?? ""];
   const form = examples ? `value ${range}, written as in ${examples}` : `whole number ${range}`;
@@ -117,7 +119,7 @@ function Change({ parameter }: { parameter: Parameter }) {
       title={`Change ${key}`}
       submit="Save"
       blocked={(problem && "Enter a valid value.") || (value === parameter.value && "Nothing is changed yet.")}
-      command={cairn("set-config", [`${key}=${value ?? "VALUE"}`])}
+      command={cairn("config set", [`${key}=${value ?? "VALUE"}`])}
       run={async () => {
         await call(api.PATCH("/config", { body: { values: { [key]: value ?? parameter.value } } }));
         return `Set ${key} to ${shown(value ?? parameter.value)}.`;

@@ -1,10 +1,16 @@
 //! The space that a volume uses, and the sums by tag for billing.
 
+use crate::volumes::Volume;
+use cairn_export::Cluster;
+use cairn_types::{Duration, VolumeId};
 use cairn_wire::mds::VolumeInfo;
 use cairn_wire::mds::catalog::VolumeDetails;
+use futures::StreamExt;
 use serde::Serialize;
 use std::collections::BTreeMap;
 use utoipa::ToSchema;
+
+const LOOKUPS_MAX: usize = 16;
 
 /// The sums over the volumes that have one value of a tag.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, ToSchema)]
@@ -30,6 +36,17 @@ pub fn of_volume(info: &VolumeInfo, details: &VolumeDetails) -> u64 {
     });
     let used = info.chunks.saturating_sub(shards).saturating_mul(info.chunk_size).saturating_add(sealed);
     if details.parent_name.is_none() { used.min(info.size) } else { used }
+}
+
+/// Lowers `used` by the chunks that hold only the header of a layer, for the volumes that it reaches within `limit`.
+pub async fn leave_out_headers(cluster: &Cluster, volumes: &mut [Volume], limit: Duration) {
+    let layered = volumes.iter_mut().filter(|it| it.parent.is_some() && it.sealed_bytes == 0);
+    let all = futures::stream::iter(layered).for_each_concurrent(LOOKUPS_MAX, async |volume| {
+        if let Ok(snapshots) = cluster.snapshots(Some(VolumeId(volume.id))).await {
+            volume.used = volume.used.saturating_sub((snapshots.len() as u64 + 1) * volume.chunk_size);
+        }
+    });
+    cluster.within(limit, all).await;
 }
 
 /// Sums volumes by their value of one tag. The result is sorted by value.

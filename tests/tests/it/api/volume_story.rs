@@ -42,6 +42,7 @@ fn a_volume_shows_its_health_and_its_disks_and_a_disk_its_volumes() {
     let listed = has_health(&cluster, ["healthy"; 5]);
     assert_eq!(texts(&listed, "name"), ["clone", "coded", "empty", "strict", "wide"]);
     assert_eq!((&listed[2]["used"], &listed[3]["used"]), (&json!(0), &listed[3]["chunk_size"]));
+    assert_eq!((&listed[0]["used"], &listed[4]["used"]), (&json!(0), &listed[4]["chunk_size"]), "headers do not count");
     let allocated =
         listed[1]["chunks"].as_u64().zip(listed[1]["chunk_size"].as_u64()).map(|(count, size)| count * size);
     assert!((Some(MIB)..allocated).contains(&listed[1]["used"].as_u64()), "parity does not count: {}", listed[1]);
@@ -65,6 +66,8 @@ fn a_volume_shows_its_health_and_its_disks_and_a_disk_its_volumes() {
     assert_eq!([0, 3, 4].map(|at| listed[at]["health"].as_str()), ["degraded", "blocked", "degraded"].map(Some));
     let table = cluster.cairn(&["volume", "list"]).must_succeed("volume list");
     assert!(table.lines().any(|line| line.starts_with("strict ") && line.contains(" blocked ")), "{table}");
+    let shown = cluster.cairn(&["volume", "show", "strict"]).text();
+    assert!(shown.contains("its health is blocked"), "{shown}");
     let token = cluster.cairn(&["token", "create", "own", "--role", "viewer", "--tag", "story=own"]);
     let limited = api.with_token(token.must_succeed("token create").trim());
     let expected = json!({"health": "blocked", "chunks": 1, "unhealthy_chunks": 1, "partial": false, "disks": []});

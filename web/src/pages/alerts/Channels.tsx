@@ -198,7 +198,7 @@ function EditChannel({ channel }: { channel?: Channel }) {
       command={
         channel
           ? cairn("alert channel set", [name], { ...options, enabled: isToggled && String(enabled.value) })
-          : cairn("alert channel add", [name || "NAME", kind.value], options)
+          : cairn("alert channel create", [name || "NAME", kind.value], options)
       }
       run={async () => {
         const body = { ...destination.body, min_severity: severity.value, enabled: enabled.value };

@@ -61,7 +61,7 @@ function EndSilence({ id }: { id: string }) {
     <ActionDialog
       title="End the silence"
       submit="End silence"
-      command={cairn("alert unsilence", [id])}
+      command={cairn("silence delete", [id])}
       run={async () => {
         await call(api.DELETE("/silences/{id}", { params: { path: { id } } }));
         return "Ended the silence.";

@@ -48,7 +48,7 @@ export function CreateSilence({ alert }: { alert?: Schemas["ActiveAlert"] }) {
     <ActionDialog
       title="Silence alerts"
       submit="Silence"
-      command={cairn("alert silence", match.rule ? [match.rule] : [], {
+      command={cairn("silence create", match.rule ? [match.rule] : [], {
         subject: match.subject,
         host: match.host,
         all,

@@ -136,7 +136,7 @@ function RemoveTarget({ name }: { name: string }) {
       title={`Remove target ${name}`}
       submit="Remove"
       loses="The cluster forgets the target and its keys. The backups stay on it."
-      command={cairn("backup target remove", [name])}
+      command={cairn("backup target delete", [name])}
       run={async () => {
         await call(api.DELETE("/backup-targets/{name}", { params: { path: { name } } }));
         return `Removed target ${name}.`;

@@ -104,11 +104,11 @@ function newSecret(): string {
 function iscsiSteps({ volume, name, allowed: allow, readOnly, secret }: Request): Step[] {
   const [path, users] = [{ name }, secret ? [name] : []];
   const account: Step = {
-    command: cairn("iscsi account-create", [], { user: name }),
+    command: cairn("iscsi account create", [], { user: name }),
     run: () => call(api.POST("/iscsi/accounts", { body: { user: name, secret: secret ?? "" } })),
     creates: {
       name: `CHAP account ${name}`,
-      command: cairn("iscsi account-delete", [], { user: name }),
+      command: cairn("iscsi account delete", [], { user: name }),
       undo: () => call(api.DELETE("/iscsi/accounts/{user}", { params: { path: { user: name } } })),
     },
   };
@@ -124,7 +124,7 @@ function iscsiSteps({ volume, name, allowed: allow, readOnly, secret }: Request)
       },
     },
     {
-      command: cairn("iscsi lun-add", [], { target: name, volume: volume.name, "read-only": readOnly }),
+      command: cairn("iscsi lun create", [], { target: name, volume: volume.name, "read-only": readOnly }),
       run: () => {
         const body = { volume: String(volume.id), read_only: readOnly };
         return call(api.POST("/iscsi/targets/{name}/luns", { params: { path }, body }));
@@ -153,7 +153,7 @@ function nvmeSteps({ volume, name, allowed: hosts, readOnly }: Request): Step[] 
       },
     },
     {
-      command: cairn("nvme ns-add", [name, volume.name], { "read-only": readOnly }),
+      command: cairn("nvme namespace create", [name, volume.name], { "read-only": readOnly }),
       run: () => {
         const body = { volume: String(volume.id), read_only: readOnly };
         return call(api.POST("/nvme/subsystems/{name}/namespaces", { params: { path }, body }));

@@ -76,7 +76,7 @@ function CreateAccount() {
           ? "Enter a user and a secret."
           : mutual && (!mutual.user || !mutual.secret) && "Mutual CHAP needs a user and a secret."
       }
-      command={cairn("iscsi account-create", [], { user: user.value || "USER", "mutual-user": mutual?.user })}
+      command={cairn("iscsi account create", [], { user: user.value || "USER", "mutual-user": mutual?.user })}
       run={async () => {
         await call(api.POST("/iscsi/accounts", { body: { user: user.value, secret: secret.value, mutual } }));
         return `Created account ${user.value}.`;
@@ -101,7 +101,7 @@ function ChangeSecret({ user }: { user: string }) {
       title={`Change the secret of ${user}`}
       submit="Change"
       blocked={secret.value === "" && "Enter a secret."}
-      command={cairn("iscsi account-set", [], { user })}
+      command={cairn("iscsi account set", [], { user })}
       run={async () => {
         await call(api.PATCH("/iscsi/accounts/{user}", { params: { path: { user } }, body: { secret: secret.value } }));
         return `Changed the secret of ${user}.`;
@@ -119,7 +119,7 @@ function DeleteAccount({ user }: { user: string }) {
       title={`Delete account ${user}`}
       submit="Delete"
       loses="Its secrets are erased. No target accepts this account."
-      command={cairn("iscsi account-delete", [], { user })}
+      command={cairn("iscsi account delete", [], { user })}
       run={async () => {
         await call(api.DELETE("/iscsi/accounts/{user}", { params: { path: { user } } }));
         return `Deleted account ${user}.`;

@@ -33,7 +33,7 @@ function EditExport({ existing }: { existing?: Export }) {
       submit={existing ? "Save" : "Export"}
       blocked={!body.path.startsWith("/") && "Enter a path that begins with a slash."}
       loses={isNarrower && "The I/O of clients that lose access fails."}
-      command={cairn("nfs export add", [body.path || "PATH"], {
+      command={cairn("nfs export create", [body.path || "PATH"], {
         network: body.networks,
         "read-only": body.read_only,
         "no-root-squash": !body.root_squash,
@@ -64,7 +64,7 @@ function RemoveExport({ id, path }: Export) {
       title={`Remove the export of ${path}`}
       submit="Remove"
       loses="Its clients lose access, and what they have not written yet is lost. The files are kept."
-      command={cairn("nfs export remove", [path])}
+      command={cairn("nfs export delete", [path])}
       run={async () => {
         await call(api.DELETE("/nfs/exports/{id}", { params: { path: { id } } }));
         return `Removed the export of ${path}.`;

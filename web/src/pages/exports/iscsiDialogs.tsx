@@ -167,7 +167,7 @@ export function AddLun({ name }: { name: string }) {
       title={`Add a LUN to ${name}`}
       submit="Add"
       blocked={volume.value === "" && "Enter a volume."}
-      command={cairn("iscsi lun-add", [], options)}
+      command={cairn("iscsi lun create", [], options)}
       run={async () => {
         const body = { volume: volume.value, sector_size: sector.value || undefined, read_only: readOnly.value };
         await call(api.POST("/iscsi/targets/{name}/luns", { ...at(name), body }));
@@ -189,7 +189,7 @@ export function RemoveLun({ name, lun }: { name: string; lun: number }) {
       title={`Remove LUN ${lun} from ${name}`}
       submit="Remove"
       loses="Initiators lose this disk at once, with what they have not written to it yet. The volume is kept."
-      command={cairn("iscsi lun-delete", [], { target: name, lun })}
+      command={cairn("iscsi lun delete", [], { target: name, lun })}
       run={async () => {
         await call(api.DELETE("/iscsi/targets/{name}/luns/{lun}", { params: { path: { name, lun } } }));
         return `Removed LUN ${lun}.`;

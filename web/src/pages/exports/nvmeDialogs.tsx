@@ -99,7 +99,7 @@ export function AddNamespace({ name }: { name: string }) {
       title={`Add a namespace to ${name}`}
       submit="Add"
       blocked={volume.value === "" && "Enter a volume."}
-      command={cairn("nvme ns-add", [name, volume.value || "VOLUME"], {
+      command={cairn("nvme namespace create", [name, volume.value || "VOLUME"], {
         "block-size": blockSize.value,
         "read-only": readOnly.value,
       })}
@@ -128,7 +128,7 @@ export function RemoveNamespace({ name, id }: { name: string; id: number }) {
       title={`Remove namespace ${id} from ${name}`}
       submit="Remove"
       loses="Hosts lose this disk at once, with what they have not written to it yet. The volume is kept."
-      command={cairn("nvme ns-remove", [name, id])}
+      command={cairn("nvme namespace delete", [name, id])}
       run={async () => {
         await call(api.DELETE("/nvme/subsystems/{name}/namespaces/{id}", { params: { path: { name, id } } }));
         return `Removed namespace ${id}.`;

@@ -127,7 +127,7 @@ function Form({ title, agents, hostId, replaces }: Props & { title: string; agen
       command={
         replaces
           ? cairn("disk replace", [replaces.id, path || "DEV"], options)
-          : cairn("disk add", [path || "DEV"], { t: tier.value !== "0" && tier.value, ...options })
+          : cairn("disk create", [path || "DEV"], { t: tier.value !== "0" && tier.value, ...options })
       }
       run={run}
     >

@@ -17,7 +17,7 @@ export function RemoveMetadataServer({ server: { id, addr }, all }: { server: Me
       submit="Remove"
       loses={`The server can never rejoin. With ${plural(left, "metadata server")} left, the cluster ${effect}.`}
       confirmWord={String(id)}
-      command={cairn("rm-mds", [id])}
+      command={cairn("mds delete", [id])}
       run={async () => {
         await call(api.DELETE("/metadata-servers/{id}", { params: { path: { id } } }));
         return `Removed MDS#${id}.`;

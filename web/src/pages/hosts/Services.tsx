@@ -103,7 +103,7 @@ function Place() {
       blocked={
         name === "" ? "Name a host." : badPort || (!tls_cert !== !tls_key && "Give both a certificate and its key.")
       }
-      command={cairn("service add", [service.value], {
+      command={cairn("service create", [service.value], {
         hosts: name,
         listen: address,
         port: number,
@@ -146,7 +146,7 @@ function Remove({ placed: { service, host, host_id } }: { placed: Placed }) {
       title={`Remove ${NAMES[service]} from ${host}`}
       submit="Remove"
       loses={service === "console" ? "If this page comes from that host, it ends." : "Its clients are disconnected."}
-      command={cairn("service remove", [service], { hosts: host })}
+      command={cairn("service delete", [service], { hosts: host })}
       run={async () => {
         await call(api.DELETE("/services/{service}/hosts/{host}", { params: { path: { service, host: host_id } } }));
         return `Removed ${NAMES[service]} from ${host}.`;

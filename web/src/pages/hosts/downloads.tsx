@@ -48,7 +48,7 @@ export function MetadataBackupAction() {
     <ActionDialog
       title="Download a backup of the metadata"
       submit="Download"
-      command={cairn("backup-metadata", ["FILE"])}
+      command={cairn("metadata backup", ["FILE"])}
       run={() => download("/metadata-backup")}
     >
       <p>

@@ -54,7 +54,7 @@ export function Drain({ server: { id, host, used, capacity } }: { server: Server
       title={`Drain and remove ${diskName(id)} on ${host}`}
       submit="Start draining"
       blocked={obstacle(plan)}
-      command={cairn("rm-cs", [id])}
+      command={cairn("cs delete", [id])}
       run={async () => {
         await call(api.POST("/servers/{id}/drain", { params: { path: { id } } }));
         return `Draining ${diskName(id)}.`;
@@ -79,7 +79,7 @@ export function CancelDrain({ server: { id } }: { server: Server }) {
     <ActionDialog
       title={`Cancel the drain of ${diskName(id)}`}
       submit="Keep the disk"
-      command={cairn("rm-cs", [id], { cancel: true })}
+      command={cairn("cs delete", [id], { cancel: true })}
       run={async () => {
         await call(api.DELETE("/servers/{id}/drain", { params: { path: { id } } }));
         return `${diskName(id)} stays in the cluster.`;
@@ -123,7 +123,7 @@ export function ForceRemove({ server: { id, host } }: { server: Server }) {
         </>
       }
       confirmWord={String(id)}
-      command={cairn("rm-cs", [id], { f: true, "lose-data": loseData })}
+      command={cairn("cs delete", [id], { f: true, "lose-data": loseData })}
       run={async () => {
         await call(api.DELETE("/servers/{id}", { params: { path: { id }, query: { lose_data: loseData } } }));
         return `Removed ${diskName(id)}.`;

@@ -174,7 +174,7 @@ function AddPeer() {
       title="Accept an invitation"
       submit="Accept"
       blocked={token.value === "" && "Enter the token."}
-      command={cairn("peer add", ["TOKEN"], { name: name.value, member: member.value })}
+      command={cairn("peer create", ["TOKEN"], { name: name.value, member: member.value })}
       run={async () => {
         const body = { token: token.value, name: name.value || undefined, member: member.value };
         return `Added peer ${(await call(api.POST("/peers", { body }))).name}.`;
@@ -194,7 +194,7 @@ function RemovePeer({ name }: { name: string }) {
       submit="Remove"
       loses="Replication and exports in both directions end at once, also for attached clients. Replicas stay."
       confirmWord={name}
-      command={cairn("peer remove", [name])}
+      command={cairn("peer delete", [name])}
       run={async () =>
         withNotes(`Removed peer ${name}.`, await call(api.DELETE("/peers/{name}", { params: { path: { name } } })))
       }

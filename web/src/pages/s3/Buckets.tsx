@@ -108,7 +108,7 @@ function SetQuota({ bucket: { name, quota: before } }: { bucket: Bucket }) {
       title={`Quota of bucket ${name}`}
       submit="Save"
       blocked={quota.blocked}
-      command={cairn("s3 bucket set-quota", [name], quota.options)}
+      command={cairn("s3 bucket set", [name], quota.options)}
       run={async () => {
         await call(api.PATCH("/s3/buckets/{name}", { params: { path: { name } }, body: quota.body }));
         return `Changed the quota of bucket ${name}.`;

@@ -193,7 +193,7 @@ function RevokeKey({ access_key, user }: Key) {
       title={`Revoke a key of ${user}`}
       submit="Revoke"
       loses={`Programs that use ${access_key}, and URLs that were signed with it, lose access at once.`}
-      command={cairn("s3 key revoke", [access_key])}
+      command={cairn("s3 key delete", [access_key])}
       run={async () => {
         await call(api.DELETE("/s3/keys/{access_key}", { params: { path: { access_key } } }));
         return `Revoked key ${access_key}.`;
@@ -209,7 +209,7 @@ function SetQuota({ user: { name, quota: before } }: { user: User }) {
       title={`Quota of ${name}`}
       submit="Save"
       blocked={quota.blocked}
-      command={cairn("s3 user set-quota", [name], quota.options)}
+      command={cairn("s3 user set", [name], quota.options)}
       run={async () => {
         await call(api.PATCH("/s3/users/{name}", { params: { path: { name } }, body: quota.body }));
         return `Changed the quota of ${name}.`;

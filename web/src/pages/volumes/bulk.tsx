@@ -157,7 +157,11 @@ function DeleteAll(props: Props<Volume>) {
       confirmWord={trash ? undefined : `delete ${volumes}`}
       command={({ name }) => cairn("volume delete", [name], { trash, "no-trash": !trash, snapshots })}
       run={async (volume) => {
-        await call(api.DELETE("/volumes/{volume}", { params: { ...at(volume).params, query: { trash, snapshots } } }));
+        const params = { ...at(volume).params, query: { trash, snapshots } };
+        await call(api.DELETE("/volumes/{volume}", { params })).catch((error: Error) => {
+          error.message = error.message.replace("add ?snapshots=true", "tick “Also those that have snapshots”");
+          throw error;
+        });
         return undefined;
       }}
     >

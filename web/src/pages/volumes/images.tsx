@@ -32,7 +32,7 @@ export function ImportAction() {
 export function ExportAction(props: { volume: Volume; snapshots: string[] }) {
   return (
     <Action needs="operator" blocked={THROUGH_MANAGER} dialog={<ExportVolume {...props} />}>
-      Export
+      Download image
     </Action>
   );
 }
@@ -173,7 +173,7 @@ function ExportVolume({ volume, snapshots }: { volume: Volume; snapshots: string
   };
   return (
     <ActionDialog
-      title={`Export ${volume.name}`}
+      title={`Download an image of ${volume.name}`}
       submit="Download"
       command={cairn("volume export", [source, fileName])}
       run={run}

@@ -94,7 +94,7 @@ pub struct MakeCsArgs {
 /// Options of `replace-cs`.
 #[derive(Args, Debug)]
 pub struct ReplaceCsArgs {
-    /// Id of the server, as `list-services` shows it.
+    /// Id of the server, as `cs list` shows it.
     #[arg(value_parser = server_id)]
     id: u32,
     #[command(flatten)]
@@ -159,7 +159,7 @@ impl PlaceArgs {
 /// Options of `rm-cs`.
 #[derive(Args, Debug)]
 pub struct RmCsArgs {
-    /// Id of the server, as `list-services` shows it.
+    /// Id of the server, as `cs list` shows it.
     #[arg(value_parser = server_id)]
     id: u32,
     /// Waits until the server is drained; with -f, until no chunk lacks replicas.

@@ -46,7 +46,7 @@ pub struct MakeMdsArgs {
 /// Options of `rm-mds`.
 #[derive(Args, Debug)]
 pub struct RmMdsArgs {
-    /// Id of the server, as `list-services` shows it.
+    /// Id of the server, as `mds list` shows it.
     #[arg(value_parser = |text: &str| super::id::<u64>(text, "MDS#", "metadata server"))]
     id: u64,
 }

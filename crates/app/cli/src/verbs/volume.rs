@@ -228,7 +228,9 @@ pub fn run(context: &Context, verb: &VolumeVerb) -> Result<()> {
         let volume = match (verb, create) {
             (VolumeVerb::List { tag, all, health }, _) => return show::list(context, local, tag, *all, *health).await,
             (VolumeVerb::Info { name, wait, brief }, _) => {
-                return show::one(context, shown, cluster.volume(name).await?.volume, (!brief).then_some(*wait)).await;
+                let volume = cluster.volume(name).await?.volume;
+                show::one(context, shown, volume, (!brief).then_some(*wait)).await?;
+                return if context.json() || *brief { Ok(()) } else { show::warn_of_health(local, volume).await };
             }
             (VolumeVerb::Flatten { name, no_wait }, _) => {
                 return flatten(context, client, cluster, name, *no_wait).await;

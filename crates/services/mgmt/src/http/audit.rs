@@ -33,7 +33,7 @@ const PUBLIC_FIELDS: &str = "all bandwidth_limit chunk_size duration_seconds ena
     alone copy default encoding encryption_key every_seconds force keep keys member point prepare templates to words \
     add_allowed add_users allow allow_any_host block_size hosts id insecure_allow_any no_allow_list no_chap nqn \
     portals remove_allowed remove_users running sector_size users \
-    admin_groups client_id end_sessions groups_claim issuer name_claim operator_groups viewer_groups \
+    at time_zone admin_groups client_id end_sessions groups_claim issuer name_claim operator_groups viewer_groups \
     gid mode parents path quota_bytes quota_files uid \
     confirm fingerprint per_minute_seconds per_second_seconds recursive replaces reset source space_bytes target";
 

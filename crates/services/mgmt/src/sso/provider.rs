@@ -10,9 +10,10 @@ use openidconnect::core::{
 };
 use openidconnect::url::Url;
 use openidconnect::{
-    AdditionalClaims, AuthType, AuthorizationCode, ClientId, ClientSecret, CsrfToken, EndpointMaybeSet, EndpointNotSet,
-    EndpointSet, HttpRequest, HttpResponse, IdToken, IssuerUrl, Nonce, OAuth2TokenResponse, PkceCodeChallenge,
-    PkceCodeVerifier, RedirectUrl, RequestTokenError, Scope, SyncHttpClient, TokenResponse, UserInfoClaims,
+    AdditionalClaims, AuthType, AuthorizationCode, ClientId, ClientSecret, CsrfToken, DiscoveryError, EndpointMaybeSet,
+    EndpointNotSet, EndpointSet, HttpRequest, HttpResponse, IdToken, IssuerUrl, Nonce, OAuth2TokenResponse,
+    PkceCodeChallenge, PkceCodeVerifier, RedirectUrl, RequestTokenError, Scope, SyncHttpClient, TokenResponse,
+    UserInfoClaims,
 };
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
@@ -97,7 +98,13 @@ impl Connection {
         let issuer = IssuerUrl::new(settings.issuer.clone()).map_err(malformed)?;
         let unusable = |why: String| Error::Refused(format!("the provider at {} cannot be used: {why}", *issuer));
         let transport = Transport(settings.ca_certificate.clone());
-        let metadata = CoreProviderMetadata::discover(&issuer, &transport).map_err(|it| unusable(reason(&it)))?;
+        let metadata = CoreProviderMetadata::discover(&issuer, &transport).map_err(|error| {
+            let what = match error {
+                DiscoveryError::Request(_) => "no connection could be made; check its address, scheme and certificate",
+                _ => "it does not describe itself as an OpenID Connect provider with this issuer",
+            };
+            unusable(format!("{what} ({})", reason(&error)))
+        })?;
         check_protected(metadata.authorization_endpoint().url()).map_err(|it| unusable(reason(&it)))?;
 
         let offered = metadata.scopes_supported();

@@ -142,6 +142,18 @@ pub(super) async fn one(
     Ok(())
 }
 
+/// Adds a line about a volume that is not healthy.
+pub(super) async fn warn_of_health(local: &Local, volume: VolumeId) -> Result<()> {
+    let info = local.cluster.volume(&volume.0.to_string()).await?;
+    let details = local.cluster.details(&[volume]).await?.remove(0);
+    let mut shown = [Volume::new(local.client.cluster().unwrap_or_default(), &info, details)];
+    health::fill(local, &mut shown, HEALTH_PATIENCE).await?;
+    if let Some(health) = shown[0].health.filter(|it| *it != VolumeHealth::Healthy) {
+        eprintln!("warning: its health is {}; see `cairn explain volume:{}`", health.name(), volume.0);
+    }
+    Ok(())
+}
+
 /// Prints the volumes that have all of `tags`. Those of the S3 store are left out unless they are asked for.
 pub(super) async fn list(context: &Context, local: &Local, tags: &[String], all: bool, health: bool) -> Result<()> {
     let (cluster, cluster_id) = (&local.cluster, local.client.cluster().unwrap_or_default());
@@ -154,6 +166,7 @@ pub(super) async fn list(context: &Context, local: &Local, tags: &[String], all:
     // Scripts poll this list, also while the metadata servers are busy with a repair.
     if health || !context.json() {
         health::fill(local, &mut listed, HEALTH_PATIENCE).await?;
+        cairn_admin::usage::leave_out_headers(cluster, &mut listed, SPACE_PATIENCE).await;
     }
     if context.json() {
         println!("{}", serde_json::to_string_pretty(&listed)?);
