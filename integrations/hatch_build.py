@@ -17,7 +17,8 @@ from typing import Any
 from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
 OUTPUT = Path(__file__).parent / "python/cairn_client/generated"
-SETTINGS = json.dumps({"post_hooks": [], "literal_enums": True})
+BINARY_TYPES = {"application/gzip": "application/octet-stream"}
+SETTINGS = json.dumps({"post_hooks": [], "literal_enums": True, "content_type_overrides": BINARY_TYPES})
 
 
 def generate() -> None:
