@@ -101,7 +101,11 @@ impl Node {
 impl Node {
     /// Stops what runs under a name, in good order.
     pub fn stop(&mut self, name: &str) {
-        process::signal(self.child(name).id(), libc::SIGTERM);
+        self.end(name, libc::SIGTERM);
+    }
+
+    pub fn end(&mut self, name: &str, signal: libc::c_int) {
+        process::signal(self.child(name).id(), signal);
         poll(&format!("{name} stops"), HANGS, || self.child(name).try_wait().expect("wait"));
         self.running.retain(|(other, _)| other != name);
     }

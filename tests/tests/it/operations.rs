@@ -66,7 +66,8 @@ impl Site {
         let (mut first, mut second) = (Node::new(root, "etc1"), Node::new(root, "etc2"));
         first.level = Some(3);
         first_mds(&mut first, &addrs[0]);
-        first.stop("mds1");
+        // After an orderly stop it would count as stopped for a moment more, and no server could join.
+        first.end("mds1", libc::SIGKILL);
         first.level = None;
         first.run("mds", "mds1");
         first.wait_for("it leads again", |stat| voters(stat) == 1);

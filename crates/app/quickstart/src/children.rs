@@ -232,8 +232,10 @@ impl<'a> Children<'a> {
     /// Leaves a list of process ids for scripts: one `label pid` per line.
     pub fn write_pids(&self) -> Result<()> {
         let lines: String = self.running.iter().map(|r| format!("{} {}\n", r.label, r.pid)).collect();
-        std::fs::write(self.layout.dir.join("pids"), lines)?;
-        Ok(())
+        // Scripts wait for this file, so it appears whole.
+        let partial = self.layout.dir.join("pids.new");
+        std::fs::write(&partial, lines)?;
+        Ok(std::fs::rename(partial, self.layout.dir.join("pids"))?)
     }
 
     /// Waits until somebody asks to stop, and reports the daemons that end meanwhile.

@@ -147,7 +147,7 @@ fn a_tag_limited_token_neither_sees_nor_touches_other_volumes() {
             Some("rollback") => json!({"snapshot": "s"}),
             _ => json!({"name": "t"}),
         };
-        if matches!(&route["/api/v1".len()..], "/session" | "/events/stream" | "/usage") {
+        if matches!(&route["/api/v1".len()..], "/session" | "/session/sso" | "/events/stream" | "/usage") {
             continue;
         }
         let reply = blue.send(&method, &path, (method != "GET").then(|| body.to_string()).as_deref());
