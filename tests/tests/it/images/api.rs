@@ -29,7 +29,11 @@ impl Client {
     }
 
     fn upload(&self, query: &str, body: impl ureq::AsSendBody) -> Reply {
-        let (parts, mut body) = self.send("POST", &format!("/volume-imports?{query}"), body).into_parts();
+        self.post(&format!("/volume-imports?{query}"), body)
+    }
+
+    fn post(&self, path: &str, body: impl ureq::AsSendBody) -> Reply {
+        let (parts, mut body) = self.send("POST", path, body).into_parts();
         Reply { status: parts.status.as_u16(), headers: parts.headers, text: body.read_to_string().expect("the body") }
     }
 
@@ -132,4 +136,20 @@ fn a_transfer_ends_with_its_connection_or_its_token_and_leaves_nothing() {
     assert_eq!(&status, b"HTTP/1.1 503");
     wait_for(0);
     admin.get("/volumes/cut").expect(404);
+}
+
+#[test]
+fn a_snapshot_stream_is_received_whole_or_not_at_all() {
+    let cluster = Cluster::shared();
+    let client = Client::new(&Api::of(&cluster), json!({"name": "streams", "role": "operator"}));
+    let (content, file) = (vec![7; 1 << 20], cluster.beside("streamed.snap"));
+    client.upload("name=streamed", &content).expect(201);
+    client.api.post("/volumes/streamed/snapshots", json!({"name": "s"})).expect(201);
+    cluster.cairn(&["snapshot", "send", "streamed@s", "--file", file.to_str().expect("UTF-8")]).must_succeed("send");
+    let (stream, path) = (std::fs::read(file).expect("read the stream"), "/snapshot-imports?volume=streamed-copy");
+    client.post(path, &stream[..stream.len() / 2]).expect_problem(400, "invalid");
+    client.api.get("/volumes/streamed-copy").expect_problem(404, "not_found");
+    assert_eq!(client.post(path, &stream).expect(201)["name"], "s");
+    assert!(client.download("/volumes/streamed-copy/export") == content);
+    assert_eq!(client.post(path, &stream).status, 409);
 }

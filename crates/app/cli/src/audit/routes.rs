@@ -118,6 +118,7 @@ const ROUTES: &str = "
     snapshot create: POST /snapshots
     snapshot delete: DELETE /volumes/{volume}/snapshots/{name}
     snapshot protect: PUT /volumes/{volume}/snapshots/{name}/protection
+    snapshot receive: POST /snapshot-imports
     snapshot rename: PATCH /volumes/{volume}/snapshots/{name}
     snapshot unprotect: DELETE /volumes/{volume}/snapshots/{name}/protection
     sso delete: DELETE /sso
@@ -157,7 +158,6 @@ const WITHOUT_ROUTE: &str = "
     recover-metadata: it reads local stores and files while there is no cluster, and so no API
     ha join: it writes the file that says what this host allows the cluster to run on it
     key create, key load, key rotate: they read a secret from a local file or command, and note its source on this host
-    snapshot receive: it reads a stream from a local file or pipe
     bench: it measures the disks and the network as this host sees them
     cluster stop, cluster start, upgrade --rolling: they stop the management service, and must outlast it
     msm forget, msm user create, msm user delete: they change the files of a manager, and no cluster

@@ -13,7 +13,8 @@ use std::time::Duration;
 use tokio::sync::Mutex;
 
 /// The routes that take such a body.
-const ROUTES: [(&str, &str); 2] = [("POST", "/volume-imports"), ("PUT", "/s3/buckets/{name}/object")];
+const ROUTES: [(&str, &str); 3] =
+    [("POST", "/volume-imports"), ("POST", "/snapshot-imports"), ("PUT", "/s3/buckets/{name}/object")];
 /// How long a client may send nothing.
 const SILENCE_TIME_MAX: Duration = Duration::from_secs(60);
 /// How long the rest of a refused body is discarded, so that the client gets to read the response.

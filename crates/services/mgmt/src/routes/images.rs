@@ -1,4 +1,4 @@
-//! Uploading an image as a new volume, and downloading a volume as an image.
+//! Uploading an image or a snapshot stream, and downloading a volume as an image.
 
 use super::volumes::{VolumePath, check_foreign_tags, is_placing, warned, with_volume};
 use crate::http::server::Peer;
@@ -13,8 +13,10 @@ use axum::response::{IntoResponse, Response};
 use cairn_admin::audit::Outcome;
 use cairn_admin::images::{self, Format, ImageTransferError, Import, Input, Snapshot, Subject};
 use cairn_admin::settings::split_tag;
-use cairn_admin::volumes::{NewVolume, Volume};
+use cairn_admin::snapshots;
+use cairn_admin::volumes::{self, NewVolume, Volume};
 use cairn_admin::{Error, Local};
+use cairn_layers::stream::ReceiveOptions;
 use cairn_wire::mds::catalog::VolumeChange;
 use std::io::ErrorKind;
 use tokio::sync::{Semaphore, SemaphorePermit, mpsc, oneshot};
@@ -28,7 +30,7 @@ const OCTET_STREAM: &str = "application/octet-stream";
 static TRANSFERS: Semaphore = Semaphore::const_new(TRANSFERS_MAX);
 
 pub fn routes() -> OpenApiRouter<App> {
-    OpenApiRouter::new().routes(routes!(import_volume)).routes(routes!(export_volume))
+    OpenApiRouter::new().routes(routes!(import_volume)).routes(routes!(import_snapshot)).routes(routes!(export_volume))
 }
 
 #[derive(Clone, Copy, Deserialize, ToSchema)]
@@ -47,7 +49,7 @@ impl From<ImageFormat> for Format {
     }
 }
 
-/// The bytes of a raw or qcow2 image.
+/// The bytes of an image or a stream.
 #[derive(ToSchema)]
 #[schema(value_type = String, format = Binary)]
 #[expect(dead_code, reason = "it only describes a body")]
@@ -95,6 +97,17 @@ struct ExportQuery {
     snapshot: Option<String>,
     /// Only checks that the export can start.
     dry_run: Option<bool>,
+}
+
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+struct ReceiveQuery {
+    /// Name of the volume.
+    #[param(example = "vm1")]
+    volume: String,
+    /// Discards what was written to the volume since its last snapshot.
+    force: Option<bool>,
 }
 
 impl ImportQuery {
@@ -199,6 +212,27 @@ async fn import_volume(
         Some(volume) => (StatusCode::CREATED, Json(volume)).into_response(),
         None => StatusCode::NO_CONTENT.into_response(),
     })
+}
+
+/// Receives a stream of `cairn snapshot send`. A full stream creates the volume; an incremental one advances it.
+#[utoipa::path(post, path = "/snapshot-imports", tag = "snapshots", params(ReceiveQuery),
+    request_body(content = inline(ImageBytes), content_type = "application/octet-stream"),
+    responses((status = 201, body = snapshots::Snapshot)))]
+async fn import_snapshot(
+    _: Operator,
+    app: App,
+    parts: Parts,
+    upload: Upload,
+    Query(ReceiveQuery { volume, force }): Query<ReceiveQuery>,
+) -> ApiResult<(StatusCode, Json<snapshots::Snapshot>)> {
+    body_size(&parts)?;
+    let (_permit, options) = (admit(&parts)?, ReceiveOptions { force: force == Some(true) });
+    let received = app.run(async move |local| {
+        volumes::check_receive(&local, &volume).await?;
+        let received = local.cluster.receive(&volume, upload.into_reader(), options, |_, _| ()).await;
+        volumes::name_holder(&local.client, &volume, received).await
+    });
+    Ok((StatusCode::CREATED, Json(snapshots::Snapshot::from(&received.await?))))
 }
 
 /// Downloads a volume or one of its snapshots as an image. It needs the role operator, and is audited.
