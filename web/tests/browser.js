@@ -183,7 +183,10 @@ const steps = {
   },
 
   async "a disabled button says why"() {
-    await visit(page, "Volumes", "demo");
+    // The list first shows what it had before the import, and then its rows move.
+    await visit(page, "Volumes");
+    await link(page, "uploaded").waitFor();
+    await link(page, "demo").click();
     await page.getByText("In use", { exact: true }).waitFor();
     await button(page, "Delete").focus();
     await page.getByRole("tooltip").getByText("The volume is in use by").waitFor();
