@@ -193,11 +193,22 @@ impl Run<'_> {
             let created = match self.local.cluster.create_snapshots(&ids, &name).await {
                 // Another run has taken it in the same millisecond.
                 Err(cairn_export::Error::Mds(MdsError::Exists(_))) => Vec::new(),
+                // Another run has taken a newer one, and has pruned this one already.
+                Err(error) if error.is_not_found() && self.has_cut_since(group, now).await? => Vec::new(),
                 created => created?,
             };
             self.outcome.borrow_mut().created.extend(created.iter().map(full_name));
         }
         Ok(())
+    }
+
+    async fn has_cut_since(&self, group: &[VolumeInfo], time_ns: u64) -> Result<bool> {
+        for volume in group {
+            if self.snapshots(volume.volume).await?.last().is_none_or(|last| last.label.created_ns < time_ns) {
+                return Ok(false);
+            }
+        }
+        Ok(true)
     }
 
     async fn prune(&self, volume: &VolumeInfo) -> Result<()> {
