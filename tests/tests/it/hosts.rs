@@ -293,6 +293,36 @@ fn hosts_get_new_addresses_alone_and_all_at_once() {
 }
 
 #[test]
+fn a_host_that_has_missed_a_new_address_still_follows_the_move_of_all() {
+    let mut site = Site::new();
+    let change = |site: &Site, words: &str, number: usize| {
+        done(&site.nodes[number - 1], &format!("node address {words} -r var{number}/hand/mds -r disk{number}/cs"));
+    };
+    let has = |stat: &Value, start: &str| {
+        stat["mds"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .any(|it| it["addr"].as_str().is_some_and(|it| it.starts_with(start)))
+    };
+    [1, 3].into_iter().for_each(|number| site.stop(number));
+    change(&site, "127.0.38.9", 3);
+    site.start(3);
+    site.nodes[2].wait_for("the cluster has learned it", |stat| has(stat, "127.0.38.9:"));
+    [2, 3].into_iter().for_each(|number| site.stop(number));
+    (1..=3).for_each(|number| change(&site, "127.0.38.0/24=127.0.39.0/24", number));
+
+    // The first looks for the third at 127.0.39.3, and its log is too short to lead.
+    [1, 3].into_iter().for_each(|number| site.start(number));
+    site.nodes[0].wait_for("the first finds the leader", |stat| has(stat, "127.0.39.9:"));
+    site.start(2);
+    site.check(3);
+    let file = site.scratch.path().join("var1/hand/mds/mds.json");
+    let is_forgotten = || std::fs::read_to_string(&file).ok().filter(|text| !text.contains("127.0.39.3:"));
+    poll("the wrong address is forgotten", HANGS, is_forgotten);
+}
+
+#[test]
 fn the_cluster_keeps_a_placed_service_and_says_why_it_does_not_run() {
     let cluster = Cluster::shared();
     let (api, cairn) = (Api::of(&cluster), |line: &str| cluster.cairn(&line.split(' ').collect::<Vec<_>>()));

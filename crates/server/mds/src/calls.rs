@@ -459,6 +459,9 @@ impl<B: Base> MdsCore<B> {
 
     /// A link went down, whoever had opened it.
     pub(crate) fn link_down(&mut self, now: Now, link: LinkId) {
+        if self.group.forget_wrong_move(link) {
+            self.refresh_group();
+        }
         self.group.link_down(link, now.mono);
         if let Some(cs) = self.calls.forget_link(link) {
             self.leader_tasks.lost_server(cs, now.mono);

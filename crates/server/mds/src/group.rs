@@ -127,6 +127,18 @@ impl Group {
         }
     }
 
+    /// Forgets the move of a peer that speaks, although this link to its new address could not be opened. The move was
+    /// derived from an outdated address, and the state will have the right one. True if it forgot one.
+    pub fn forget_wrong_move(&mut self, link: LinkId) -> bool {
+        let failed = self.peers.iter().find(|(_, peer)| peer.link == Some(link) && !peer.up);
+        failed.is_some_and(|(mds, _)| self.heard.contains_key(mds) && self.moved.remove(mds).is_some())
+    }
+
+    /// True while the state has yet to record the move of a server.
+    pub fn awaits_move(&self, mds: MdsId) -> bool {
+        self.moved.contains_key(&mds)
+    }
+
     /// A link ended, or could not be opened; one of ours is opened anew after a pause.
     pub fn link_down(&mut self, link: LinkId, now: Instant) {
         if let Some(peer) = self.peers.values_mut().find(|peer| peer.link == Some(link)) {
@@ -165,10 +177,12 @@ impl<B: Base> MdsCore<B> {
     /// Forgets the moves that the state has recorded, and tells the leader of this server's own until it has. The
     /// leader answers over the link that this server opens, so it hears a server at an address that it does not know.
     pub(crate) fn follow_moves(&mut self, effects: &mut Effects) {
-        if self.group.moved.is_empty() || !self.is_caught_up() {
+        if !self.is_caught_up() {
             return;
         }
         let members: Vec<MdsInfo> = self.meta.members().collect();
+        // A leader may record a wrong address for this server at any time.
+        self.group.moved.insert(self.config.id, self.config.addr);
         self.group.moved.retain(|id, addr| members.iter().any(|info| info.mds == *id && info.addr != *addr));
         let link = self.consensus.status().leader.and_then(|leader| self.group.link(leader));
         // Release 0.2.0 would take the report for metrics.
@@ -269,14 +283,28 @@ impl<B: Base> MdsCore<B> {
 mod tests {
     use super::*;
 
+    fn info(id: u64) -> MdsInfo {
+        let addr = SocketAddr::from(([10, 0, 0, id as u8], 2510));
+        MdsInfo { mds: MdsId(id), addr, voter: true, repository: String::new() }
+    }
+
+    #[test]
+    fn a_move_is_forgotten_only_when_the_server_runs_somewhere_else() {
+        let mut group = Group::new(MdsId(1), &[info(1), info(2)], &[(MdsId(2), info(9).addr)]);
+        group.reconnect(Instant(1), &mut Effects::default());
+        assert!(!group.forget_wrong_move(LinkId(1)), "it may not have started yet");
+        group.hear(MdsId(2), LinkId(LinkId::ACCEPTED | 1));
+        group.link_up(LinkId(1));
+        assert!(!group.forget_wrong_move(LinkId(1)), "it was there");
+        group.forget_link(LinkId(1));
+        group.reconnect(Instant(0) + Duration::from_secs(1), &mut Effects::default());
+        assert!(group.forget_wrong_move(LinkId(2)));
+        group.know(&info(2));
+        assert_eq!((group.addr(MdsId(2)), group.awaits_move(MdsId(2))), (Some(info(2).addr), false));
+    }
+
     #[test]
     fn who_is_not_known_is_answered_over_the_link_it_speaks_by() {
-        let info = |id: u64| MdsInfo {
-            mds: MdsId(id),
-            addr: SocketAddr::from(([10, 0, 0, id as u8], 2510)),
-            voter: true,
-            repository: String::new(),
-        };
         let mut group = Group::new(MdsId(1), &[info(1), info(2)], &[]);
         let sent = |group: &mut Group, to: u64| {
             let mut effects = Effects::default();

@@ -231,9 +231,10 @@ pub fn log_config(identity: &Identity) -> cairn_consensus::Config {
 
 impl Repository {
     /// Writes the servers down when they are others than before. On a disk without room the list stays as it was, which
-    /// matters only to a server that loses its image too.
-    pub fn remember_servers(&mut self, servers: Vec<(u64, SocketAddr)>) {
-        let moved: Vec<_> = self.identity.moved.iter().copied().filter(|moved| !servers.contains(moved)).collect();
+    /// matters only to a server that loses its image too. The move of a server is kept while it `is_awaited`.
+    pub fn remember_servers(&mut self, servers: Vec<(u64, SocketAddr)>, is_awaited: impl Fn(MdsId) -> bool) {
+        let is_pending = |moved: &(u64, SocketAddr)| !servers.contains(moved) && is_awaited(MdsId(moved.0));
+        let moved: Vec<_> = self.identity.moved.iter().copied().filter(is_pending).collect();
         if !servers.is_empty() && (&servers, &moved) != (&self.identity.servers, &self.identity.moved) {
             let identity = Identity { servers, moved, ..self.identity.clone() };
             let (dir, written) = (self.dir.clone(), identity.clone());
@@ -385,10 +386,14 @@ mod tests {
         };
         assert_eq!((repository.identity.addr, known(&repository)), (at(11), vec![at(11), at(12)]));
         // The state is older than the move.
-        repository.remember_servers(vec![(1, at(1)), (2, at(2))]);
+        repository.remember_servers(vec![(1, at(1)), (2, at(2))], |_| true);
         assert_eq!(known(&repository), [at(11), at(12)]);
-        repository.remember_servers(vec![(1, at(11)), (2, at(12))]);
+        repository.remember_servers(vec![(1, at(11)), (2, at(12))], |_| true);
         assert!(repository.identity.moved.is_empty());
+        // The server has turned out to be somewhere else.
+        repository.move_servers(&[(2, at(13))]).unwrap();
+        repository.remember_servers(vec![(1, at(11)), (2, at(14))], |_| false);
+        assert_eq!(known(&repository), [at(11), at(14)]);
     }
 
     /// The repository of the first of so many servers.

@@ -257,7 +257,7 @@ impl Watched {
     fn remember_servers(&mut self) {
         let Some(core) = &self.core else { return };
         let servers: Vec<(u64, SocketAddr)> = core.meta().members().map(|info| (info.mds.0, info.addr)).collect();
-        self.repository.borrow_mut().remember_servers(servers);
+        self.repository.borrow_mut().remember_servers(servers, |mds| core.group.awaits_move(mds));
     }
 }
 
