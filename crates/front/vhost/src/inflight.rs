@@ -75,6 +75,11 @@ impl Inflight {
         Ok(self.mapping.as_volatile_slice().store(value, self.start + offset, Release)?)
     }
 
+    /// True if no server has used these records.
+    pub fn is_new(&self) -> Result<bool> {
+        Ok(self.load::<u16>(VERSION_AT)? == 0)
+    }
+
     /// The heads that an earlier server left, oldest first. `used_index` is that of the ring.
     pub fn recover(&mut self, used_index: u16) -> Result<Vec<u16>> {
         let version: u16 = self.load(VERSION_AT)?;

@@ -158,6 +158,14 @@ impl Queue {
         self.ring.borrow().next_available()
     }
 
+    /// Follows [`Queue::ended`] if the guest may go on under another front end.
+    pub fn mark_drained(&self) {
+        if self.phase.get() == Phase::Stopping {
+            let marked = self.ring.borrow().set_drained(true);
+            marked.unwrap_or_else(|error| self.fail(&error));
+        }
+    }
+
     fn poll(self: &Rc<Self>, cx: &mut Context<'_>, kick: &AsyncFd<File>, chain: &mut Chain) -> Poll<()> {
         self.task.borrow_mut().clone_from(cx.waker());
         // Each write to an eventfd is an edge for epoll, so its counter is never read. That saves a system call.

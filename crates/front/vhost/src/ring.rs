@@ -19,6 +19,8 @@ const DESCRIPTOR_SIZE: u64 = 16;
 /// Both rings begin with flags and an index, of 16 bits each.
 const INDEX_AT: u64 = 2;
 const ENTRIES_AT: u64 = 4;
+/// In the flags of the used ring while a queue is stopped with no request in flight. Drivers look only at bit 0.
+const DRAINED: u16 = 0xca00;
 /// Most descriptors in a request. It also ends a chain that loops.
 const CHAIN_MAX: usize = 1024;
 
@@ -71,6 +73,17 @@ fn at(start: u64, offset: u64) -> Result<GuestAddress> {
     start.checked_add(offset).map(GuestAddress).ok_or(Error::Protocol("a ring ends beyond the address space"))
 }
 
+/// Fails for the ring of a guest that has migrated without its server. Requests complete out of order, so without
+/// records nobody can tell which of its requests are open.
+pub(crate) fn check_arrival(memory: &Memory, layout: Layout, inflight: &Inflight) -> Result<()> {
+    let load = |ring, offset| -> Result<u16> { Ok(u16::from_le(memory.load(at(ring, offset)?, Acquire)?)) };
+    let (flags, used) = (load(layout.used, 0)?, load(layout.used, INDEX_AT)?);
+    require(
+        !inflight.is_new()? || flags == DRAINED || used == 0 || used == load(layout.available, INDEX_AT)?,
+        "its guest has migrated while the source's server was not running, and requests were lost; reset the guest",
+    )
+}
+
 impl Ring {
     /// Starts at index `base` of the available ring, or where the inflight records say.
     pub fn new(
@@ -118,6 +131,17 @@ impl Ring {
 
     fn slot(&self, index: u16) -> u64 {
         u64::from(index & (self.layout.size - 1))
+    }
+
+    /// Tells [`check_arrival`] that every request that was taken is complete, or no longer.
+    pub fn set_drained(&self, is_drained: bool) -> Result<()> {
+        let (used, [old, new]) = (self.layout.used, if is_drained { [0, DRAINED] } else { [DRAINED, 0] });
+        // After a kexec, the guest has put the memory to another use before it resets the disk.
+        if self.next_used == 0 || (self.load(used, 0)?, self.load(used, INDEX_AT)?) != (old, self.next_used) {
+            return Ok(());
+        }
+        self.memory.store(new.to_le(), at(used, 0)?, Release)?;
+        self.mark_used(0, 2)
     }
 
     pub fn next_available(&self) -> u16 {

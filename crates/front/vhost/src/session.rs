@@ -8,7 +8,7 @@ use crate::memory::{DESCRIPTION_SIZE, REGIONS_MAX, Regions};
 use crate::message::{self, Message, Reply};
 use crate::migratable::MigratableVolume;
 use crate::queue::{Queue, Shared};
-use crate::ring::{Layout, Ring, UsedLog};
+use crate::ring::{self, Layout, Ring, UsedLog};
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -58,10 +58,13 @@ impl Vring {
         self.log_address.map(|address| UsedLog { log: Rc::clone(log), address })
     }
 
-    async fn stop(&mut self) {
+    async fn stop(&mut self, can_migrate: bool) {
         if let Some(queue) = &self.queue {
             queue.stop();
             self.base = queue.ended().await;
+            if can_migrate {
+                queue.mark_drained();
+            }
         }
         self.queue = None;
     }
@@ -256,7 +259,7 @@ impl Session {
             FrontendReq::SET_VRING_KICK | FrontendReq::SET_VRING_CALL => u16::from(message.u64(0)? as u8),
             _ => queue_index(message.u32(0)?)?,
         };
-        let vring = self.vrings.entry(index).or_default();
+        let (vring, can_migrate) = (self.vrings.entry(index).or_default(), self.migratable.is_some());
         match request {
             FrontendReq::SET_VRING_NUM => {
                 vring.layout.size = message.u32(4)?.try_into().map_err(|_| Error::Protocol("a queue is too large"))?;
@@ -274,19 +277,19 @@ impl Session {
                 vring.queue.iter().for_each(|queue| queue.set_call(vring.call.clone()));
             }
             FrontendReq::SET_VRING_KICK => {
-                vring.stop().await;
+                vring.stop(can_migrate).await;
                 vring.kick = Some(message.file()?);
                 self.start(index)?;
             }
             FrontendReq::SET_VRING_ENABLE => {
                 vring.is_disabled = message.u32(4)? == 0;
                 if vring.is_disabled {
-                    vring.stop().await;
+                    vring.stop(can_migrate).await;
                 }
                 self.start(index)?;
             }
             _ => {
-                vring.stop().await;
+                vring.stop(can_migrate).await;
                 (vring.kick, vring.is_disabled) = (None, false);
                 let state = [index, vring.base].map(|it| u32::from(it).to_ne_bytes()).concat();
                 if let Some(volume) = self.migratable.as_ref().filter(|_| self.queues().next().is_none()) {
@@ -311,8 +314,12 @@ impl Session {
         let inflight = self.inflight.as_ref().map(|region| region.queue(index, layout.size)).transpose()?;
         let has_event_index = self.features & (1 << VIRTIO_RING_F_EVENT_IDX) != 0;
         let memory = Rc::clone(&self.shared.memory.borrow());
+        if let (Some(_), Some(inflight)) = (&self.migratable, &inflight) {
+            ring::check_arrival(&memory, layout, inflight)?;
+        }
         let mut ring = Ring::new(memory, layout, vring.base, has_event_index, inflight)?;
         ring.set_used_log(vring.used_log(&self.shared.log));
+        ring.set_drained(false)?;
         self.migratable.iter().for_each(|volume| volume.started());
         vring.queue = Some(Queue::start(Rc::clone(&self.shared), ring, kick, vring.call.clone())?);
         Ok(())

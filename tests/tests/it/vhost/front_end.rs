@@ -34,6 +34,7 @@ const GET_VRING_BASE: u32 = 11;
 const SET_VRING_KICK: u32 = 12;
 const GET_PROTOCOL_FEATURES: u32 = 15;
 const GET_CONFIG: u32 = 24;
+const SET_INFLIGHT_FD: u32 = 32;
 /// Version 1 of the protocol, and a request for a reply.
 const FLAGS: u32 = 9;
 /// virtio 1, and flushes. Without the latter every write would be durable at once.
@@ -119,13 +120,14 @@ pub struct FrontEnd {
     socket: UnixStream,
     kick: Option<UnixStream>,
     log: Option<File>,
+    inflight: File,
 }
 
 impl FrontEnd {
     pub fn connect(path: &Path) -> Self {
         let socket = process::poll("the server accepts", HANGS, || UnixStream::connect(path).ok());
         socket.set_read_timeout(Some(HANGS)).expect("set a timeout");
-        Self { socket, kick: None, log: None }
+        Self { socket, kick: None, log: None, inflight: file_of(2 * PAGE) }
     }
 
     fn send(&self, request: u32, body: &[u8], files: &[RawFd]) {
@@ -166,13 +168,28 @@ impl FrontEnd {
 
     /// Starts the queue of a guest that has no request in flight.
     pub fn start(&mut self, guest: &Guest) {
+        let theirs = self.prepare(guest);
+        self.call(SET_VRING_KICK, &words(&[0]), &[theirs.as_raw_fd()]);
+    }
+
+    /// Whether the server hangs up instead of starting the queue.
+    pub fn is_refused(mut self, guest: &Guest) -> bool {
+        let theirs = self.prepare(guest);
+        self.send(SET_VRING_KICK, &words(&[0]), &[theirs.as_raw_fd()]);
+        self.socket.read(&mut [0]).expect("a reply or the end") == 0
+    }
+
+    /// Returns the server's end of the kick.
+    fn prepare(&mut self, guest: &Guest) -> UnixStream {
+        let region = words(&[2 * PAGE, 0, 1 | (u64::from(QUEUE_SIZE) << 16)]);
+        self.call(SET_INFLIGHT_FD, &region, &[self.inflight.as_raw_fd()]);
         self.call(SET_MEM_TABLE, &words(&[1, 0, PAGE_COUNT * PAGE, 0, 0]), &[guest.memory.as_raw_fd()]);
         self.call(SET_VRING_NUM, &words(&[u64::from(QUEUE_SIZE) << 32]), &[]);
         self.call(SET_VRING_BASE, &words(&[u64::from(guest.used_count()) << 32]), &[]);
         self.describe_queue();
         let (ours, theirs) = UnixStream::pair().expect("a socket pair");
-        self.call(SET_VRING_KICK, &words(&[0]), &[theirs.as_raw_fd()]);
         self.kick = Some(ours);
+        theirs
     }
 
     pub fn kick(&self) {

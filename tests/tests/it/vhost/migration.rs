@@ -147,6 +147,28 @@ fn a_guest_goes_on_after_a_failed_migration_and_a_paused_one_migrates_when_its_s
 }
 
 #[test]
+fn a_guest_that_migrates_without_its_server_is_served_only_if_it_has_no_open_request() {
+    let (mut cluster, volume) = (Cluster::shared(), "vhost-orphaned");
+    let [a, b] = two_servers(&mut cluster, volume, "8M");
+    let (mut source, mut guest) = boot(&a);
+    // An earlier pause must not vouch for what follows it.
+    source.stop();
+    source.start(&guest);
+    assert!(cluster.stop_by_hand("vhost-orphaned-a").success());
+    let mut idle = Guest::new();
+    idle.copy_from(&guest, guest.differences(&idle));
+    offer_write(&mut guest, 1);
+    assert!(FrontEnd::connect(&b).is_refused(&guest));
+    wait_for_log(&cluster, "vhost-orphaned-b", "while the source's server was not running");
+    assert_eq!((guest.used_count(), holder(&cluster, volume)), (1, None));
+
+    let mut destination = FrontEnd::connect(&b);
+    destination.start(&idle);
+    verify(&destination, &mut idle, 1);
+    assert!(cluster.stop_by_hand("vhost-orphaned-b").success());
+}
+
+#[test]
 #[ignore = "soak"]
 fn a_second_guest_waits_for_a_migratable_volume_and_leaves_no_claim_when_it_dies() {
     let (mut cluster, volume) = (Cluster::start(HANGS), "contested");
