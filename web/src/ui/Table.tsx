@@ -72,11 +72,12 @@ interface VirtualProps<T> {
   total: number;
   /** The row at an index, or undefined while it is loading. */
   rowAt: (index: number) => T | undefined;
+  rowKey: (row: T) => Key;
   /** Reports the indexes that are drawn, as a half-open range. */
   onRange: (start: number, end: number) => void;
 }
 
-export function VirtualTable<T>({ label, columns: all, total, rowAt, onRange }: VirtualProps<T>) {
+export function VirtualTable<T>({ label, columns: all, total, rowAt, rowKey, onRange }: VirtualProps<T>) {
   const [topRow, setTopRow] = useState(0);
   const columns = all.filter((column) => column !== false);
   const fitting = useRef(Math.ceil(Math.max(screen.height, innerHeight) / ROW_HEIGHT)).current;
@@ -109,8 +110,10 @@ export function VirtualTable<T>({ label, columns: all, total, rowAt, onRange }: 
           {Array.from({ length: end - start }, (_, offset) => {
             const index = start + offset;
             const row = rowAt(index);
+            // A click that began on one row must not end on another that has taken its place.
+            const key = `${index}/${row === undefined ? "" : rowKey(row)}`;
             return (
-              <tr key={index} aria-rowindex={index + 2}>
+              <tr key={key} aria-rowindex={index + 2}>
                 {row === undefined ? (
                   <td colSpan={columns.length}>
                     <span className="bone" />

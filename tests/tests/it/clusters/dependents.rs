@@ -134,7 +134,7 @@ impl Site<'_> {
     }
 }
 
-/// The detail of the refusal. The API receives no streams.
+/// The detail of the refusal, for the operations that take JSON.
 fn refusal_of_api(api: &Api, operation: &str, name: &str) -> Option<String> {
     let reply = match operation {
         "delete" => api.delete(&format!("/volumes/{name}?snapshots=true")),

@@ -126,7 +126,16 @@ function Rows({ filter, total, columns }: { filter: Filter; total: number; colum
   const pages = useQueries({ queries: numbers.map((page) => pageQuery(filter, page)) });
   const rowAt = (index: number) =>
     pages[numbers.indexOf(Math.floor(index / PAGE_SIZE))]?.data?.items[index % PAGE_SIZE];
-  return <VirtualTable label="Volumes" columns={columns} total={total} rowAt={rowAt} onRange={onRange} />;
+  return (
+    <VirtualTable
+      label="Volumes"
+      columns={columns}
+      total={total}
+      rowAt={rowAt}
+      rowKey={({ id }) => id}
+      onRange={onRange}
+    />
+  );
 }
 
 function useColumns(sort: Sort, order: Filter["order"]): Columns<Volume> {
