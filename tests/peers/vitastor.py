@@ -1,0 +1,153 @@
+#!/usr/bin/env python3
+"""Measures `cairn bench --suite paths` and Vitastor in alternating runs, and prints the medians.
+
+It needs etcd, etcdctl, node, lp_solve and fio. The method is in docs/performance.md.
+"""
+
+import argparse
+import contextlib
+import json
+import os
+import socket
+import statistics
+import subprocess
+import sys
+import tempfile
+import time
+from collections import defaultdict
+from collections.abc import Iterator
+from pathlib import Path
+
+# By the names of the suite: direction, block size, depth, and further options of fio.
+LOADS = {
+    "4k random write depth 1": "randwrite 4k 1",
+    "4k random write depth 32": "randwrite 4k 32",
+    "4k random read depth 1": "randread 4k 1",
+    "4k random read depth 32": "randread 4k 32",
+    "4k write + fsync depth 1": "randwrite 4k 1 --fsync=1",
+    "1m write depth 8": "write 1m 8",
+    "1m read depth 8": "read 1m 8",
+}
+SIZE = "256M"
+OSD_BYTES = 1 << 30
+OSD_COUNT = 3
+PG_COUNT = 16
+START_SECONDS_MAX = 120
+
+
+def output(*words: object, **variables: str) -> str:
+    done = subprocess.run([str(word) for word in words], env=os.environ | variables, capture_output=True, text=True)
+    if done.returncode != 0:
+        sys.exit(f"{words[0]} failed: {done.stderr[-2000:]}")
+    return done.stdout
+
+
+def free_url() -> str:
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        return f"http://127.0.0.1:{server.getsockname()[1]}"
+
+
+class Vitastor:
+    """A cluster on loopback with three replicas, from a source tree with its `build` directory."""
+
+    def __init__(self, tree: Path, scratch: Path) -> None:
+        self.tree, self.scratch = tree, scratch
+        self.config = scratch / "vitastor.conf"
+        self.url = free_url()
+        self.children: list[subprocess.Popen[bytes]] = []
+
+    def spawn(self, *words: object) -> None:
+        with open(self.scratch / "log", "ab") as log:
+            self.children.append(subprocess.Popen([str(word) for word in words], stdout=log, stderr=log))
+
+    def etcd(self, *words: str) -> str:
+        return output("etcdctl", f"--endpoints={self.url}", "--command-timeout=60s", "--dial-timeout=60s", *words)
+
+    def start(self) -> None:
+        self.config.write_text(json.dumps({"etcd_address": self.url, "use_rdma": False, "enable_prometheus": False}))
+        peers = free_url()
+        self.spawn("etcd", f"--data-dir={self.scratch}/etcd", "--max-txn-ops=100000",
+                   f"--listen-client-urls={self.url}", f"--advertise-client-urls={self.url}",
+                   f"--listen-peer-urls={peers}", f"--initial-advertise-peer-urls={peers}",
+                   f"--initial-cluster=default={peers}")
+        # As in Cairn, a write is acknowledged when all replicas have it, and durable after a flush.
+        self.etcd("put", "/vitastor/config/global", json.dumps({"immediate_commit": "none"}))
+        pool = {"name": "bench", "scheme": "replicated", "failure_domain": "osd", "immediate_commit": "none",
+                "pg_size": 3, "pg_minsize": 2, "pg_count": PG_COUNT}
+        self.etcd("put", "/vitastor/config/pools", json.dumps({"1": pool}))
+        self.spawn("node", self.tree / "mon/mon-main.js", "--config_path", self.config)
+        for number in range(1, OSD_COUNT + 1):
+            store = self.scratch / f"osd{number}"
+            with open(store, "wb") as file:
+                os.posix_fallocate(file.fileno(), 0, OSD_BYTES)
+            layout = output(self.tree / "build/src/disk_tool/vitastor-disk", "simple-offsets", "--format", "options",
+                            store)
+            self.spawn(self.tree / "build/src/osd/vitastor-osd", "--config_path", self.config, "--osd_num", number,
+                       "--bind_address", "127.0.0.1", "--immediate_commit", "none",
+                       "--journal_sector_buffer_count", 1024, *layout.split())
+        deadline = time.monotonic() + START_SECONDS_MAX
+        while self.etcd("get", "--prefix", "/vitastor/pg/state/1/").count('["active"]') < PG_COUNT:
+            if time.monotonic() > deadline:
+                sys.exit(f"Vitastor did not start: {(self.scratch / 'log').read_text()[-4000:]}")
+            time.sleep(0.5)
+
+    def stop(self) -> None:
+        for child in self.children:
+            child.kill()
+            child.wait()
+
+    def rate(self, load: str, *more: str) -> float:
+        """Operations per second."""
+        direction, block, depth, *options = load.split()
+        engine, report = self.tree / "build/src/client/libfio_vitastor.so", self.scratch / "fio.json"
+        output("fio", "--thread", "--name=bench", f"--ioengine={engine}", f"--conf={self.config}", "--pool=1",
+               "--inode=1", f"--size={SIZE}", "--direct=1", f"--rw={direction}", f"--bs={block}", f"--iodepth={depth}",
+               "--output-format=json", f"--output={report}", *options, *more, LD_PRELOAD=str(engine))
+        text = report.read_text()
+        job = json.loads(text[text.index("{"):])["jobs"][0]
+        return float(job["read"]["iops"] + job["write"]["iops"])
+
+
+@contextlib.contextmanager
+def running(tree: Path, directory: Path) -> Iterator[Vitastor]:
+    with tempfile.TemporaryDirectory(dir=directory) as scratch:
+        cluster = Vitastor(tree, Path(scratch))
+        try:
+            cluster.start()
+            cluster.rate("write 1m 8 --end_fsync=1")
+            yield cluster
+        finally:
+            cluster.stop()
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("vitastor", type=Path, help="a source tree of Vitastor, built in `build`")
+    parser.add_argument("cairn", nargs="+", help="executables of Cairn")
+    parser.add_argument("--dir", type=Path, default=Path("/dev/shm"), help="where the stores are")
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--runtime", type=int, default=3, help="seconds for each load")
+    parser.add_argument("--topology", default="hyperconverged,remote")
+    args = parser.parse_args()
+    timed = ["--time_based", f"--runtime={args.runtime}", "--ramp_time=500ms"]
+    rates: dict[str, dict[str, list[float]]] = defaultdict(lambda: defaultdict(list))
+    for _ in range(args.rounds):
+        with running(args.vitastor.resolve(), args.dir) as cluster:
+            for name, load in LOADS.items():
+                rates["Vitastor"][name].append(cluster.rate(load, *timed))
+        for cairn in args.cairn:
+            rows = output(cairn, "-o", "json", "bench", "--suite", "paths", "--raw-dir", args.dir, "--size", SIZE,
+                          "--runtime", args.runtime, "--topology", args.topology, CAIRN_KEEP_AWAKE="0")
+            for row in json.loads(rows):
+                for path in ("library", "vhost", "nbd"):
+                    rates[f"{cairn}, {row['topology']}, {path}"][row["load"]].append(row[path]["iops"])
+    for title, loads in rates.items():
+        print(f"\n{title}\n{'load':<26}{'op/s':>9}{'least':>9}{'most':>9}  over Vitastor")
+        for name, runs in loads.items():
+            median = statistics.median(runs)
+            ratio = median / statistics.median(rates["Vitastor"][name])
+            print(f"{name:<26}{median:>9.0f}{min(runs):>9.0f}{max(runs):>9.0f}{ratio:>15.2f}")
+
+
+if __name__ == "__main__":
+    main()
