@@ -58,6 +58,7 @@ mod quickstart;
 mod replaced;
 mod resize;
 mod revoked;
+mod rings;
 mod s3;
 mod scrub;
 mod security;

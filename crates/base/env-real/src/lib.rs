@@ -9,7 +9,7 @@
 //!
 //! Start reading at [`reactor`], then [`ring`] for disks and [`link`] for sockets. Cores get the time from here; only
 //! the FUSE front end (times of files) and tools ask the system for it as well. `unsafe` stands only in [`sys`],
-//! [`ring`] and one line of [`patient`].
+//! [`ring`], [`shared_memory`] and one line of [`patient`].
 
 mod awake;
 pub mod clock;
@@ -29,6 +29,7 @@ pub mod raw_keys;
 pub mod reactor;
 mod ring;
 pub mod runtime;
+pub mod shared_memory;
 pub mod simulated;
 mod socket;
 mod sys;

@@ -7,9 +7,11 @@
 //! that carries a `Close` out, [`Closing`] keeps from the process what still comes.
 
 mod admission;
+mod local;
 
 use crate::clock;
 use crate::cutter::Cutter;
+use crate::polling::Poller;
 use crate::reactor::{Identity, Inner, State};
 use crate::socket::{self, Listener, ReadHalf, Socket, WriteHalf};
 use crate::sys;
@@ -23,6 +25,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
 use std::io::{self, IoSlice};
 use std::net::SocketAddr;
+use std::ops::ControlFlow;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll};
@@ -70,6 +73,8 @@ pub(crate) struct Links {
     table: BTreeMap<LinkId, Link>,
     dirty: Vec<LinkId>,
     accepted: u64,
+    ring_quota: local::RingQuota,
+    pub(crate) poller: Poller,
 }
 
 #[derive(Debug, PartialEq)]
@@ -124,6 +129,7 @@ impl Links {
         if !std::mem::replace(&mut entry.is_dirty, true) {
             self.dirty.push(link);
         }
+        self.count_frame(link, kind);
         true
     }
 
@@ -428,6 +434,7 @@ impl<P: Process + 'static> Inner<P> {
         cutter.set_authenticated();
         let state = &mut *self.state();
         let Some(entry) = state.links.table.get_mut(&link) else { return };
+        let (read, write) = state.links.ring_quota.prepare((read, write), peer.level);
         let inner = Rc::clone(self);
         let reader = crate::spawn_local(async move {
             let (mut read, mut cutter) = (read, cutter);
@@ -533,6 +540,7 @@ impl<P: Process + 'static> Inner<P> {
     pub(crate) fn flush_links(self: &Rc<Self>, state: &mut State<P>) {
         let mut dirty = std::mem::take(&mut state.links.dirty);
         for link in dirty.drain(..) {
+            local::offer_rings(state, link);
             if let Some(entry) = state.links.table.get_mut(&link) {
                 entry.is_dirty = false;
                 if entry.writer.is_none() {
@@ -624,19 +632,27 @@ fn cut_and_step<P: Process>(
     mut bytes: &[u8],
 ) -> Result<(), LinkError> {
     while let Some(frame) = cutter.next(&mut bytes).map_err(|error| error.to_string())? {
-        step_frame(state, now, link, frame)?;
+        if step_frame(state, now, link, frame)?.is_break() {
+            break;
+        }
     }
     Ok(())
 }
 
-/// Steps one frame, unless its kind has no place after the handshake.
-fn step_frame<P: Process>(state: &mut State<P>, now: Now, link: LinkId, frame: Frame) -> Result<(), LinkError> {
+/// Steps one frame, unless it is the link's own affair. Breaks if the bytes that were read behind it are no frames.
+fn step_frame<P: Process>(
+    state: &mut State<P>,
+    now: Now,
+    link: LinkId,
+    frame: Frame,
+) -> Result<ControlFlow<()>, LinkError> {
     if frame.kind == FrameKind::Auth {
-        return Err("the peer sent a handshake frame after the handshake".into());
+        return local::negotiate(state, link, &frame.prefix);
     }
+    state.links.count_frame(link, frame.kind);
     state.stats.frames_in += 1;
     state.step(now, Event::Net(NetEvent::Frame { link, frame }));
-    Ok(())
+    Ok(ControlFlow::Continue(()))
 }
 
 #[cfg(test)]

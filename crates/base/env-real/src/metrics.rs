@@ -47,6 +47,7 @@ impl Reporter {
             (gauge::UPTIME_MS, now.saturating_since(self.started).as_millis() as u64),
             (gauge::MEMORY_BYTES, resident_bytes().unwrap_or(0)),
             (gauge::RUN, self.run),
+            (gauge::RING_LINKS, crate::shared_memory::stream::ring_links()),
         ];
         Report {
             build: env!("CARGO_PKG_VERSION").to_owned(),

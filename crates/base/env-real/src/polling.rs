@@ -1,38 +1,114 @@
-//! The polling mode for dedicated cores: after a turn the thread looks for more work instead of sleeping.
+//! Polling: after a turn, the thread looks for more work for a while instead of sleeping.
+//!
+//! A task keeps yielding, so that the runtime asks epoll for events without blocking. That covers sockets and the kicks
+//! of vhost-user queues. Between two yields it looks at the disks' completions and at the rings of busy links, whose
+//! peers then need no doorbell. By default only data frames on rings start it, for as long as the [`Policy`] says.
+
+mod load;
+mod policy;
 
 use crate::clock;
 use crate::reactor::Reactor;
-use cairn_types::Duration;
+use crate::shared_memory::stream::LocalStream;
+use cairn_types::{Duration, Instant};
 use cairn_wire::Process;
-use std::rc::Rc;
+use policy::{Phase, Policy};
+use std::rc::{Rc, Weak};
 use tokio::sync::Notify;
 
-/// Microseconds to poll after the last turn. Unset or 0 switches polling off.
+/// Microseconds to poll after every turn, for dedicated cores. 0 switches all polling off.
 const VARIABLE: &str = "CAIRN_POLL_US";
 
-/// Starts polling if the environment asks for it.
-pub(crate) fn start<P: Process + 'static>(reactor: &Reactor<P>) {
-    let Some(text) = std::env::var_os(VARIABLE).filter(|text| !text.is_empty()) else { return };
-    match text.to_str().and_then(|text| text.parse::<u32>().ok()) {
-        Some(0) => {}
-        Some(microseconds) => {
-            let turned = Rc::new(Notify::new());
-            reactor.0.spawn(poll(reactor.clone(), Rc::clone(&turned), Duration::from_micros(microseconds.into())));
-            reactor.after_turn(move |_| turned.notify_one());
+#[derive(Default)]
+pub(crate) enum Mode {
+    #[default]
+    Off,
+    Fixed(Duration),
+    Adaptive(Policy),
+}
+
+/// Whether a reactor polls, and which rings.
+#[derive(Default)]
+pub(crate) struct Poller {
+    pub(crate) mode: Mode,
+    /// Their readers ask for no doorbell. Unless `until` is set, they are let go at the end of the turn.
+    streams: Vec<Weak<LocalStream>>,
+    /// One of them has carried a data frame since the end of the last turn, so a turn is due.
+    has_traffic: bool,
+    until: Option<Instant>,
+    begun: Rc<Notify>,
+}
+
+impl Poller {
+    /// Notes a data frame on a link that has rings. A turn must follow, or be under way.
+    pub(crate) fn note_traffic(&mut self, stream: &Rc<LocalStream>) {
+        self.has_traffic = true;
+        if stream.begin_polling() {
+            self.streams.push(Rc::downgrade(stream));
         }
-        None => reactor.0.state().log(&format!("{VARIABLE} is ignored: it is not a number of microseconds")),
+    }
+
+    /// Decides whether to poll after the turn that began at `began`.
+    pub(crate) fn end_turn(&mut self, began: Instant) {
+        let has_traffic = std::mem::take(&mut self.has_traffic);
+        let until = match &mut self.mode {
+            Mode::Off => None,
+            Mode::Fixed(period) => Some(clock::monotonic() + *period),
+            Mode::Adaptive(_) if !has_traffic => return,
+            Mode::Adaptive(policy) => {
+                let is_in_flight = self.streams.iter().filter_map(Weak::upgrade).any(|it| it.has_request_in_flight());
+                let phase = if is_in_flight { Phase::InFlight } else { Phase::Answered };
+                let now = clock::monotonic();
+                policy.end_wait(began);
+                policy.begin_wait(now, phase, load::has_spare_core).map(|window| now + window)
+            }
+        };
+        match until {
+            None => self.stop(),
+            Some(until) if self.until.replace(until).is_none() => self.begun.notify_one(),
+            Some(_) => {}
+        }
+    }
+
+    /// Looks at the rings once. False when the time is up.
+    fn poll(&mut self, now: Instant) -> bool {
+        if !self.has_traffic && self.until.is_none_or(|until| until <= now) {
+            self.stop();
+            return false;
+        }
+        self.streams.retain(|stream| stream.upgrade().inspect(|stream| stream.poll()).is_some());
+        true
+    }
+
+    fn stop(&mut self) {
+        self.until = None;
+        self.streams.drain(..).filter_map(|stream| stream.upgrade()).for_each(|stream| stream.end_polling());
     }
 }
 
-async fn poll<P: Process + 'static>(reactor: Reactor<P>, turned: Rc<Notify>, period: Duration) {
+/// Starts polling as the environment asks for it.
+pub(crate) fn start<P: Process + 'static>(reactor: &Reactor<P>) {
+    let state = &mut *reactor.0.state();
+    let text = std::env::var_os(VARIABLE).filter(|text| !text.is_empty());
+    state.links.poller.mode = match text.map(|text| text.to_str().and_then(|text| text.parse::<u32>().ok())) {
+        None => Mode::Adaptive(Policy::default()),
+        Some(Some(0)) => return,
+        Some(Some(microseconds)) => Mode::Fixed(Duration::from_micros(microseconds.into())),
+        Some(None) => {
+            state.log(&format!("{VARIABLE} is ignored: it is not a number of microseconds"));
+            Mode::Adaptive(Policy::default())
+        }
+    };
+    reactor.0.spawn(poll(reactor.clone(), Rc::clone(&state.links.poller.begun)));
+}
+
+async fn poll<P: Process + 'static>(reactor: Reactor<P>, begun: Rc<Notify>) {
+    let poll_rings = || reactor.0.state().links.poller.poll(clock::monotonic());
     loop {
-        // A turn during the last period has left a permit, so polling goes on without a pause.
-        turned.notified().await;
-        let until = clock::monotonic() + period;
-        while clock::monotonic() < until {
-            // While a task yields, the runtime asks epoll for events without blocking.
-            tokio::task::yield_now().await;
+        begun.notified().await;
+        while poll_rings() {
             reactor.0.poll_disks();
+            tokio::task::yield_now().await;
         }
     }
 }

@@ -366,6 +366,11 @@ impl<P: Process + 'static> Reactor<P> {
         self.0.state.borrow().stats
     }
 
+    /// How many of its links use rings in shared memory.
+    pub fn ring_links(&self) -> usize {
+        self.0.state.borrow().links.ring_links()
+    }
+
     /// Runs `f` on the meter of the disk requests; none when metrics are off.
     pub fn with_disk_meter<R>(&self, f: impl FnOnce(&mut cairn_metrics::Meter) -> R) -> Option<R> {
         self.0.state.borrow_mut().disk_meter.as_mut().map(|disks| f(&mut disks.meter))
@@ -521,6 +526,7 @@ impl<P: Process + 'static> Inner<P> {
             state.step(now, Event::Turn);
             self.carry_out(state, now);
             self.finish_turn(state, now);
+            state.links.poller.end_turn(now.mono);
         }
         self.run_hooks();
     }

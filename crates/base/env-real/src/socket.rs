@@ -10,6 +10,7 @@
 //! The kernel tells a Unix socket's sender whenever the peer has read something. So such a socket is watched for room
 //! only while it is full: otherwise each message would wake its sender for nothing.
 
+use crate::shared_memory::stream::LocalStream;
 use crate::sys;
 use crate::tls::{TlsRead, TlsWrite};
 use std::ffi::OsString;
@@ -32,6 +33,11 @@ const UNIX_SEND_BUFFER: usize = 1 << 20;
 /// `CAIRN_LINKS=tcp` makes a process connect as if its peers were on other hosts, for benchmarks and tests.
 static ONLY_TCP: LazyLock<bool> = LazyLock::new(|| std::env::var_os("CAIRN_LINKS").is_some_and(|it| it == "tcp"));
 
+/// False with `CAIRN_LINKS=unix`, which keeps the links within a host on their sockets.
+pub fn allows_rings() -> bool {
+    std::env::var_os("CAIRN_LINKS").is_none_or(|it| it != "unix")
+}
+
 /// A connected socket.
 pub enum Socket {
     /// To anywhere.
@@ -48,6 +54,8 @@ pub enum ReadHalf {
     Tls(TlsRead),
     /// On this host; watched for bytes to read.
     Unix(Rc<AsyncFd<std_unix::UnixStream>>),
+    /// On this host, after the handshake with a peer that knows rings.
+    Local(Rc<LocalStream>),
 }
 
 /// The sending half.
@@ -58,6 +66,8 @@ pub enum WriteHalf {
     Tls(TlsWrite),
     /// On this host; watched for bytes to read.
     Unix(Rc<AsyncFd<std_unix::UnixStream>>),
+    /// On this host, after the handshake with a peer that knows rings.
+    Local(Rc<LocalStream>),
 }
 
 /// Where links are accepted.
@@ -82,6 +92,11 @@ pub async fn connect(addr: SocketAddr) -> io::Result<Socket> {
         return Ok(Socket::Unix(stream));
     }
     TcpStream::connect(addr).await.map(Socket::Tcp)
+}
+
+/// Waits until a Unix socket takes something again.
+pub async fn unix_writable(stream: &AsyncFd<std_unix::UnixStream>) -> io::Result<()> {
+    sys::watch(stream.get_ref().try_clone()?, Interest::WRITABLE)?.writable().await.map(drop)
 }
 
 impl Socket {
@@ -136,6 +151,7 @@ impl AsyncRead for ReadHalf {
         let stream = match self.get_mut() {
             Self::Tcp(half) => return Pin::new(half).poll_read(cx, buffer),
             Self::Tls(half) => return half.poll_read(cx, buffer),
+            Self::Local(stream) => return stream.poll_read(cx, buffer),
             Self::Unix(stream) => stream,
         };
         loop {
@@ -166,6 +182,7 @@ impl WriteHalf {
             Self::Tcp(half) => half.try_write_vectored(slices),
             Self::Tls(half) => half.try_write_vectored(slices),
             Self::Unix(stream) => (&mut stream.get_ref()).write_vectored(slices),
+            Self::Local(stream) => stream.try_write_vectored(slices),
         }
     }
 
@@ -179,10 +196,8 @@ impl WriteHalf {
         match self {
             Self::Tcp(half) => half.writable().await,
             Self::Tls(half) => half.socket.writable().await,
-            Self::Unix(stream) => {
-                let watched = stream.get_ref().try_clone()?;
-                sys::watch(watched, Interest::WRITABLE)?.writable().await.map(drop)
-            }
+            Self::Unix(stream) => unix_writable(stream).await,
+            Self::Local(stream) => stream.writable().await,
         }
     }
 
@@ -212,6 +227,7 @@ impl WriteHalf {
             Self::Tcp(half) => half.shutdown().await,
             Self::Tls(half) => half.socket.shutdown().await,
             Self::Unix(stream) => stream.get_ref().shutdown(Shutdown::Write),
+            Self::Local(stream) => stream.shutdown(),
         }
     }
 }

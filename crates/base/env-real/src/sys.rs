@@ -52,6 +52,12 @@ pub fn page_size() -> u64 {
     u64::try_from(unsafe { libc::sysconf(libc::_SC_PAGESIZE) }).unwrap_or(4096)
 }
 
+/// The cores of this host that are online.
+pub fn online_cores() -> u64 {
+    // SAFETY: the call takes no pointer.
+    u64::try_from(unsafe { libc::sysconf(libc::_SC_NPROCESSORS_ONLN) }).unwrap_or(1)
+}
+
 /// `N` random bytes of the operating system: nonces, and seeds for the cores' [`Rng`](cairn_stdx::Rng).
 pub fn random_bytes<const N: usize>() -> [u8; N] {
     let mut bytes = [0u8; N];

@@ -22,6 +22,8 @@ pub mod gauge {
     pub const MEMORY_BYTES: &str = "memory_bytes";
     /// A random number that changes whenever the counters start again from zero.
     pub const RUN: &str = "run";
+    /// Links of the process that use rings in shared memory.
+    pub const RING_LINKS: &str = "ring_links";
     /// 1 when a chunk server uses direct I/O.
     pub const DIRECT_IO: &str = "direct_io";
     /// Bytes in a chunk server's journal that are not on its main disk yet; absent without a journal.

@@ -37,6 +37,8 @@ pub struct Process {
     pub uptime_ms: u64,
     /// Resident memory.
     pub memory_bytes: u64,
+    /// Its links that use rings in shared memory; none from a release that has no rings.
+    pub ring_links: Option<u64>,
     /// A chunk server bypasses the page cache.
     pub direct_io: bool,
     /// Bytes in a chunk server's journal that are not on its main disk yet, if it has a journal.

@@ -2,4 +2,5 @@
 
 mod disks;
 mod links;
+mod rings;
 mod support;

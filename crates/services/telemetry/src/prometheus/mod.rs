@@ -241,6 +241,7 @@ impl Page<'_> {
             let known = disks.iter().filter_map(|(item, labels)| Some((value(item.process.as_ref()?)?, labels)));
             known.for_each(|(value, labels)| family.set(labels.clone(), value as f64));
         };
+        of_process("disk_ring_links", |it| it.ring_links, "Links of the chunk server that use shared memory.");
         of_process("disk_memory_limit_bytes", |it| it.memory_limit_bytes, "Memory that the chunk server keeps to.");
         of_process("disk_scrub_period_seconds", |it| it.scrub_period_seconds, "Time allowed for a pass of the scrub.");
         of_process("disk_scrub_pass_seconds", |it| it.scrub_pass_seconds, "Time that the present pass will take.");
