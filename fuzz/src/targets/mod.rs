@@ -35,6 +35,7 @@ mod s3_call;
 mod s3_chunks;
 mod s3_form;
 mod s3_policy;
+mod shared_ring;
 mod snapshot_stream;
 mod store_disk;
 mod tls_files;
@@ -44,6 +45,7 @@ mod vhost_ring;
 pub static TARGETS: &[Target] = &[
     frames::TARGET,
     cutter::TARGET,
+    shared_ring::TARGET,
     auth::TARGET,
     data::TARGET,
     control::MDS_CALL,
