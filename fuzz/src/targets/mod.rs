@@ -38,6 +38,7 @@ mod s3_policy;
 mod snapshot_stream;
 mod store_disk;
 mod tls_files;
+mod tls_records;
 mod vhost_ring;
 
 /// All of them, in the order of the table.
@@ -45,6 +46,7 @@ pub static TARGETS: &[Target] = &[
     frames::TARGET,
     cutter::TARGET,
     auth::TARGET,
+    tls_records::TARGET,
     data::TARGET,
     control::MDS_CALL,
     control::MDS_REPLY,

@@ -9,7 +9,7 @@
 //!
 //! Start reading at [`reactor`], then [`ring`] for disks and [`link`] for sockets. Cores get the time from here; only
 //! the FUSE front end (times of files) and tools ask the system for it as well. `unsafe` stands only in [`sys`],
-//! [`ring`] and one line of [`patient`].
+//! [`ring`], [`workers`] and one line of [`patient`].
 
 mod awake;
 pub mod clock;
@@ -36,6 +36,7 @@ mod task;
 mod timer;
 mod tls;
 pub mod trust;
+pub mod workers;
 
 pub use awake::keep_cores_awake;
 /// The path of [`coroutine`] in release 0.1.0.
@@ -49,3 +50,6 @@ pub use offline::OfflineDisk;
 pub use reactor::{Identity, Reactor, ReactorConfig, ReactorOptions, Stats, Stopped, block_on_local};
 pub use sys::{drop_cached, free_bytes, random_bytes, reserve_range};
 pub use task::{run_local, spawn_local};
+/// For the fuzz target of TLS records.
+#[doc(hidden)]
+pub use tls::{Opened, Opener, RecordError, TrafficKey};

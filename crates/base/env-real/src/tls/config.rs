@@ -1,5 +1,6 @@
 //! The key of a host, and the settings of rustls with which it is proven.
 
+use super::keys::Secrets;
 use crate::raw_keys::KeyPair;
 use crate::trust::Fingerprint;
 use rustls::client::Resumption;
@@ -13,6 +14,7 @@ use std::sync::{Arc, LazyLock};
 /// What precedes the seed in the PKCS #8 form of an Ed25519 key (RFC 8410, section 7).
 const PKCS8_PREFIX: [u8; 16] = [0x30, 0x2e, 2, 1, 0, 0x30, 5, 6, 3, 0x2b, 0x65, 0x70, 4, 0x22, 4, 0x20];
 
+/// [`super::keys`] knows only this cipher suite.
 static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
     let cipher_suites = vec![cipher_suite::TLS13_AES_128_GCM_SHA256];
     Arc::new(CryptoProvider { cipher_suites, ..default_provider() })
@@ -48,15 +50,19 @@ impl NodeKey {
         &self.fingerprint
     }
 
-    pub(super) fn client(&self, protocol: &[u8]) -> Result<Connection, rustls::Error> {
+    pub(super) fn client(&self, protocol: &[u8], secrets: Arc<Secrets>) -> Result<Connection, rustls::Error> {
         let mut config = self.pair.client_config(Arc::clone(&PROVIDER), protocol, None);
         config.resumption = Resumption::disabled();
+        config.key_log = secrets;
+        config.enable_secret_extraction = true;
         Ok(ClientConnection::new(Arc::new(config), ServerName::IpAddress(Ipv4Addr::UNSPECIFIED.into()))?.into())
     }
 
-    pub(super) fn server(&self, protocol: &[u8]) -> Result<Connection, rustls::Error> {
+    pub(super) fn server(&self, protocol: &[u8], secrets: Arc<Secrets>) -> Result<Connection, rustls::Error> {
         let mut config = self.pair.server_config(Arc::clone(&PROVIDER), protocol);
         config.session_storage = Arc::new(rustls::server::NoServerSessionStorage {});
+        config.key_log = secrets;
+        config.enable_secret_extraction = true;
         Ok(ServerConnection::new(Arc::new(config))?.into())
     }
 }

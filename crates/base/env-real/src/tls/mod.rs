@@ -2,22 +2,40 @@
 //!
 //! On a Unix socket only the handshake is TLS. Its application protocol says so, so that a handshake that was meant
 //! for TCP cannot be relayed to a socket that then carries plaintext.
+//!
+//! rustls does the handshake. The records that follow are sealed and opened with ring, its cryptography, because each
+//! interface of rustls copies them. Design: `docs/design/security.md`, "Records".
 
 mod config;
+mod keys;
+mod opener;
+mod record;
+mod sealer;
 mod stream;
+#[cfg(test)]
+mod tests;
 
 pub use config::NodeKey;
+pub use keys::TrafficKey;
+pub use opener::{Opened, Opener};
+pub use record::RecordError;
 pub(crate) use stream::{TlsRead, TlsWrite};
 
 use crate::raw_keys::fingerprint;
 use crate::socket::{self, ReadHalf, WriteHalf};
 use crate::trust::Fingerprint;
+use crate::workers::Workers;
+use keys::Secrets;
 use rustls::Connection;
+use sealer::Sealer;
 use std::io;
 use std::net::SocketAddr;
+use std::rc::Rc;
+use std::sync::Arc;
 use tokio::io::AsyncReadExt;
 
-const RECORD_HEADER_SIZE: usize = 5;
+/// Largest record of any cipher suite, with its header (RFC 8446, section 5.2).
+const HANDSHAKE_RECORD_MAX: usize = record::HEADER_SIZE + record::CONTENT_SIZE_MAX + 256;
 /// Bytes that tell a ClientHello from a frame.
 pub(crate) const OPENING_SIZE: usize = 6;
 
@@ -41,8 +59,9 @@ pub(crate) async fn secure(
     opening: Option<[u8; OPENING_SIZE]>,
 ) -> io::Result<(Session, ReadHalf, WriteHalf)> {
     let protocol: &[u8] = if matches!(read, ReadHalf::Unix(_)) { b"cairn-local" } else { b"cairn" };
-    let connection = if opening.is_some() { key.server(protocol) } else { key.client(protocol) };
-    let mut connection = connection.map_err(io::Error::other)?;
+    let secrets = Arc::new(Secrets::default());
+    let start = if opening.is_some() { NodeKey::server } else { NodeKey::client };
+    let mut connection = start(key, protocol, Arc::clone(&secrets)).map_err(io::Error::other)?;
     exchange(&mut connection, &mut read, &mut write, opening.map_or(Vec::new(), Vec::from)).await?;
     let proven = connection.peer_certificates().and_then(<[_]>::first);
     let proven = proven.filter(|_| connection.alpn_protocol() == Some(protocol));
@@ -50,12 +69,32 @@ pub(crate) async fn secure(
     let binding = connection.export_keying_material([0; 32], b"EXPORTER-cairn-link", None).map_err(io::Error::other)?;
     let (read, write) = match (read, write) {
         (ReadHalf::Tcp(read), WriteHalf::Tcp(write)) => {
-            let (read, write) = stream::split(connection, read, write);
-            (ReadHalf::Tls(read), WriteHalf::Tls(write))
+            let (opener, sealer) = take_over(connection, &secrets, Workers::of_process())?;
+            (ReadHalf::Tls(TlsRead::new(read, opener)), WriteHalf::Tls(TlsWrite::new(write, sealer)))
         }
         local => local,
     };
     Ok((Session { peer, binding }, read, write))
+}
+
+/// Takes the keys of a finished handshake. `connection` must have been given no byte beyond it.
+fn take_over(connection: Connection, secrets: &Secrets, workers: Workers) -> io::Result<(Opener, Sealer)> {
+    let is_client = matches!(connection, Connection::Client(_));
+    let suite = connection.negotiated_cipher_suite().and_then(|suite| suite.tls13());
+    let (Some(suite), Some(client), Some(server)) = (suite, secrets.client.get(), secrets.server.get()) else {
+        return Err(io::Error::other("the TLS handshake has left no keys"));
+    };
+    let (ours, theirs) = if is_client { (client, server) } else { (server, client) };
+    let counters = connection.dangerous_extract_secrets().map_err(io::Error::other)?;
+    let sealer = Sealer {
+        key: TrafficKey::new(ours),
+        sequence: counters.tx.0,
+        records_max: suite.common.confidentiality_limit,
+        is_update_due: Rc::default(),
+        workers,
+    };
+    let is_update_due = Rc::clone(&sealer.is_update_due);
+    Ok((Opener::new(TrafficKey::new(theirs), counters.rx.0, is_client, is_update_due, workers), sealer))
 }
 
 /// Reads whole records and nothing more, because what follows the handshake may not be TLS.
@@ -74,9 +113,9 @@ async fn exchange(
         if !connection.is_handshaking() {
             return Ok(());
         }
-        fill(read, &mut record, RECORD_HEADER_SIZE).await?;
-        let size = RECORD_HEADER_SIZE + usize::from(u16::from_be_bytes([record[3], record[4]]));
-        if size > stream::RECORD_MAX {
+        fill(read, &mut record, record::HEADER_SIZE).await?;
+        let size = record::size_of_first(&record).expect("the header was read");
+        if size > HANDSHAKE_RECORD_MAX {
             return Err(io::Error::other("the peer does not speak TLS"));
         }
         fill(read, &mut record, size).await?;

@@ -1,113 +1,123 @@
-//! The two directions of a TCP socket after its TLS handshake. They share the connection state, on one thread.
+//! The two directions of a TCP socket after its TLS handshake.
+//!
+//! The socket receives into the caller's buffer, where the records are opened. Only the edges are copied: a record that
+//! has arrived in part, and one for which the caller has no room.
 
-use rustls::Connection;
+use super::opener::Opener;
+use super::record::{self, RECORD_SIZE_MAX};
+use super::sealer::Sealer;
+use cairn_env::{Buf, BufMut};
 use std::cell::RefCell;
-use std::io::{self, IoSlice, Read, Write};
+use std::io::{self, IoSlice};
 use std::pin::Pin;
-use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, ReadBuf};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 
-/// Largest record, with its header (RFC 8446, section 5.2).
-pub(super) const RECORD_MAX: usize = 5 + (16 << 10) + 256;
-/// Bytes that are encrypted for one send, or received for one round of decryption. They stay in the CPU's cache.
-const BATCH_MAX: usize = 256 << 10;
-
-thread_local! {
-    /// All links of a thread receive their ciphertext here, one after the other.
-    static RECEIVED: RefCell<Vec<u8>> = RefCell::new(vec![0; BATCH_MAX]);
-}
-
 /// The receiving direction.
 pub struct TlsRead {
     socket: OwnedReadHalf,
-    connection: Rc<RefCell<Connection>>,
-    /// Ciphertext for which the last caller had no room.
-    unread: Vec<u8>,
+    opener: Box<Opener>,
+    /// The beginning of a record whose end has not been received.
+    partial: Vec<u8>,
+    /// Data for which the last caller had no room.
+    surplus: Buf,
 }
 
 /// The sending direction.
 pub struct TlsWrite {
     pub socket: OwnedWriteHalf,
-    connection: Rc<RefCell<Connection>>,
+    sending: Box<RefCell<Sending>>,
 }
 
-pub(super) fn split(mut connection: Connection, read: OwnedReadHalf, write: OwnedWriteHalf) -> (TlsRead, TlsWrite) {
-    connection.set_buffer_limit(Some(BATCH_MAX));
-    let connection = Rc::new(RefCell::new(connection));
-    let read = TlsRead { socket: read, connection: Rc::clone(&connection), unread: Vec::new() };
-    (read, TlsWrite { socket: write, connection })
-}
-
-/// Decrypts `input` until `output` is full, and returns the rest.
-fn decrypt<'a>(connection: &mut Connection, mut input: &'a [u8], output: &mut ReadBuf<'_>) -> io::Result<&'a [u8]> {
-    while output.remaining() > 0 {
-        match connection.reader().read(output.initialize_unfilled()) {
-            Ok(0) => return Err(io::Error::other("the peer ended the TLS session")),
-            Ok(count) => output.advance(count),
-            Err(error) if error.kind() != io::ErrorKind::WouldBlock => return Err(error),
-            Err(_) if input.is_empty() => break,
-            Err(_) => {
-                connection.read_tls(&mut input)?;
-                connection.process_new_packets().map_err(io::Error::other)?;
-            }
-        }
-    }
-    Ok(input)
+struct Sending {
+    sealer: Sealer,
+    /// Records, and how many of their bytes the socket has taken. An idle link holds no buffer.
+    batch: Option<(BufMut, usize)>,
 }
 
 impl TlsRead {
+    pub(super) fn new(socket: OwnedReadHalf, opener: Opener) -> Self {
+        Self { socket, opener: Box::new(opener), partial: Vec::new(), surplus: Buf::default() }
+    }
+
     /// As [`AsyncRead::poll_read`]. It is pending only when nothing that has arrived can be decrypted.
+    ///
+    /// It overwrites more of `output` than it fills, but never with plaintext that is not authentic.
     pub fn poll_read(&mut self, cx: &mut Context<'_>, output: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let (connection, room) = (&mut *self.connection.borrow_mut(), output.remaining());
-        let used = self.unread.len() - decrypt(connection, &self.unread, output)?.len();
-        self.unread.drain(..used);
-        RECEIVED.with_borrow_mut(|scratch| {
-            while output.remaining() == room {
-                let mut received = ReadBuf::new(&mut scratch[..BATCH_MAX.min(room + RECORD_MAX)]);
-                ready!(Pin::new(&mut self.socket).poll_read(cx, &mut received))?;
-                if received.filled().is_empty() {
-                    break;
-                }
-                self.unread.extend_from_slice(decrypt(connection, received.filled(), output)?);
+        if self.surplus.is_empty() {
+            if output.remaining() >= RECORD_SIZE_MAX {
+                let size = ready!(self.poll_open(cx, output.initialize_unfilled()))?;
+                output.advance(size);
+                return Poll::Ready(Ok(()));
             }
-            Poll::Ready(Ok(()))
-        })
-    }
-}
-
-struct Nonblocking<'a>(&'a OwnedWriteHalf);
-
-impl Write for Nonblocking<'_> {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.0.try_write(bytes)
-    }
-
-    fn write_vectored(&mut self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
-        self.0.try_write_vectored(slices)
+            let mut area = BufMut::recycled(RECORD_SIZE_MAX);
+            let size = ready!(self.poll_open(cx, &mut area))?;
+            self.surplus = area.freeze().slice(0, size);
+        }
+        let size = self.surplus.len().min(output.remaining());
+        output.put_slice(&self.surplus[..size]);
+        let rest = self.surplus.len() - size;
+        self.surplus = if rest == 0 { Buf::default() } else { self.surplus.slice(size, rest) };
+        Poll::Ready(Ok(()))
     }
 
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
+    /// Receives until there is data at the front of `area`, which has room for a record. Zero is the end of the stream.
+    fn poll_open(&mut self, cx: &mut Context<'_>, area: &mut [u8]) -> Poll<io::Result<usize>> {
+        // The records of a large transfer are full, so a receive of this size ends where one of them does.
+        let room = (area.len() / RECORD_SIZE_MAX).min(self.opener.batch_records_max()) * RECORD_SIZE_MAX;
+        loop {
+            if let Some(failure) = self.opener.failure() {
+                return Poll::Ready(Err(io::Error::other(failure)));
+            }
+            let held = self.partial.len();
+            let mut received = ReadBuf::new(&mut area[held..room]);
+            ready!(Pin::new(&mut self.socket).poll_read(cx, &mut received))?;
+            let end = held + received.filled().len();
+            if end == held {
+                return Poll::Ready(Ok(0));
+            }
+            if record::size_of_first(&self.partial).is_some_and(|size| end < size) {
+                self.partial.extend_from_slice(&area[held..end]);
+                continue;
+            }
+            area[..held].copy_from_slice(&self.partial);
+            let opened = self.opener.open(&mut area[..end]);
+            self.partial.clear();
+            if self.opener.failure().is_none() {
+                self.partial.extend_from_slice(&area[opened.used_size..end]);
+            }
+            if opened.data_size > 0 {
+                return Poll::Ready(Ok(opened.data_size));
+            }
+        }
     }
 }
 
 impl TlsWrite {
+    pub(super) fn new(socket: OwnedWriteHalf, sealer: Sealer) -> Self {
+        Self { socket, sending: Box::new(RefCell::new(Sending { sealer, batch: None })) }
+    }
+
     /// Sends what was encrypted before, then encrypts a batch of `slices`. [`TlsWrite::try_flush`] sends the last one.
     pub fn try_write_vectored(&self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
         self.try_flush()?;
-        self.connection.borrow_mut().writer().write_vectored(slices)
+        let sending = &mut *self.sending.borrow_mut();
+        let (size, records) = sending.sealer.seal(slices);
+        sending.batch = Some((records, 0));
+        Ok(size)
     }
 
     /// Sends all that is encrypted, or fails with [`io::ErrorKind::WouldBlock`].
     pub fn try_flush(&self) -> io::Result<()> {
-        let mut connection = self.connection.borrow_mut();
-        while connection.wants_write() {
-            if connection.write_tls(&mut Nonblocking(&self.socket))? == 0 {
-                return Err(io::ErrorKind::WriteZero.into());
+        let batch = &mut self.sending.borrow_mut().batch;
+        while let Some((records, sent)) = batch.as_mut().filter(|(records, sent)| *sent < records.len()) {
+            match self.socket.try_write(&records[*sent..])? {
+                0 => return Err(io::ErrorKind::WriteZero.into()),
+                size => *sent += size,
             }
         }
+        *batch = None;
         Ok(())
     }
 }
