@@ -73,6 +73,7 @@ mod units;
 mod upgrade;
 mod vhost;
 mod virtual_machine;
+mod workers;
 
 /// Ends the test, as passed, with a word why when a tool is not installed.
 macro_rules! needs {

@@ -123,6 +123,8 @@ pub struct ClientCore {
     by_id: BTreeMap<VolumeId, u64>,
     done: Vec<Completion>,
     zeros: Buf,
+    /// None, unless the shell lends some.
+    pub(crate) workers: crate::Workers,
     /// Bytes of unsettled writes of all volumes.
     unsettled: Rc<Cell<u64>>,
     release: VecDeque<u64>,
@@ -166,6 +168,7 @@ impl ClientCore {
             by_id: BTreeMap::new(),
             done: Vec::new(),
             zeros: Buf::zeroed(DATA_BLOCKS_MAX as usize * BLOCK_SIZE),
+            workers: crate::Workers::default(),
             unsettled: Rc::default(),
             release: VecDeque::new(),
             releasing: 0,
@@ -312,6 +315,7 @@ impl ClientCore {
             done: &mut self.done,
             config: &self.config,
             zeros: &self.zeros,
+            workers: self.workers,
         };
         (ctx, &mut self.volumes)
     }

@@ -134,7 +134,7 @@ impl FrozenReads {
         let count = pending.read.blocks.len() as u32;
         let outcome = match answer {
             Answer::Data(reply, data) => match reply.status {
-                DataStatus::Ok if !crate::volume::is_good(&reply, &data, count) => Err(Failure::Corrupt),
+                DataStatus::Ok if !crate::volume::is_good(ctx.workers, &reply, &data, count) => Err(Failure::Corrupt),
                 DataStatus::Ok if reply.flags & FLAG_ZERO != 0 => {
                     Ok(FrozenReply::Data(ctx.zeros.slice(0, count as usize * BLOCK_SIZE)))
                 }

@@ -1,5 +1,6 @@
 //! What every part of the core is handed along: the time, the effects, the timers, the table of links.
 
+use crate::Workers;
 use crate::config::CoreConfig;
 use crate::core::Completion;
 use crate::servers::Servers;
@@ -91,6 +92,8 @@ pub(crate) struct Ctx<'a> {
     pub config: &'a CoreConfig,
     /// One MiB of zeros, shared by every hole read.
     pub zeros: &'a Buf,
+    /// They share the checksums of large transfers.
+    pub workers: Workers,
 }
 
 impl Ctx<'_> {

@@ -12,6 +12,7 @@
 //!
 //! Start at [`ClientCore`] for the state, at `volume/mod.rs` for the data path.
 
+mod checksums;
 mod close_report;
 pub mod cluster;
 mod config;
@@ -31,6 +32,7 @@ mod unflushed;
 mod unpack;
 mod volume;
 
+pub use cairn_env_real::workers::Workers;
 pub use close_report::{CloseError, Left, LeftVolume};
 pub use config::*;
 pub use core::{ClientCore, Completion, Notice, OpenDone, VolumeHandle};

@@ -215,7 +215,8 @@ impl LocalClient {
         if config.mds.is_empty() {
             return Err(ConnectError::NoServers);
         }
-        let core = ClientCore::new(config.core(), Rng::new(u64::from_le_bytes(random_bytes())));
+        let mut core = ClientCore::new(config.core(), Rng::new(u64::from_le_bytes(random_bytes())));
+        core.workers = crate::Workers::of_process();
         let cluster_dir = config.key.dir().map(Path::to_owned);
         let identity = Identity {
             key: config.key,

@@ -12,7 +12,7 @@ pub mod keys;
 pub use cairn_layers::{Cluster, Error, FileHolder, Volume, packs};
 
 use cairn_cipher::MasterKey;
-use cairn_client::{CallDone, FrozenDone, FrozenRead, LocalClient, LocalVolume, OpenError, SizeRule};
+use cairn_client::{CallDone, FrozenDone, FrozenRead, LocalClient, LocalVolume, OpenError, SizeRule, Workers};
 use cairn_env::block::{BlockDevice, BlockDone, BlockOp};
 use cairn_layers::{Backend, CipherFuture, Lease, LeaseDone};
 use cairn_types::{Duration, Epoch, Instant, VolumeId};
@@ -87,6 +87,10 @@ impl Backend for Real {
 
     fn measure(&self, volume: Option<VolumeId>, op: &BlockOp, done: BlockDone) -> BlockDone {
         self.0.measure(volume, op, done)
+    }
+
+    fn workers(&self) -> Workers {
+        Workers::of_process()
     }
 
     fn cipher(&self, Encryption { key, salt }: Encryption) -> CipherFuture<'_> {

@@ -1,7 +1,7 @@
 //! What this crate needs of the client and of its runtime.
 
 use crate::{Error, Xts};
-use cairn_client::{CallDone, FrozenDone, FrozenRead, OpenError, SizeRule};
+use cairn_client::{CallDone, FrozenDone, FrozenRead, OpenError, SizeRule, Workers};
 use cairn_env::block::{BlockDevice, BlockDone, BlockOp};
 use cairn_types::{Duration, Epoch, Instant, VolumeId};
 use cairn_wire::mds::encryption::Encryption;
@@ -48,6 +48,10 @@ pub trait Backend {
     /// Counts a user's operation in the metrics until the returned callback is called. A snapshot has no `volume`.
     fn measure(&self, _volume: Option<VolumeId>, _op: &BlockOp, done: BlockDone) -> BlockDone {
         done
+    }
+    /// The threads that share the cipher of large transfers; none by default.
+    fn workers(&self) -> Workers {
+        Workers::default()
     }
     /// The cipher of an encrypted volume, from the keys of this host.
     fn cipher(&self, _encryption: Encryption) -> CipherFuture<'_> {

@@ -380,7 +380,7 @@ impl Volume {
                 return;
             }
             let data = take_blocks(&mut pieces, cut.2);
-            self.add_part(ctx, id, cut, Body::Write(Box::new(WritePart::data(data, fua))));
+            self.add_part(ctx, id, cut, Body::Write(Box::new(WritePart::data(ctx.workers, data, fua))));
         }
     }
 

@@ -12,9 +12,9 @@ use super::{Fence, VolServer, Volume};
 use crate::io::Ctx;
 use crate::servers::{Ask, CallFor, Owner, Packet};
 use crate::timers::Timer;
+use crate::{Workers, checksums};
 use cairn_env::Buf;
 use cairn_env::block::{BlockError, Extent};
-use cairn_stdx::checksum::crc64;
 use cairn_types::{BLOCK_SIZE, BLOCK_SIZE_U64, ChunkId, ChunkVersion, Duration, Sequence};
 use cairn_wire::FrameKind;
 use cairn_wire::cs::{CsError, CsReply, CsRequest};
@@ -24,14 +24,12 @@ use std::rc::Rc;
 
 const SOON: Duration = Duration::from_millis(100);
 
-pub(crate) fn is_good(reply: &DataReply, data: &Buf, count: u32) -> bool {
+pub(crate) fn is_good(workers: Workers, reply: &DataReply, data: &Buf, count: u32) -> bool {
     if reply.block_count != count {
         return false;
     }
     reply.flags & FLAG_ZERO != 0
-        || (data.len() == count as usize * BLOCK_SIZE
-            && reply.checksums.len() == count as usize
-            && data.chunks_exact(BLOCK_SIZE).zip(&reply.checksums).all(|(block, sum)| crc64(block) == *sum))
+        || (reply.checksums.len() == count as usize && checksums::verify(workers, data, &reply.checksums))
 }
 
 impl Volume {
@@ -349,7 +347,7 @@ impl Volume {
         }
         read.at = None;
         match reply.status {
-            DataStatus::Ok if is_good(reply, &data, count) => {
+            DataStatus::Ok if is_good(ctx.workers, reply, &data, count) => {
                 let zero = reply.flags & FLAG_ZERO != 0;
                 read.data = Some(if zero { ctx.zeros.slice(0, count as usize * BLOCK_SIZE) } else { data });
                 self.check_read(ctx, id, slot);

@@ -5,6 +5,7 @@ use super::{State, Volume};
 use crate::io::Ctx;
 use crate::servers::{Ask, Owner, Packet};
 use crate::timers::Timer;
+use crate::{Workers, checksums};
 use cairn_env::Buf;
 use cairn_env::block::BlockError;
 use cairn_stdx::checksum::crc64;
@@ -147,13 +148,9 @@ pub(super) struct WritePart {
     parked: bool,
 }
 
-fn checksums_of(data: &[Buf]) -> Vec<u64> {
-    data.iter().flat_map(|buf| buf.chunks_exact(BLOCK_SIZE).map(crc64)).collect()
-}
-
 impl WritePart {
-    pub(super) fn data(data: Vec<Buf>, fua: bool) -> Self {
-        Self { unmap: false, checksums: checksums_of(&data), data, ..Self::unmap(fua) }
+    pub(super) fn data(workers: Workers, data: Vec<Buf>, fua: bool) -> Self {
+        Self { unmap: false, checksums: checksums::compute(workers, &data), data, ..Self::unmap(fua) }
     }
 
     pub(super) fn unmap(fua: bool) -> Self {
@@ -207,7 +204,7 @@ impl WritePart {
 
     /// True while the data are those that the sums were made of.
     pub(super) fn is_whole(&self) -> bool {
-        checksums_of(&self.data) == self.checksums
+        checksums::compute(Workers::default(), &self.data) == self.checksums
     }
 
     /// What its user hears.
@@ -824,7 +821,7 @@ mod tests {
     #[test]
     fn data_that_changed_after_their_sums_were_made_are_found_out() {
         let data = vec![Buf::copy_from(&[7; 2 * BLOCK_SIZE]), Buf::copy_from(&[8; BLOCK_SIZE])];
-        let mut write = WritePart::data(data, false);
+        let mut write = WritePart::data(Workers::default(), data, false);
         assert!(write.is_whole());
         write.data[1] = Buf::copy_from(&[9; BLOCK_SIZE]);
         assert!(!write.is_whole());

@@ -5,6 +5,7 @@
 use super::{Shared, Volume};
 use crate::{Cluster, Error};
 use cairn_cipher::Xts;
+use cairn_client::Workers;
 use cairn_env::{Buf, BufMut};
 use cairn_types::BLOCK_SIZE;
 use cairn_wire::mds::encryption::Encryption;
@@ -12,6 +13,9 @@ use cairn_wire::mds::layers::ChainOf;
 use std::rc::Rc;
 
 const _: () = assert!(cairn_cipher::UNIT_SIZE == BLOCK_SIZE);
+
+/// Blocks that one thread takes at a time.
+const PIECE_BLOCKS: usize = 16;
 
 impl Cluster {
     /// Opens a volume, or a snapshot, which is always read-only and needs no lease. A volume that another client holds
@@ -78,19 +82,52 @@ impl Shared {
     /// Turns whole blocks, from block `first` on, into what is stored.
     pub(super) fn encrypt(&self, first: u64, data: Buf) -> Buf {
         let Some(Some(cipher)) = self.cipher.get() else { return data };
-        let mut stored = BufMut::recycled(data.len());
-        cipher.encrypt(first, &data, &mut stored);
-        stored.freeze()
+        transform(self.cluster.backend().workers(), cipher, Xts::encrypt, first, &data)
     }
 
     /// The inverse of [`Shared::encrypt`], for consecutive pieces of whole blocks.
     pub(super) fn decrypt(&self, mut first: u64, pieces: &mut [Buf]) {
         let Some(Some(cipher)) = self.cipher.get() else { return };
         for piece in pieces {
-            let mut plain = BufMut::recycled(piece.len());
-            cipher.decrypt(first, piece, &mut plain);
+            *piece = transform(self.cluster.backend().workers(), cipher, Xts::decrypt, first, piece);
             first += (piece.len() / BLOCK_SIZE) as u64;
-            *piece = plain.freeze();
+        }
+    }
+}
+
+/// [`Xts::encrypt`] or [`Xts::decrypt`].
+type Direction = fn(&Xts, u64, &[u8], &mut [u8]);
+
+/// Applies the cipher to whole blocks, from block `first` on.
+fn transform(workers: Workers, cipher: &Xts, direction: Direction, first: u64, input: &[u8]) -> Buf {
+    let mut output = BufMut::recycled(input.len());
+    let pieces = input.chunks(PIECE_BLOCKS * BLOCK_SIZE).zip(output.chunks_mut(PIECE_BLOCKS * BLOCK_SIZE));
+    workers.for_each(pieces.enumerate(), |(index, (input, output))| {
+        direction(cipher, first + (index * PIECE_BLOCKS) as u64, input, output);
+    });
+    output.freeze()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use cairn_stdx::Rng;
+
+    #[test]
+    fn workers_give_the_ciphertext_of_one_thread_and_read_it_back() {
+        let cipher = Xts::new(&std::array::from_fn(|index| index as u8));
+        let (mut plain, mut stored) = (vec![0; 101 * BLOCK_SIZE], vec![0; 101 * BLOCK_SIZE]);
+        Rng::new(1).fill(&mut plain);
+        plain[15 * BLOCK_SIZE..17 * BLOCK_SIZE].fill(0);
+        cipher.encrypt(77, &plain, &mut stored);
+        let directions: [(Direction, _, _); 2] = [(Xts::encrypt, &plain, &stored), (Xts::decrypt, &stored, &plain)];
+        for (direction, input, expected) in directions {
+            assert!(*transform(Workers::default(), &cipher, direction, 77, input) == **expected);
+            // On a busy machine a caller may do all pieces of many jobs itself.
+            let workers = Workers::new(3);
+            while workers.pieces_done() < 4 {
+                assert!(*transform(workers, &cipher, direction, 77, input) == **expected);
+            }
         }
     }
 }
