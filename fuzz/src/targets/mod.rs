@@ -39,6 +39,7 @@ mod shared_ring;
 mod snapshot_stream;
 mod store_disk;
 mod tls_files;
+mod tls_records;
 mod vhost_ring;
 
 /// All of them, in the order of the table.
@@ -47,6 +48,7 @@ pub static TARGETS: &[Target] = &[
     cutter::TARGET,
     shared_ring::TARGET,
     auth::TARGET,
+    tls_records::TARGET,
     data::TARGET,
     control::MDS_CALL,
     control::MDS_REPLY,
