@@ -3,6 +3,7 @@
 mod naming;
 
 use crate::disk_tasks::{self, Worker};
+use crate::maintenance::Helper;
 use crate::services::runner::Runner;
 use crate::services::{self, Kind, Report, State};
 use crate::tasks::{Inbox, REQUESTS, Reply, Task};
@@ -50,6 +51,8 @@ pub struct Agent {
     runner: Runner,
     /// Does the tasks about disks where no unit can.
     disk_worker: Option<Worker>,
+    /// Stops, starts and upgrades the cluster where no unit can, and its last thread.
+    maintenance: Option<(Helper, Option<std::thread::JoinHandle<()>>)>,
     /// The name and the address that all records are known to have.
     settled: Option<(String, Option<IpAddr>)>,
 }
@@ -72,6 +75,7 @@ impl Agent {
             units,
             runner: Runner::default(),
             disk_worker: None,
+            maintenance: None,
             settled: None,
         }
     }
@@ -80,6 +84,12 @@ impl Agent {
     #[must_use]
     pub fn with_disk_worker(self, worker: Worker) -> Self {
         Self { disk_worker: Some(worker), ..self }
+    }
+
+    /// Lets an agent that does not run under systemd be the helper for stops, starts and upgrades.
+    #[must_use]
+    pub fn with_maintenance_helper(self, helper: Helper) -> Self {
+        Self { maintenance: Some((helper, None)), ..self }
     }
 
     /// Works for as long as it is polled, also through outages. `route` gives the address that leads to the cluster.
@@ -215,6 +225,16 @@ impl Agent {
         Ok(())
     }
 
+    fn start_maintenance_helper(&mut self) -> Result<()> {
+        if let Some((helper, thread)) = &mut self.maintenance
+            && thread.as_ref().is_none_or(std::thread::JoinHandle::is_finished)
+        {
+            let helper = helper.clone();
+            *thread = Some(std::thread::Builder::new().spawn(move || helper()).map_err(crate::failed)?);
+        }
+        Ok(())
+    }
+
     async fn work(
         &mut self,
         local: &Local,
@@ -233,8 +253,9 @@ impl Agent {
                 let _ = blocking(start).await;
                 return Ok(());
             }
-            (Task::Disk { .. }, Some(units)) => {
-                match blocking(move || units.run(&["start", "--no-block"], &[units.named("disks")])).await {
+            (task @ (Task::Disk { .. } | Task::Maintenance { .. }), Some(units)) => {
+                let helper = units.named(if matches!(task, Task::Disk { .. }) { "disks" } else { "maintenance" });
+                match blocking(move || units.run(&["start", "--no-block"], &[helper])).await {
                     // The helper answers.
                     Ok(()) => return Ok(()),
                     Err(error) => Err(error),
@@ -243,6 +264,10 @@ impl Agent {
             (Task::Disk { work }, None) => match &self.disk_worker {
                 Some(worker) => disk_tasks::work(worker, work).await.0,
                 None => return Ok(()),
+            },
+            (Task::Maintenance { .. }, None) => match self.start_maintenance_helper() {
+                Ok(()) => return Ok(()),
+                Err(error) => Err(error),
             },
             (Task::ListOutdated | Task::Restart { .. } | Task::Unknown, _) => return Ok(()),
             (_, None) => Ok(Reply { address, ..Reply::default() }),

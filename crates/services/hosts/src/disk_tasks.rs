@@ -1,13 +1,18 @@
-//! Lists and adds the disks of another host: the task, the side that asks, and the side that answers.
+//! Lists, adds and changes the disks and servers of another host: the task, and its two sides.
 //!
 //! The agent's sandbox hides the devices. So under systemd the agent starts a helper, which answers in its place.
 
 use crate::drives::UnusedDrive;
-use crate::inventory::Inventory;
+use crate::inventory::{Host, Inventory};
+use crate::server_changes::{ServerChange, refused};
 use crate::tasks::{self, Inbox, REQUESTS, Reply, Task};
-use crate::{Error, Result, failed};
+use crate::{Error, Result, Say, blocking, failed, network, refuse};
 use cairn_service::{Handle, Local};
+use cairn_types::{ClusterId, CsId};
+use cairn_wire::mds::CsState;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -46,11 +51,8 @@ pub struct NewDisk {
 impl NewDisk {
     /// Refuses what is malformed. Both sides check it.
     pub fn check(&self) -> Result<()> {
+        check_path(&self.path)?;
         let problem = match () {
-            () if !self.path.starts_with('/') => "give the absolute path of a device or a directory".to_owned(),
-            () if self.path.len() > PATH_SIZE_MAX || self.path.contains(char::is_control) => {
-                format!("a path has at most {PATH_SIZE_MAX} bytes and no control characters")
-            }
             () if self.tier > Some(3) => "a tier is 0 to 3".to_owned(),
             () if self.tier.is_some() && self.replaces.is_some() => {
                 "a replacement has the tier of the old disk; give no tier".to_owned()
@@ -58,6 +60,63 @@ impl NewDisk {
             () => return Ok(()),
         };
         Err(Error::Invalid(problem))
+    }
+}
+
+pub(crate) fn check_path(path: &str) -> Result<()> {
+    if !path.starts_with('/') {
+        return Err(Error::Invalid("give the absolute path of a device or a directory".to_owned()));
+    }
+    if path.len() > PATH_SIZE_MAX || path.contains(char::is_control) {
+        return Err(Error::Invalid(format!("a path has at most {PATH_SIZE_MAX} bytes and no control characters")));
+    }
+    Ok(())
+}
+
+/// A metadata server to add to a host.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct NewMetadataServer {
+    /// Name, address or id of the host.
+    pub host: String,
+    /// The port to listen on. Default: 2510.
+    pub port: Option<u16>,
+    /// Accepts less than 10 GB of free space, for tests and small clusters.
+    #[serde(default)]
+    pub little_space: bool,
+}
+
+/// What a host has done.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+pub struct HostSteps {
+    /// The steps, in order.
+    pub steps: Vec<String>,
+    /// What an administrator should know.
+    pub notes: Vec<String>,
+}
+
+/// A change to the chunk server in a directory.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ServerTask {
+    cs: u32,
+    directory: PathBuf,
+    change: ServerChange,
+}
+
+impl ServerTask {
+    /// Makes the change, if the directory has this server of this cluster. It blocks.
+    pub fn run(&self, cluster: ClusterId, say: Say<'_>) -> Result<serde_json::Value> {
+        self.check_directory(cluster)?;
+        self.change.apply(&self.directory, say)
+    }
+
+    fn check_directory(&self, cluster: ClusterId) -> Result<()> {
+        let identity = cairn_cs::read_identity(&self.directory).map_err(refused)?;
+        if (identity.cluster, identity.cs) != (cluster, Some(CsId(self.cs))) {
+            return refuse(format!("{} is not the directory of {}", self.directory.display(), CsId(self.cs)));
+        }
+        Ok(())
     }
 }
 
@@ -86,6 +145,10 @@ pub enum DiskTask {
     Plan(NewDisk),
     /// Carry the plan out, if it still has its fingerprint. So a repetition is refused.
     Add(NewDisk),
+    /// Change a chunk server.
+    Change(ServerTask),
+    /// Add a metadata server, unless the host has one.
+    AddMetadataServer(NewMetadataServer),
     /// That of a later release.
     #[serde(untagged)]
     Unknown(serde_json::Value),
@@ -99,6 +162,10 @@ pub enum DiskAnswer {
     Drives(Vec<UnusedDrive>),
     /// The plan that it has made or carried out. The drain of a replaced disk goes on.
     Plan(DiskPlan),
+    /// The result of [`ServerChange::apply`].
+    Changed(serde_json::Value),
+    /// What it has done to add a metadata server.
+    Steps(HostSteps),
     /// A step has failed, for this reason.
     Interrupted(String),
 }
@@ -107,19 +174,16 @@ pub enum DiskAnswer {
 pub type Worker = Arc<dyn Fn(DiskTask, &dyn Fn(Result<DiskAnswer, String>)) + Send + Sync>;
 
 async fn ask(local: &Local, host: &str, work: DiskTask) -> Result<DiskAnswer> {
-    let inventory = Inventory::read(local).await?;
-    let host = inventory.find(host)?;
-    let (name, is_change) = (&host.name, matches!(work, DiskTask::Add(_)));
-    if host.is_removed || host.agents.is_empty() {
-        return Err(Error::Refused(format!(
-            "no agent of this cluster runs on {name}; start it, or use `cairn disk` there"
-        )));
-    }
-    if host.machines().len() > 1 {
-        return Err(Error::Refused(format!(
-            "several machines have the id of {name}; run `cairn node new-id` on the clone"
-        )));
-    }
+    ask_host(local, Inventory::read(local).await?.find(host)?, work).await
+}
+
+async fn ask_host(local: &Local, host: &Host, work: DiskTask) -> Result<DiskAnswer> {
+    let (name, is_change) = (&host.name, !matches!(work, DiskTask::List | DiskTask::Plan(_)));
+    host.check_reachable(match work {
+        DiskTask::Change(_) => "use `cairn cs` with -r there",
+        DiskTask::AddMetadataServer(_) => "use `cairn node join --mds` there",
+        _ => "use `cairn disk` there",
+    })?;
     let (store, patience) = (crate::store(local), if is_change { ADD_PATIENCE } else { LOOK_PATIENCE });
     let replies = tasks::ask(&store, Some(&host.id), Task::Disk { work }, patience, |all| !all.is_empty()).await?;
     match replies.into_iter().next() {
@@ -151,6 +215,45 @@ pub async fn add(local: &Local, host: &str, new: NewDisk, dry_run: bool) -> Resu
     }
     match ask(local, host, if dry_run { DiskTask::Plan(new) } else { DiskTask::Add(new) }).await? {
         DiskAnswer::Plan(plan) => Ok(plan),
+        _ => Err(failed("the host has answered another question")),
+    }
+}
+
+/// Has the host of a chunk server change it. `T` is the result of that change. With `may_act`, this process changes a
+/// server of its own host itself, so that needs no agent.
+pub async fn change_server<T: DeserializeOwned>(
+    local: &Local,
+    cs: CsId,
+    change: ServerChange,
+    may_act: bool,
+) -> Result<T> {
+    change.check()?;
+    let (server, inventory) = (cairn_admin::servers::find(&local.client, cs).await?, Inventory::read(local).await?);
+    if server.state == CsState::Dropped {
+        return refuse(format!("{cs} was removed"));
+    }
+    let (task, cluster) =
+        (ServerTask { cs: cs.0, directory: server.repository.into(), change }, inventory.stat.cluster);
+    if may_act && network::is_own(server.addr.ip()) && task.check_directory(cluster).is_ok() {
+        return serde_json::from_value(blocking(move || task.run(cluster, &|_| ())).await?).map_err(failed);
+    }
+    let own = inventory.get(&server.location.host.to_string()).ok_or_else(|| failed(format!("{cs} has no host")))?;
+    // A server that was created with `--host-id` is on the machine of another host.
+    let is_there = |host: &&Host| host.agents.iter().any(|agent| agent.address == Some(server.addr.ip()));
+    let host = inventory.members().find(is_there).filter(|_| own.agents.is_empty()).unwrap_or(own);
+    match ask_host(local, host, DiskTask::Change(task)).await? {
+        DiskAnswer::Changed(result) => serde_json::from_value(result).map_err(failed),
+        _ => Err(failed("the host has answered another question")),
+    }
+}
+
+/// Has a host add a metadata server, as `cairn node join --mds` does there.
+pub async fn add_metadata_server(local: &Local, new: NewMetadataServer) -> Result<HostSteps> {
+    if new.port == Some(0) {
+        return Err(Error::Invalid("a port is 1 to 65535".to_owned()));
+    }
+    match ask(local, &new.host.clone(), DiskTask::AddMetadataServer(new)).await? {
+        DiskAnswer::Steps(steps) => Ok(steps),
         _ => Err(failed("the host has answered another question")),
     }
 }

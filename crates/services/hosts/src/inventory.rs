@@ -42,6 +42,20 @@ impl Host {
         self.addresses.iter().any(|ip| network::is_own(*ip))
     }
 
+    /// Refuses a host that cannot be given a task. `otherwise` says what to do without an agent.
+    pub(crate) fn check_reachable(&self, otherwise: &str) -> Result<()> {
+        let name = &self.name;
+        if self.is_removed || self.agents.is_empty() {
+            return crate::refuse(format!("no agent of this cluster runs on {name}; start it, or {otherwise}"));
+        }
+        if self.machines().len() > 1 {
+            return crate::refuse(format!(
+                "several machines have the id of {name}; run `cairn node new-id` on the clone"
+            ));
+        }
+        Ok(())
+    }
+
     /// The machines that run under its id, each with a name and an address. Several are clones.
     pub fn machines(&self) -> Vec<(String, IpAddr)> {
         let agents = self.agents.iter().filter_map(|it| Some((it.name.clone(), it.address?)));

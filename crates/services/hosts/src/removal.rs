@@ -1,15 +1,22 @@
 //! Removing a host from the cluster: what it takes, the guards, and the records.
 
+mod step;
+
+pub use step::{Step, check_loss};
+
 use crate::inventory::{Host, Inventory};
 use crate::units::{Role, Units, names};
-use crate::{Error, Result, services};
+use crate::{Error, Result, poll, services};
+use cairn_admin::cluster::accepts;
 use cairn_admin::nodes::records::{KNOWN, KnownHost};
 use cairn_admin::placement::Placement;
-use cairn_admin::servers::{self, Lost, Removal};
-use cairn_ha::maintenance;
+use cairn_admin::servers::{Lost, Removal};
 use cairn_service::{Local, Store};
 use cairn_types::{CsId, FailureDomain, InodeId};
 use cairn_wire::mds::Severity;
+
+/// How long the cluster may take to notice that a server has stopped.
+const NOTICE_SECONDS_MAX: u64 = 20;
 
 /// What removing a host takes.
 #[derive(Clone, Debug, Default)]
@@ -60,6 +67,30 @@ impl HostRemoval {
         }
         Ok(removal)
     }
+
+    /// The steps of the removal, each with its text. The agent of the host then disables its units.
+    pub fn steps(&self, host: &Host, lose_data: bool) -> Vec<(String, Step)> {
+        let (name, mut steps) = (&host.name, Vec::new());
+        if let Some(node) = &host.ha_node {
+            let text = format!("move the HA resources off {name}, and take it out of high availability");
+            steps.push((text, Step::LeaveHa(node.clone())));
+        }
+        let dropped = host.chunk_servers.iter().filter(|cs| self.dropped.contains(&cs.cs));
+        steps.extend(dropped.map(|server| Step::drop_lost(server, lose_data)));
+        if !self.drained.is_empty() {
+            let names = Vec::from_iter(self.drained.iter().map(ToString::to_string)).join(", ");
+            let text = format!("move the replicas of {names} to other hosts, and remove them");
+            steps.push((text, Step::Drain(self.drained.clone())));
+        }
+        for server in &host.metadata_servers {
+            steps.push((format!("remove {} at {}", server.mds, server.addr), Step::RemoveMetadataServer(server.mds)));
+        }
+        if !host.is_removed && !host.id.is_empty() {
+            let text = format!("take its services off {name}, and record that it is removed");
+            steps.push((text, Step::Record(Box::new(host.clone()))));
+        }
+        steps
+    }
 }
 
 /// The check of a single drain counts on the other disks of the same host.
@@ -82,36 +113,30 @@ async fn check_places(local: &Local, inventory: &Inventory, host: &Host, chunks:
 /// agent of the host then disables its units.
 pub async fn advance(local: &Local, inventory: &Inventory, host: &Host, lose_data: bool) -> Result<Vec<String>> {
     let found = HostRemoval::examine(local, inventory, host).await?;
-    if !found.lost.is_empty() && !lose_data {
-        let lost = Vec::from_iter(found.lost.iter().map(ToString::to_string)).join("\n");
-        return Err(Error::Refused(format!("{lost}\nnothing was changed, because this data would be lost")));
-    }
-    let (client, store) = (&local.client, crate::store(local));
+    check_loss(&found.lost, lose_data)?;
     let steps = async {
-        if let Some(node) = &host.ha_node {
-            maintenance::drain(local, node, 0, true).await?;
-            let left = maintenance::evacuation(&store, node).await?;
+        for (_, step) in found.steps(host, lose_data) {
+            let obstacles = step.begin(local, &|_| ()).await?;
+            let left = step.pending(local).await?;
             if !left.is_empty() {
-                return Ok(left.iter().map(|group| format!("{group} is moving to another host")).collect());
+                return Ok([left, obstacles].concat());
             }
-            cairn_ha::operations::leave(&store, node).await?;
-        }
-        for cs in &found.dropped {
-            Removal::examine(client, *cs).await?.drop_server(client, lose_data).await?;
-        }
-        if !found.drained.is_empty() {
-            let obstacles = servers::drain_all(client, &found.drained).await?;
-            return Ok(found.drained.iter().map(|cs| format!("{cs} is being drained")).chain(obstacles).collect());
-        }
-        for server in &host.metadata_servers {
-            cairn_admin::metadata_servers::remove(client, server.mds).await?;
-        }
-        if !host.is_removed && !host.id.is_empty() {
-            record(&store, host, None).await?;
         }
         Ok::<Vec<String>, Error>(Vec::new())
     };
     steps.await.map_err(|error| Error::Partial(Box::new(error)))
+}
+
+/// The hosts, once the cluster has noticed which servers of the host `word` have just died.
+pub async fn settled_inventory(local: &Local, word: &str) -> Result<Inventory> {
+    let is_settled = async || {
+        let inventory = Inventory::read(local).await?;
+        let serving = inventory.find(word)?.chunk_servers.iter().filter(|cs| cs.state.serves());
+        let accepted = futures::future::join_all(serving.map(|cs| accepts(cs.addr))).await;
+        Ok::<_, Error>(accepted.iter().all(|accepts| *accepts).then_some(()))
+    };
+    poll(NOTICE_SECONDS_MAX, is_settled).await?;
+    Inventory::read(local).await
 }
 
 /// Records that a host was removed, which makes its agent disable its units. Its services pass to `heir`, if any.

@@ -2,6 +2,8 @@
 
 use crate::Result;
 use crate::disk_tasks::{DiskAnswer, DiskTask};
+use crate::maintenance::{MaintenanceTask, Run};
+use crate::rolling::Restarts;
 use cairn_admin::access::new_id;
 use cairn_env_real::clock::wall_ns;
 use cairn_service::{Batch, Record, Store};
@@ -47,6 +49,11 @@ pub enum Task {
         /// Which of those.
         work: DiskTask,
     },
+    /// Stop, start or upgrade the cluster.
+    Maintenance {
+        /// Which of those.
+        order: MaintenanceTask,
+    },
     /// That of a later release.
     #[serde(other)]
     Unknown,
@@ -84,6 +91,10 @@ pub struct Reply {
     pub address: Option<IpAddr>,
     /// The answer to [`Task::Disk`].
     pub disk: Option<DiskAnswer>,
+    /// The run that [`Task::Maintenance`] has begun.
+    pub run: Option<Run>,
+    /// The plan of a rolling upgrade.
+    pub restarts: Vec<Restarts>,
     /// Its clock, in nanoseconds since 1970.
     pub clock_ns: u64,
     /// By how many seconds its clock is at least ahead of the asking host's; negative when behind.
@@ -125,6 +136,11 @@ pub async fn ask(
     // It also ends with the session.
     let _ = store.commit(Batch::new().delete(key)).await;
     Ok(replies)
+}
+
+/// The revision of a request, unless it was withdrawn.
+pub(crate) async fn revision(store: &Store, request: &str) -> Result<Option<u64>> {
+    Ok(store.get::<Request>(request).await?.map(|it| it.revision))
 }
 
 /// The requests that one process has seen.

@@ -88,9 +88,14 @@ impl Unit {
             return mds_identity(&dir).map(|it| (format!("MDS#{}", it.id), it.addr));
         }
         let name = cairn_cs::read_identity(&dir).ok()?.cs.map_or(dir.display().to_string(), |cs| cs.to_string());
-        let options = std::fs::read(dir.join(cairn_cs::repository::OPTIONS_FILE)).ok()?;
-        Some((name, serde_json::from_slice::<serde_json::Value>(&options).ok()?["listen"].as_str()?.parse().ok()?))
+        Some((name, listen_address(&dir)?))
     }
+}
+
+/// The address on which the chunk server in a directory is set to listen.
+pub(crate) fn listen_address(dir: &Path) -> Option<SocketAddr> {
+    let options = cairn_types::text::decode(&std::fs::read(dir.join(cairn_cs::repository::OPTIONS_FILE)).ok()?).ok()?;
+    serde_json::from_str::<serde_json::Value>(&options).ok()?["listen"].as_str()?.parse().ok()
 }
 
 /// The identity in the directory of a metadata server, which may be running.

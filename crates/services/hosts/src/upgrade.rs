@@ -44,6 +44,11 @@ pub async fn lock(store: &Store) -> Result<bool> {
     }
 }
 
+/// Ends the [`lock`] of this session.
+pub(crate) async fn unlock(store: &Store) -> Result<()> {
+    Ok(store.commit(Batch::new().delete(LOCK)).await.map(drop)?)
+}
+
 /// True while a command runs.
 pub async fn is_running(store: &Store) -> Result<bool> {
     Ok(store.get::<Restarting>(LOCK).await?.is_some())

@@ -59,8 +59,11 @@ pub async fn set(
     recursive: bool,
     change: &mut AttributeChange,
 ) -> Result<()> {
+    let mut key_ids = Vec::new();
     for (_, value) in pairs.iter_mut().filter(|(key, value)| key == "encryption" && value != "none") {
-        *value = keys::id_of(local, value).await?.to_string();
+        let id = keys::id_of(local, value).await?;
+        *value = id.to_string();
+        key_ids.push(id);
     }
     let (client, mut queue) = (&local.client, vec![top]);
     let mut may_lower = pairs.iter().any(|(key, _)| ["replicas", "encoding", "failure-domain"].contains(&key.as_str()));
@@ -76,6 +79,9 @@ pub async fn set(
             }
         }
         if inode == top {
+            for id in &key_ids {
+                keys::confirm_use(local, *id).await?;
+            }
             change.warnings.extend(unmet(client, inode).await);
             change.notes = unreached(local, inode, &pairs, recursive).await?;
         }

@@ -56,7 +56,11 @@ pub async fn create(
             id => Some(id?),
         },
     };
-    volumes::create_copy(&local.cluster, name, (size, key.map(keys::new_encryption)), change).await
+    let volume = volumes::create_copy(&local.cluster, name, (size, key.map(keys::new_encryption)), change).await?;
+    if let Some(key) = key {
+        keys::confirm_use(local, key).await?;
+    }
+    Ok(volume)
 }
 
 /// Says which attributes of the root directory a volume lacks that [`create`] has not made.

@@ -1,5 +1,13 @@
 //! The master keys of encryption at rest. Format: `docs/formats/security.md`.
 
+mod deletion;
+mod given;
+mod users;
+
+pub(crate) use deletion::confirm_use;
+pub use deletion::{delete, export};
+pub use given::{Secret, create_with, rotate_with};
+
 use crate::access::check_name;
 use crate::{Error, Local, Result};
 use cairn_cipher::MasterKey;
@@ -93,7 +101,7 @@ pub async fn id_of(local: &Local, name: &str) -> Result<KeyId> {
 
 async fn insert(store: &Store, key: &WrappedKey, how: &str) -> Result<()> {
     let (by_id, by_name) = (format!("{KEYS}{}", key.id), format!("{NAMES}{}", key.name));
-    let batch = Batch::new().expect(&by_id, 0).expect(&by_name, 0);
+    let batch = Batch::new().expect(&by_id, 0).expect(&by_name, 0).delete(deletion::deleted_key(&key.id));
     let batch =
         batch.put(&by_id, &KeyRecord(key.clone())).put(by_name, &Reference(KeyReference { id: key.id.clone() }));
     match store.commit(batch.event(Severity::Info, "SEC-2001", format!("key {} was {how}", key.name))).await {
@@ -105,18 +113,28 @@ async fn insert(store: &Store, key: &WrappedKey, how: &str) -> Result<()> {
     }
 }
 
+fn generate(name: &str, secret: &[u8]) -> WrappedKey {
+    let id = KeyId(random_bytes());
+    let wrapped = hex::encode(&MasterKey::new(random_bytes()).wrapped(secret, &id.0, random_bytes()));
+    WrappedKey { id: id.to_string(), name: name.to_owned(), wrapped, created_ns: clock::wall_ns(), rotated_ns: None }
+}
+
+fn rewrap(old: WrappedKey, master: &MasterKey, secret: &[u8]) -> Result<WrappedKey> {
+    let wrapped = hex::encode(&master.wrapped(secret, &old.parts()?.0.0, random_bytes()));
+    Ok(WrappedKey { wrapped, rotated_ns: Some(clock::wall_ns()), ..old })
+}
+
+/// Stores the new wrapping of a key whose record still has this revision.
+async fn replace(store: &Store, key: &WrappedKey, revision: u64) -> Result<()> {
+    let (record, event) = (format!("{KEYS}{}", key.id), format!("the secret of key {} was changed", key.name));
+    let batch = Batch::new().expect(&record, revision).put(record, &KeyRecord(key.clone()));
+    Ok(store.commit(batch.event(Severity::Info, "SEC-2002", event)).await.map(drop)?)
+}
+
 /// Generates a key, wraps it with the secret of `source`, and loads it on this host.
 pub async fn create(local: &Local, name: &str, source: &SecretSource) -> Result<WrappedKey> {
     check_name("key", name)?;
-    let id = KeyId(random_bytes());
-    let wrapped = hex::encode(&MasterKey::new(random_bytes()).wrapped(&source.read().await?, &id.0, random_bytes()));
-    let key = WrappedKey {
-        id: id.to_string(),
-        name: name.to_owned(),
-        wrapped,
-        created_ns: clock::wall_ns(),
-        rotated_ns: None,
-    };
+    let key = generate(name, &source.read().await?);
     check_repeatable(&key, source).await?;
     insert(&store(local), &key, "created").await?;
     save(local, &key, source).await.map_err(|error| Error::Partial(Box::new(error)))?;
@@ -144,7 +162,7 @@ async fn save(local: &Local, key: &WrappedKey, source: &SecretSource) -> Result<
 /// Wraps a key, which must be loaded on this host, with the secret of `source`. No data is rewritten.
 pub async fn rotate(local: &Local, name: &str, source: &SecretSource) -> Result<()> {
     let store = store(local);
-    let Stored { key: record, value: KeyRecord(old), revision, .. } = find_stored(&store, name).await?;
+    let Stored { value: KeyRecord(old), revision, .. } = find_stored(&store, name).await?;
     let master = old.open(&local.client).await?;
     if old.open_with(source).await.is_ok() {
         return Err(Error::Refused(format!(
@@ -152,12 +170,9 @@ pub async fn rotate(local: &Local, name: &str, source: &SecretSource) -> Result<
             old.name
         )));
     }
-    let wrapped = hex::encode(&master.wrapped(&source.read().await?, &old.parts()?.0.0, random_bytes()));
-    let key = WrappedKey { wrapped, rotated_ns: Some(clock::wall_ns()), ..old };
+    let key = rewrap(old, &master, &source.read().await?)?;
     check_repeatable(&key, source).await?;
-    let event = format!("the secret of key {} was changed", key.name);
-    let batch = Batch::new().expect(&record, revision).put(record, &KeyRecord(key.clone()));
-    store.commit(batch.event(Severity::Info, "SEC-2002", event)).await?;
+    replace(&store, &key, revision).await?;
     save(local, &key, source).await.map_err(|error| Error::Partial(Box::new(error)))
 }
 
@@ -181,7 +196,7 @@ pub async fn prepare_s3(local: &Local, wanted: Option<&str>) -> Result<()> {
             Err(error) => return Err(error.into()),
         }
         return match store.get::<Reference>(S3_KEY).await?.map(|it| it.value.0.id) {
-            Some(id) if id == key.id => Ok(()),
+            Some(id) if id == key.id => confirm_use(local, key.parts()?.0).await,
             Some(id) => Err(Error::Refused(format!("the S3 store is encrypted with another key, {id}"))),
             None => Err(Error::Refused("the S3 store exists and is not encrypted; that cannot be changed".to_owned())),
         };

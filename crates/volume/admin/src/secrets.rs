@@ -6,6 +6,7 @@ use cairn_client::cluster::host_name;
 use cairn_service::secrets::{PREFIXES, WRAPPING, Wrapping};
 use cairn_service::{Batch, Record};
 use cairn_wire::mds::Severity;
+use cairn_wire::mds::encryption::KeyId;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
@@ -60,20 +61,27 @@ pub async fn wrap(local: &Local, name: &str, force: bool) -> Result<usize> {
         check_hosts(local, &key).await?;
     }
     let event = format!("stored secrets are wrapped with key {}", key.name);
-    change(local, Batch::new().put(WRAPPING, &Wrapping { id: key.id }), &event).await
+    change(local, Some(key.parts()?.0), &event).await
 }
 
 /// Stores all secrets in plain again. Returns the number of their records.
 pub async fn unwrap(local: &Local) -> Result<usize> {
-    change(local, Batch::new().delete(WRAPPING), "stored secrets are no longer wrapped").await
+    change(local, None, "stored secrets are no longer wrapped").await
 }
 
-async fn change(local: &Local, choice: Batch, event: &str) -> Result<usize> {
+async fn change(local: &Local, key: Option<KeyId>, event: &str) -> Result<usize> {
     let store = store(local);
     if let Some(old) = store.get::<Wrapping>(WRAPPING).await? {
         keys::find(local, &old.value.id).await?.open(&local.client).await?;
     }
+    let choice = match key {
+        Some(id) => Batch::new().put(WRAPPING, &Wrapping { id: id.to_string() }),
+        None => Batch::new().delete(WRAPPING),
+    };
     store.commit(choice.event(Severity::Info, "SEC-2003", event)).await?;
+    if let Some(id) = key {
+        keys::confirm_use(local, id).await?;
+    }
     let mut count = 0;
     for prefix in PREFIXES {
         for entry in table::all(&local.cluster, prefix).await? {

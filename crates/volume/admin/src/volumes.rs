@@ -286,7 +286,9 @@ pub async fn create_encrypted(
     change: VolumeChange,
 ) -> Result<VolumeId> {
     let encryption = keys::new_encryption(keys::id_of(local, key).await?);
-    create_copy(&local.cluster, name, (size, Some(encryption)), change).await
+    let volume = create_copy(&local.cluster, name, (size, Some(encryption)), change).await?;
+    keys::confirm_use(local, encryption.key).await?;
+    Ok(volume)
 }
 
 /// Creates a volume with the content of a snapshot.

@@ -128,6 +128,23 @@ async fn read_bounded(input: impl AsyncRead + Unpin) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
+/// A secret without the line endings at its end. `origin` says in a message where it came from.
+///
+/// # Errors
+/// When it is too short.
+pub fn checked_secret(mut secret: Vec<u8>, origin: &dyn std::fmt::Display) -> Result<Vec<u8>, Error> {
+    let size = secret.len();
+    while secret.pop_if(|byte| matches!(*byte, b'\n' | b'\r')).is_some() {}
+    // Random bytes may end in a line ending, so the size before it is removed counts.
+    if size < SECRET_MIN || secret.len() < SECRET_MIN / 2 {
+        return Err(refused(format!(
+            "the secret from {origin} has {} bytes; use at least {SECRET_MIN} random ones",
+            secret.len()
+        )));
+    }
+    Ok(secret)
+}
+
 impl SecretSource {
     fn path(client: &LocalClient, name: &str) -> Result<PathBuf, Error> {
         let dir = client.cluster_dir().filter(|_| !name.contains('/'));
@@ -170,17 +187,7 @@ impl SecretSource {
     pub async fn read(&self) -> Result<Vec<u8>, Error> {
         let late = |_| Err(io::Error::other(format!("no answer within {} s", SECRET_DEADLINE.as_secs())));
         let read = tokio::time::timeout(SECRET_DEADLINE, self.fetch()).await.unwrap_or_else(late);
-        let mut secret = read.map_err(|error| refused(format!("read the secret from {self}: {error}")))?;
-        let size = secret.len();
-        while secret.pop_if(|byte| matches!(*byte, b'\n' | b'\r')).is_some() {}
-        // Random bytes may end in a line ending, so the size before it is removed counts.
-        if size < SECRET_MIN || secret.len() < SECRET_MIN / 2 {
-            return Err(refused(format!(
-                "the secret from {self} has {} bytes; use at least {SECRET_MIN} random ones",
-                secret.len()
-            )));
-        }
-        Ok(secret)
+        checked_secret(read.map_err(|error| refused(format!("read the secret from {self}: {error}")))?, self)
     }
 
     async fn fetch(&self) -> io::Result<Vec<u8>> {

@@ -27,6 +27,12 @@ const ROUTES: &str = "
     backup verify: POST /backup-targets/{name}/backups/{id}/verify
     clone: POST /files/clones
     cluster cmd: POST /peers/{name}/commands
+    cluster start: POST /cluster/start
+    cluster stop: POST /cluster/stop
+    configure-cs: PUT /servers/{id}/journal
+    cs grow: POST /servers/{id}/grow
+    cs set: PATCH /servers/{id}/settings
+    cs set-location: PATCH /servers/{id}/location
     csi unpublish: DELETE /csi/publications/{handle}
     directory create: POST /directories
     directory delete: DELETE /directories
@@ -55,12 +61,16 @@ const ROUTES: &str = "
     iscsi stop: POST /iscsi/targets/{name}/stop
     job cancel: POST /jobs/{id}/cancel
     job retry: POST /jobs/{id}/retry
+    key create: POST /keys/{name}
+    key delete: DELETE /keys/{name}
     key import: POST /keys
+    key rotate: POST /keys/{name}/rotate
     key unwrap-secrets: DELETE /security/secrets-key
     key wrap-secrets: PUT /security/secrets-key
     kv delete: DELETE /kv
     kv put: PUT /kv
     load-license, set-config: PATCH /config
+    make-mds: POST /metadata-servers
     metrics retention: PATCH /metrics/retention
     msm register: PUT /msm
     msm unregister: DELETE /msm
@@ -130,6 +140,7 @@ const ROUTES: &str = "
     token delete: DELETE /tokens/{id}
     token set: PATCH /tokens/{id}
     upgrade --finalize: POST /upgrade/finalize
+    upgrade --rolling: POST /upgrade/rolling
     user create: POST /users
     user delete: DELETE /users/{name}
     user set: PATCH /users/{name}
@@ -152,14 +163,13 @@ const ROUTES: &str = "
 /// Commands, and why they can only run on a host.
 const WITHOUT_ROUTE: &str = "
     auth-node, node init, node join, node new-id: they write the keys and the identity of this host
-    make-mds, configure-mds, node address: they write the directories of this host's servers
-    configure-cs, cs grow, cs set, cs set-location: they write the directory or the journal of a local chunk server
+    configure-mds: it works on stopped metadata servers, so there is no API
+    node address: it gives this host its address, and only an operator there can tell a moved host from a clone
     prepare-drive: it formats a local drive, which the administrator then mounts
     recover-metadata: it reads local stores and files while there is no cluster, and so no API
     ha join: it writes the file that says what this host allows the cluster to run on it
-    key create, key load, key rotate: they read a secret from a local file or command, and note its source on this host
+    key load: it notes on this host where that finds a secret, and the cluster never names a command to run
     bench: it measures the disks and the network as this host sees them
-    cluster stop, cluster start, upgrade --rolling: they stop the management service, and must outlast it
     msm forget, msm user create, msm user delete: they change the files of a manager, and no cluster
     update-license: it changes nothing";
 

@@ -86,8 +86,7 @@ fn what_can_be_created_can_be_listed_shown_and_deleted() {
         let has = |verb: &str| noun.find_subcommand(verb).is_some_and(|it| !it.is_hide_set());
         assert!(!["info", "add", "remove"].into_iter().any(has), "{path} needs a line in ALIASES");
         assert!(!has("list") || has("show"), "{path} needs a line in THINGS");
-        // Without its key, a backup could not be restored.
-        assert!(!has("create") || (has("list") && (has("delete") || path == "key")), "{path}");
+        assert!(!has("create") || (has("list") && has("delete")), "{path}");
     }
 }
 

@@ -10,6 +10,7 @@ use cairn_admin::servers;
 pub use cairn_command::chunk_server::{CsOptions, Place, free_space, make_with_options};
 use cairn_cs::journal::JournalFileError;
 use cairn_cs::{CsIdentity, CsRunConfig, CsRunError, MakeCs, RepositoryError};
+use cairn_hosts::server_changes::{self, ServerLocation};
 use cairn_hosts::{mounts, network};
 use cairn_types::{CsId, HostId};
 use cairn_wire::mds::{CsInfo, CsState, MdsRequest};
@@ -57,7 +58,7 @@ impl StoreArgs {
     fn check_place(&self) -> Result<()> {
         mounts::check_mounted(&self.repository)?;
         if self.device.is_none() && mounts::is_on_root(&self.repository) && !self.repository.join("cs.conf").exists() {
-            warn_about_root(&self.repository, self.size);
+            eprintln!("warning: {}", cairn_hosts::planner::root_warning(&self.repository, self.size));
             if self.size.is_none() && crate::confirm::ask("Continue?")? == Some(false) {
                 bail!("nothing was changed");
             }
@@ -121,17 +122,13 @@ pub struct PlaceArgs {
 /// How long a server that cannot start waits for the cluster to notice that it is down.
 const NOTICED_WITHIN: Duration = Duration::from_secs(20);
 const CONNECT_PATIENCE: Duration = Duration::from_secs(2);
-/// Longest name of a rack, row, room or site.
-const PLACE_NAME_MAX: usize = 64;
 
 pub(super) fn server_id(text: &str) -> Result<u32, String> {
     super::id(text, "CS#", "chunk server")
 }
 
 fn place_name(text: &str) -> Result<String, String> {
-    if text.len() > PLACE_NAME_MAX || text.chars().any(char::is_control) {
-        return Err(format!("a name has at most {PLACE_NAME_MAX} bytes and no control characters"));
-    }
+    server_changes::check_place_name(text).map_err(|error| error.to_string())?;
     Ok(text.to_owned())
 }
 
@@ -234,16 +231,6 @@ impl Role {
             place: Place { rack, row, room, site },
         }
     }
-}
-
-pub(super) fn warn_about_root(dir: &Path, size: Option<u64>) {
-    let share = size.map_or(format!("{} % of its free space", cairn_cs::FREE_SHARE_PERCENT), |size| {
-        cairn_types::format_size(size).to_string()
-    });
-    eprintln!(
-        "warning: {} is on the root file system, and the store takes {share}; is the disk mounted?",
-        dir.display()
-    );
 }
 
 /// Gives the raw store of a server that has lost its directory a new one.
@@ -499,12 +486,13 @@ fn set_location(context: &Context, repository: &Path, place: &PlaceArgs) -> Resu
         return Err(usage("give at least one of --rack, --row, --room and --site"));
     }
     cairn_cs::read_identity(repository)?;
-    let mut options = CsOptions::read(repository)?;
-    place.apply(&mut options.place);
-    options.write(repository)?;
+    // Its error says how to repair a damaged file.
+    CsOptions::read(repository)?;
+    let PlaceArgs { rack, row, room, site } = place;
+    let change = ServerLocation { rack: rack.clone(), row: row.clone(), room: room.clone(), site: site.clone() };
+    let location = server_changes::locate(repository, &change)?;
     eprintln!("the location takes effect at the next start of this chunk server; existing replicas are not moved");
-    let Place { rack, row, room, site } = options.place;
-    super::print_if_json(context, json!({"rack": rack, "row": row, "room": room, "site": site}));
+    super::print_if_json(context, json!(location));
     Ok(())
 }
 

@@ -1,20 +1,45 @@
-//! `cs set` and `cs grow`: changes to a chunk server on this host while it runs.
+//! `cs set` and `cs grow`: changes to a chunk server while it runs.
 
 use crate::context::Context;
-use crate::exit::usage;
 use anyhow::Result;
-use cairn_cs::settings::{Settings, SettingsError, host_memory};
-use cairn_types::format_size;
+use cairn_hosts::server_changes::{ServerChange, ServerSettings, SettingsUpdate, StoreGrowth};
+use cairn_types::{CsId, format_size};
 use clap::Args;
+use serde::de::DeserializeOwned;
 use serde_json::json;
 use std::path::PathBuf;
+
+/// The server to change.
+#[derive(Args, Debug)]
+#[group(required = true, multiple = false)]
+struct Target {
+    /// Id of the server, as `cs list` shows it. One on another host needs the agent of that host.
+    #[arg(value_parser = super::cs::server_id)]
+    id: Option<u32>,
+    /// Directory of a server on this host. It needs no running cluster.
+    #[arg(short = 'r', value_name = "DIR")]
+    repository: Option<PathBuf>,
+}
+
+impl Target {
+    fn change<T: DeserializeOwned>(&self, context: &Context, change: ServerChange) -> Result<T> {
+        match (self.id, &self.repository) {
+            (Some(id), _) => context.with_local(async |local| {
+                Ok(cairn_hosts::disk_tasks::change_server(local, CsId(id), change, true).await?)
+            }),
+            (None, dir) => {
+                let dir = dir.as_ref().expect("the parser requires one of them");
+                Ok(serde_json::from_value(change.apply(dir, &super::hosts::say)?)?)
+            }
+        }
+    }
+}
 
 /// Options of `cs set`.
 #[derive(Args, Debug)]
 pub struct SetArgs {
-    /// Directory of the server.
-    #[arg(short = 'r', value_name = "DIR")]
-    repository: PathBuf,
+    #[command(flatten)]
+    target: Target,
     /// Memory that the server keeps to, at least 128M. Default: 1/32 of the host's.
     #[arg(long, value_name = "SIZE", value_parser = crate::size)]
     memory: Option<u64>,
@@ -29,9 +54,8 @@ pub struct SetArgs {
 /// Options of `cs grow`.
 #[derive(Args, Debug)]
 pub struct GrowArgs {
-    /// Directory of the server.
-    #[arg(short = 'r', value_name = "DIR")]
-    repository: PathBuf,
+    #[command(flatten)]
+    target: Target,
     /// New size of the store. Default, and the most: 90 % of its present size and the free space together.
     #[arg(long, value_parser = new_size)]
     size: Option<u64>,
@@ -50,34 +74,22 @@ fn new_size(text: &str) -> Result<u64, String> {
 
 /// Runs `cs set`.
 pub fn set(context: &Context, args: &SetArgs) -> Result<()> {
-    let dir = &args.repository;
-    cairn_cs::read_identity(dir)?;
-    let old = if args.reset { Settings::default() } else { Settings::read(dir)? };
-    let new =
-        Settings { memory_bytes: args.memory.or(old.memory_bytes), scrub_days: args.scrub_days.or(old.scrub_days) };
-    if args.memory.is_some_and(|memory| (1..memory).contains(&host_memory())) {
-        return Err(usage(format!("--memory exceeds the {} of this host", format_size(host_memory()))));
-    }
-    if new != old || args.reset {
-        new.write(dir).map_err(|error| match error {
-            SettingsError::File(error) => error.into(),
-            invalid => usage(invalid.to_string()),
-        })?;
-    }
-    let (memory, days) = (new.memory(host_memory()), new.scrub_period().as_secs() / 86_400);
+    let update = SettingsUpdate { memory_bytes: args.memory, scrub_days: args.scrub_days, reset: args.reset };
+    let new: ServerSettings = args.target.change(context, ServerChange::Set(update))?;
+    let (memory, days) = (new.memory_bytes, new.scrub_days);
     if context.json() {
         println!("{:#}", json!({"memory_bytes": memory, "scrub_days": days}));
         return Ok(());
     }
-    let origin = |is_set: bool| if is_set { "" } else { " (default)" };
-    println!("memory      {}{}", format_size(memory), origin(new.memory_bytes.is_some()));
-    println!("scrub days  {days}{}", origin(new.scrub_days.is_some()));
+    let origin = |is_default: bool| if is_default { " (default)" } else { "" };
+    println!("memory      {}{}", format_size(memory), origin(new.is_memory_default));
+    println!("scrub days  {days}{}", origin(new.is_scrub_default));
     Ok(())
 }
 
 /// Runs `cs grow`.
 pub fn grow(context: &Context, args: &GrowArgs) -> Result<()> {
-    let (old, new) = cairn_cs::growth::enlarge_file(&args.repository, args.size)?;
+    let StoreGrowth { old_size: old, size: new } = args.target.change(context, ServerChange::Grow(args.size))?;
     eprintln!(
         "the store has grown from {} to {}; the server uses the new space within seconds, or from its next start",
         format_size(old),

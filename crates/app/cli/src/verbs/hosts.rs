@@ -7,6 +7,7 @@ mod address;
 mod disk;
 pub(super) mod identity;
 pub(super) mod leaving;
+pub(super) mod maintenance;
 pub(super) mod plan;
 pub(super) mod requested;
 pub(super) mod service;
@@ -16,9 +17,6 @@ use crate::context::Context;
 use anyhow::Result;
 use cairn_hosts::inventory::Inventory;
 use clap::Subcommand;
-use std::time::Duration;
-
-const LOOK_EVERY: Duration = Duration::from_millis(250);
 
 /// Commands for disks and services.
 #[derive(Subcommand, Debug)]
@@ -69,14 +67,13 @@ pub(super) fn answers(addr: std::net::SocketAddr) -> bool {
 }
 
 /// Looks until `look` finds something, or the time is over.
-pub(super) async fn poll<T>(seconds: u64, mut look: impl AsyncFnMut() -> Result<Option<T>>) -> Result<Option<T>> {
-    let deadline = tokio::time::Instant::now() + Duration::from_secs(seconds);
-    loop {
-        match look().await? {
-            None if tokio::time::Instant::now() < deadline => tokio::time::sleep(LOOK_EVERY).await,
-            found => return Ok(found),
-        }
-    }
+pub(super) async fn poll<T>(seconds: u64, look: impl AsyncFnMut() -> Result<Option<T>>) -> Result<Option<T>> {
+    cairn_hosts::poll(seconds, look).await
+}
+
+/// Prints the progress of an operation.
+pub(super) fn say(line: &str) {
+    eprintln!("{line}");
 }
 
 /// Names in a line.

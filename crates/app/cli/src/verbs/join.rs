@@ -2,6 +2,8 @@
 
 mod host;
 
+pub(super) use host::add_metadata_server;
+
 use crate::context::{Context, block_on_config};
 use crate::exit::{self, usage};
 use crate::units::{format_time, seconds};

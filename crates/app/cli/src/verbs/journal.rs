@@ -1,17 +1,12 @@
 //! The journal options of `make-cs` and `replace-cs`, and `configure-cs`.
 
 use crate::exit::usage;
-use anyhow::{Context as _, Result, bail};
-use cairn_cs::journal::{self, NewJournal};
-use cairn_cs::{Repository, RepositoryError};
+use anyhow::Result;
+use cairn_cs::journal::NewJournal;
+use cairn_hosts::server_changes;
 use cairn_types::format_size;
 use clap::{Args, ValueEnum};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
-
-const LOOK_EVERY: Duration = Duration::from_millis(50);
-/// Two minutes, of which a running server may spend one on emptying its journal.
-const LOOKS_MAX: u32 = 2400;
 
 /// The kind of device that holds a journal.
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -77,59 +72,19 @@ fn size(text: &str) -> Result<u64, String> {
         Ok(mebibytes) => mebibytes.checked_mul(1 << 20).ok_or("the size is too large")?,
         Err(_) => crate::size(text)?,
     };
-    if size < journal::SIZE_MIN {
-        return Err(format!("a journal needs at least {}", format_size(journal::SIZE_MIN)));
-    }
+    server_changes::check_journal_size(size).map_err(|error| error.to_string())?;
     Ok(size)
 }
 
 /// Runs `configure-cs`.
 pub fn configure(args: &ConfigureCsArgs) -> Result<()> {
-    let dir = &args.repository;
-    let identity = cairn_cs::read_identity(dir)?;
-    let present = identity.journal.and_then(|_| journal::path(dir));
-    if identity.journal.is_none() && args.add.is_none() {
-        bail!("the chunk server in {} has no journal; add one with -a DIR -s MB", dir.display());
-    }
-    args.add.as_deref().map(cairn_hosts::mounts::check_mounted).transpose()?;
-    // Created first: if that fails, the server is not disturbed.
-    let new = match (args.size, args.add.as_deref().or(present.as_deref().and_then(Path::parent))) {
-        (Some(size), Some(place)) => Some((NewJournal::create(place, size)?, size)),
-        (Some(_), None) => bail!("the link {} is missing", dir.join(journal::LINK).display()),
-        (None, _) => None,
-    };
-    let _pause = journal::pause(dir)?;
-    let mut repository = open_when_released(dir, &identity.cluster_name)?;
-    match new {
-        Some((new, size)) => {
-            new.attach(&mut repository)?;
-            let path = journal::path(dir).unwrap_or_default();
-            eprintln!(
-                "the chunk server in {} has a journal of {}: {}",
-                dir.display(),
-                format_size(size),
-                path.display()
-            );
+    let dir = args.repository.display();
+    let journal = server_changes::set_journal(&args.repository, args.add.as_deref(), args.size, &super::hosts::say)?;
+    match args.size.map(format_size) {
+        Some(size) => {
+            eprintln!("the chunk server in {dir} has a journal of {size}: {}", journal.path.unwrap_or_default());
         }
-        None => {
-            journal::remove(&mut repository)?;
-            eprintln!("the chunk server in {} no longer has a journal", dir.display());
-        }
+        None => eprintln!("the chunk server in {dir} no longer has a journal"),
     }
     Ok(())
-}
-
-#[expect(clippy::disallowed_methods, reason = "waits for another process")]
-fn open_when_released(dir: &Path, cluster_name: &str) -> Result<Repository> {
-    for look in 0..LOOKS_MAX {
-        match Repository::open(dir, cluster_name) {
-            Err(RepositoryError::InUse { .. }) if look == 0 => {
-                eprintln!("waiting for the running server to close its store; it resumes by itself");
-            }
-            Err(RepositoryError::InUse { .. }) => {}
-            opened => return Ok(opened?),
-        }
-        std::thread::sleep(LOOK_EVERY);
-    }
-    Repository::open(dir, cluster_name).context("nothing was changed; stop the server and try again")
 }

@@ -4,7 +4,7 @@ use crate::context::Context;
 use crate::exit::usage;
 use crate::table::print_table;
 use crate::units::format_time;
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, bail};
 use cairn_admin::keys::{self, SecretSource, WrappedKey};
 use cairn_admin::{Local, secrets};
 use clap::{Args, Subcommand};
@@ -64,11 +64,19 @@ pub enum KeyCommand {
         #[command(flatten)]
         secret: SecretArgs,
     },
+    /// Deletes a key that nothing uses.
+    Delete {
+        /// Name or id of the key.
+        name: String,
+        /// Does not ask for confirmation.
+        #[arg(short, long)]
+        yes: bool,
+    },
     /// Lists the keys.
     List,
     /// Prints a key in wrapped form, for a backup or for another cluster.
     Export {
-        /// Name of the key.
+        /// Name of the key, or the id of a deleted one.
         name: String,
     },
     /// Adds a key that `cairn key export` printed.
@@ -93,6 +101,13 @@ pub enum KeyCommand {
 
 /// Runs the command.
 pub fn run(context: &Context, command: &KeyCommand) -> Result<()> {
+    if let KeyCommand::Delete { name, yes: false } = command {
+        match crate::confirm::ask(&format!("Delete key {name}?"))? {
+            Some(true) => {}
+            Some(false) => bail!("nothing was deleted"),
+            None => return Err(usage("nothing was deleted; confirm it with --yes")),
+        }
+    }
     context.with_local(async |local| {
         match command {
             KeyCommand::Create { name, secret } => {
@@ -115,9 +130,15 @@ pub fn run(context: &Context, command: &KeyCommand) -> Result<()> {
                     eprintln!("warning: {}; {advice}", crate::quote::escape(&failure));
                 }
             }
+            KeyCommand::Delete { name, .. } => {
+                let key = keys::delete(local, name).await?;
+                super::print_if_json(context, serde_json::json!({"id": key.id, "name": key.name}));
+                eprintln!("deleted key {}; `cairn key export {}` still prints it in wrapped form", key.name, key.id);
+                eprintln!("keep its secret for as long as a backup or a stream is encrypted with it");
+            }
             KeyCommand::List => list(context, local).await?,
             KeyCommand::Export { name } => {
-                println!("{}", serde_json::to_string_pretty(&keys::find(local, name).await?)?);
+                println!("{}", serde_json::to_string_pretty(&keys::export(local, name).await?)?);
             }
             KeyCommand::Import { file, name } => {
                 let mut key = read_export(file)?;

@@ -1,13 +1,13 @@
 //! Waiting for what removals of chunk servers need and begin: a silent server that may return, one that is emptied,
 //! chunks that get the copies they lack.
 //!
-//! The cluster is looked at once a second. What a look means is decided by [`ReturnWatch`], [`DrainWatch`] and
-//! [`CopyWatch`], which make no calls.
+//! The cluster is looked at once a second. What a look means is decided by [`DrainWatch`] and [`CopyWatch`], which
+//! make no calls.
 
 use crate::context::{Context, stat, topology};
 use crate::verbs::cluster::state_word;
-use crate::verbs::{preflight, removal};
-use anyhow::{Context as _, Error, Result, anyhow, bail};
+use crate::verbs::removal;
+use anyhow::{Error, Result, anyhow, bail};
 use cairn_client::LocalClient;
 use cairn_types::CsId;
 use cairn_wire::mds::{ChunkCounts, ClusterStat, CsInfo, CsState, MdsError, MdsReply, MdsRequest};
@@ -23,71 +23,11 @@ const STUCK_LOOKS: u32 = 3;
 /// before it counts as lost: a restart takes less.
 const DRAIN_LOOKS: u32 = 15;
 
-/// How long the metadata servers may take to notice that a chunk server died: it is silent after 4 s.
-const NOTICED_WITHIN: Duration = Duration::from_secs(10);
-
-/// How long a silent server may take to start anew before its copies are given up.
-const RETURNS_WITHIN: Duration = Duration::from_secs(30);
-
 /// Waits until it is clear whether a server that is to be replaced serves, and answers what the cluster knows of it
 /// then. One that is silent, or about to be, may only be starting anew. One that only this machine does not reach goes
 /// on serving.
 pub fn until_noticed(context: &Context, info: CsInfo) -> Result<CsInfo> {
-    context.block_on(async |client| {
-        let (begun, cs, mut info) = (tokio::time::Instant::now(), info.cs, info);
-        let mut watch = ReturnWatch::default();
-        loop {
-            let accepts = preflight::accepts(info.addr).await;
-            match watch.look(info.state, accepts, begun.elapsed()) {
-                ReturnNews::Clear => return Ok(info),
-                ReturnNews::Unheard => bail!(
-                    "{cs} is running, but cannot reach the metadata servers: stop it if you want to declare it lost, \
-                     and try again"
-                ),
-                ReturnNews::Silent => eprintln!(
-                    "{cs} is unreachable: waiting up to {} s in case it is restarting",
-                    RETURNS_WITHIN.as_secs()
-                ),
-                ReturnNews::Same => {}
-            }
-            tokio::time::sleep(BETWEEN_LOOKS).await;
-            let (_, servers) = topology(&client).await?;
-            info = servers.into_iter().find(|info| info.cs == cs).with_context(|| format!("{cs} is gone"))?;
-        }
-    })
-}
-
-/// What a look at a server that may be starting anew means.
-#[derive(PartialEq, Eq, Debug)]
-enum ReturnNews {
-    /// It serves, or it is given up.
-    Clear,
-    /// It does not answer, which is news.
-    Silent,
-    Same,
-    /// It accepts connections, and the metadata servers do not hear it.
-    Unheard,
-}
-
-/// What the looks so far have shown of a server that may be starting anew.
-#[derive(Default)]
-struct ReturnWatch {
-    is_told: bool,
-}
-
-impl ReturnWatch {
-    /// `accepts`: this machine can connect to it. `waited`: since the first look.
-    fn look(&mut self, state: CsState, accepts: bool, waited: Duration) -> ReturnNews {
-        let patience = match state {
-            CsState::Inactive => RETURNS_WITHIN,
-            _ if state.serves() && !accepts => NOTICED_WITHIN,
-            _ => return ReturnNews::Clear,
-        };
-        if waited >= patience {
-            return if accepts { ReturnNews::Unheard } else { ReturnNews::Clear };
-        }
-        if std::mem::replace(&mut self.is_told, true) { ReturnNews::Same } else { ReturnNews::Silent }
-    }
+    context.block_on(async |client| Ok(cairn_hosts::planner::until_noticed(&client, info, &super::hosts::say).await?))
 }
 
 /// Waits until no chunk lacks a copy, after a server was dropped: until then the next one to go may have the last.
@@ -330,34 +270,6 @@ mod tests {
             assert_eq!(drain.look(Some(info)), DrainNews::Same);
         }
         drain.look(Some(info))
-    }
-
-    #[test]
-    fn a_silent_server_has_half_a_minute_to_return_whether_or_not_its_silence_was_noticed_before() {
-        let (at_once, noticed, late) = (Duration::ZERO, NOTICED_WITHIN, RETURNS_WITHIN);
-        let cases = [
-            (CsState::Active, true, at_once, ReturnNews::Clear),
-            (CsState::Draining, true, at_once, ReturnNews::Clear),
-            // It has just died, or only this machine does not reach it.
-            (CsState::Active, false, at_once, ReturnNews::Silent),
-            (CsState::Active, false, noticed, ReturnNews::Clear),
-            (CsState::Inactive, false, at_once, ReturnNews::Silent),
-            (CsState::Inactive, false, noticed, ReturnNews::Silent),
-            (CsState::Inactive, false, late, ReturnNews::Clear),
-            (CsState::Inactive, true, noticed, ReturnNews::Silent),
-            (CsState::Inactive, true, late, ReturnNews::Unheard),
-            (CsState::Offline, false, at_once, ReturnNews::Clear),
-            (CsState::Failed, true, at_once, ReturnNews::Clear),
-            (CsState::Dropped, false, at_once, ReturnNews::Clear),
-        ];
-        for (state, accepts, waited, news) in cases {
-            let found = ReturnWatch::default().look(state, accepts, waited);
-            assert_eq!(found, news, "{state:?}, accepts: {accepts}, after {waited:?}");
-        }
-        let mut watch = ReturnWatch::default();
-        assert_eq!(watch.look(CsState::Active, false, at_once), ReturnNews::Silent);
-        assert_eq!(watch.look(CsState::Inactive, false, noticed), ReturnNews::Same, "it is told once");
-        assert_eq!(watch.look(CsState::Active, true, noticed), ReturnNews::Clear, "it is back");
     }
 
     #[test]

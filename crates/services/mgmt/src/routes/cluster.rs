@@ -2,6 +2,7 @@
 
 use crate::prelude::*;
 use cairn_admin::cluster::{self, Client, Host, MetadataServer};
+use cairn_hosts::disk_tasks::{self, HostSteps, NewMetadataServer};
 use cairn_types::{ClientId, MdsId};
 use cairn_wire::mds::CsState;
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,7 +11,7 @@ pub fn routes() -> OpenApiRouter<App> {
     OpenApiRouter::new()
         .routes(routes!(get_cluster))
         .routes(routes!(list_hosts))
-        .routes(routes!(list_metadata_servers))
+        .routes(routes!(add_metadata_server, list_metadata_servers))
         .routes(routes!(remove_metadata_server))
         .routes(routes!(list_clients))
         .routes(routes!(revoke_client))
@@ -119,6 +120,13 @@ async fn list_metadata_servers(
 ) -> ApiResult<Json<Page<MetadataServer>>> {
     let stat = app.cache.stat().await?;
     page.of(stat.mds.iter().map(|mds| MetadataServer::new(&stat, mds)).collect(), |mds| mds.id).map(Json)
+}
+
+/// Has a host add a metadata server, unless it has one. It answers when the server votes.
+#[utoipa::path(post, path = "/metadata-servers", tag = "servers", request_body = NewMetadataServer,
+    responses((status = 200, body = HostSteps)))]
+async fn add_metadata_server(_: Admin, app: App, Json(new): Json<NewMetadataServer>) -> ApiResult<Json<HostSteps>> {
+    app.run(async move |local| disk_tasks::add_metadata_server(&local, new).await).await.map(Json)
 }
 
 /// Removes a metadata server, and answers when it has left. It is refused if the others would have no quorum.

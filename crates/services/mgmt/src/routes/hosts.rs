@@ -120,7 +120,7 @@ async fn remove_host(
 ) -> ApiResult<axum::response::Response> {
     use axum::response::IntoResponse;
     let advance = async move |local: cairn_admin::Local| {
-        let inventory = Inventory::read(&local).await?;
+        let inventory = removal::settled_inventory(&local, &host).await?;
         let host = inventory.find(&host)?;
         let waits_for = removal::advance(&local, &inventory, host, query.lose_data == Some(true)).await?;
         Ok((waits_for, (!host.is_removed).then(|| host.name.clone())))

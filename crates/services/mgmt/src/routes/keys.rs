@@ -1,14 +1,16 @@
-//! The keys of encryption at rest. Secrets never pass through the API, so keys are created on the command line.
+//! The keys of encryption at rest. A secret in a request is used once, and is neither stored nor recorded.
 
 use crate::prelude::*;
 use cairn_admin::access::Caller;
-use cairn_admin::keys::{self, EncryptionKey, WrappedKey};
+use cairn_admin::keys::{self, EncryptionKey, Secret, WrappedKey};
 use cairn_admin::secrets;
 use cairn_wire::mds::encryption::KEY_TAG;
 
 pub fn routes() -> OpenApiRouter<App> {
     OpenApiRouter::new()
         .routes(routes!(list_encryption_keys, import_encryption_key))
+        .routes(routes!(create_encryption_key, delete_encryption_key))
+        .routes(routes!(rotate_encryption_key))
         .routes(routes!(wrap_secrets, unwrap_secrets))
 }
 
@@ -31,7 +33,7 @@ async fn list_encryption_keys(
 }
 
 /// What `cairn key export` prints. It is of no use without its secret.
-#[derive(Deserialize, ToSchema)]
+#[derive(Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct ExportedKey {
     id: String,
@@ -48,6 +50,78 @@ async fn import_encryption_key(_: Admin, app: App, Json(key): Json<ExportedKey>)
     let ExportedKey { id, name, wrapped, created_ns, rotated_ns } = key;
     app.run(async move |local| keys::import(&local, &WrappedKey { id, name, wrapped, created_ns, rotated_ns }).await)
         .await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct NewKeySecret {
+    /// At least 32 random bytes, in Base64.
+    secret: String,
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct KeyRotation {
+    /// The current secret, in Base64.
+    secret: String,
+    /// At least 32 random bytes, in Base64.
+    new_secret: String,
+}
+
+/// A key in wrapped form. Keep it with the secret, outside the cluster.
+#[derive(Serialize, ToSchema)]
+struct ChangedKey {
+    /// What `cairn key export` prints, and `POST /keys` takes.
+    key: ExportedKey,
+    /// The backup targets that still have the earlier wrapping.
+    warnings: Vec<String>,
+}
+
+impl ChangedKey {
+    fn new(WrappedKey { id, name, wrapped, created_ns, rotated_ns }: WrappedKey, warnings: Vec<String>) -> Self {
+        Self { key: ExportedKey { id, name, wrapped, created_ns, rotated_ns }, warnings }
+    }
+}
+
+/// Generates a key, and wraps it with a secret. Each host that will use it then runs `cairn key load`.
+#[utoipa::path(post, path = "/keys/{name}", tag = "security", params(("name" = String, Path)),
+    request_body = NewKeySecret, responses((status = 201, body = ChangedKey)))]
+async fn create_encryption_key(
+    _: Admin,
+    app: App,
+    Path(name): Path<String>,
+    Json(new): Json<NewKeySecret>,
+) -> ApiResult<(StatusCode, Json<ChangedKey>)> {
+    let secret = Secret::from_base64("secret", &new.secret)?;
+    let key = app.run(async move |local| keys::create_with(&local, &name, &secret).await).await?;
+    Ok((StatusCode::CREATED, Json(ChangedKey::new(key, Vec::new()))))
+}
+
+/// Wraps a key with a new secret. No data is rewritten. Each host that uses it then runs `cairn key load`.
+#[utoipa::path(post, path = "/keys/{name}/rotate", tag = "security", params(("name" = String, Path)),
+    request_body = KeyRotation, responses((status = 200, body = ChangedKey)))]
+async fn rotate_encryption_key(
+    _: Admin,
+    app: App,
+    Path(name): Path<String>,
+    Json(rotation): Json<KeyRotation>,
+) -> ApiResult<Json<ChangedKey>> {
+    let current = Secret::from_base64("secret", &rotation.secret)?;
+    let new = Secret::from_base64("new_secret", &rotation.new_secret)?;
+    let rotate = async move |local: cairn_admin::Local| {
+        let key = keys::rotate_with(&local, &name, &current, &new).await?;
+        let warnings = cairn_backup::targets::refresh_key(&local, &name).await;
+        Ok(ChangedKey::new(key, warnings.map_err(|error| cairn_admin::Error::Partial(Box::new(error)))?))
+    };
+    app.run(rotate).await.map(Json)
+}
+
+/// Deletes a key. It is refused while a volume, a file, the S3 store, a secret, a backup target or a token has it.
+#[utoipa::path(delete, path = "/keys/{name}", tag = "security", params(("name" = String, Path)),
+    responses((status = 204)))]
+async fn delete_encryption_key(_: Admin, app: App, Path(name): Path<String>) -> ApiResult<StatusCode> {
+    app.run(async move |local| keys::delete(&local, &name).await).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 

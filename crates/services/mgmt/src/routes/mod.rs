@@ -18,6 +18,7 @@ pub(crate) mod iscsi;
 mod jobs;
 mod keys;
 mod kv;
+mod lifecycle;
 mod maintenance;
 pub(crate) mod metrics;
 mod mirrors;
@@ -31,6 +32,7 @@ mod retention;
 mod s3;
 pub(crate) mod s3_objects;
 mod s3_settings;
+mod server_changes;
 mod servers;
 mod services;
 mod session;
@@ -65,6 +67,8 @@ fn api() -> OpenApiRouter<App> {
         drives::routes(),
         hosts::routes(),
         maintenance::routes(),
+        lifecycle::routes(),
+        server_changes::routes(),
         files::routes(),
         kv::routes(),
         retention::routes(),

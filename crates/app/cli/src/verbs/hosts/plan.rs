@@ -3,6 +3,8 @@
 use crate::context::Context;
 use crate::exit::usage;
 use anyhow::{Result, bail};
+pub use cairn_hosts::planner::Consent;
+use cairn_hosts::planner::{Step, Steps};
 use clap::Args;
 use serde_json::json;
 
@@ -12,18 +14,6 @@ pub struct DryRun {
     /// Shows the plan, and changes nothing.
     #[arg(long)]
     pub dry_run: bool,
-}
-
-/// Whether the operator is asked.
-#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Consent {
-    /// No.
-    #[default]
-    Given,
-    /// On a terminal.
-    Wanted,
-    /// On a terminal, and elsewhere the command fails without `--yes`.
-    Needed,
 }
 
 type Action<'a> = Box<dyn FnOnce() -> Result<()> + 'a>;
@@ -73,9 +63,14 @@ impl<'a> Plan<'a> {
         self.consent = self.consent.max(consent);
     }
 
-    /// Says that the next step may take hours.
-    pub fn mark_slow(&mut self) {
-        self.slow = Some(self.steps.len());
+    /// Adds the steps of the disk planner, which `run` carries out.
+    pub fn append(&mut self, more: Steps, run: impl Fn(Step) -> Result<()> + Copy + 'a) {
+        more.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
+        self.slow = self.slow.or(more.slow.map(|index| self.steps.len() + index));
+        self.erases = more.erases.or(self.erases.take());
+        self.notes.extend(more.notes);
+        self.ask(more.consent);
+        more.steps.into_iter().for_each(|(text, step)| self.step(text, move || run(step)));
     }
 
     /// Takes the slow step and those after it out of the plan.

@@ -1,12 +1,12 @@
 //! Does on this host what the API has asked about its disks, with the plans of `cairn disk`.
 
-use super::disk::{inventory_of_member, plan_replacement};
+use super::disk::inventory_of_member;
 use super::plan::Plan;
 use super::site::{Site, StoreOptions};
 use crate::context::{Context, block_on_config};
 use crate::exit::in_words;
 use anyhow::{Result, bail};
-use cairn_hosts::disk_tasks::{self, DiskAnswer, DiskPlan, DiskTask, NewDisk, Worker};
+use cairn_hosts::disk_tasks::{self, DiskAnswer, DiskPlan, DiskTask, NewDisk, ServerTask, Worker};
 use cairn_hosts::disks::{Disk, Use};
 use cairn_hosts::drives::{self, UnusedDrive};
 use cairn_hosts::units::Units;
@@ -37,6 +37,10 @@ pub fn worker(context: &Context, has_units: bool) -> Worker {
             DiskTask::List => unused(&context, has_units).map(|drives| answer(Ok(DiskAnswer::Drives(drives)))),
             DiskTask::Plan(new) => add(&context, has_units, (&new, true), answer),
             DiskTask::Add(new) => add(&context, has_units, (&new, false), answer),
+            DiskTask::Change(task) => change(&context, &task).map(|it| answer(Ok(DiskAnswer::Changed(it)))),
+            DiskTask::AddMetadataServer(new) => inventory_of_member(&context)
+                .and_then(|found| crate::verbs::join::add_metadata_server(&context, &found, &new, has_units))
+                .map(|done| answer(Ok(done))),
             DiskTask::Unknown(_) => Err(anyhow::anyhow!("its release does not know this request; upgrade it")),
         };
         if let Err(error) = outcome {
@@ -45,12 +49,18 @@ pub fn worker(context: &Context, has_units: bool) -> Worker {
     })
 }
 
+fn change(context: &Context, task: &ServerTask) -> Result<serde_json::Value> {
+    let cluster = context.block_on(async |client| Ok(crate::context::stat(&client).await?.cluster))?;
+    Ok(task.run(cluster, &super::say)?)
+}
+
 fn unused(context: &Context, has_units: bool) -> Result<Vec<UnusedDrive>> {
     let options = StoreOptions::requested(None, true, has_units);
     let (mut site, inventory) = (Site::new(context, &options, None)?, inventory_of_member(context)?);
-    site.examine(&[])?;
-    let (known, free) = (site.known_directories(), drives::free());
-    let examine = |drive: UnusedDrive| Some((Disk::examine(drive.path.as_ref(), &site.state_dir, &known).ok()?, drive));
+    site.planner.examine(&[])?;
+    let (known, free) = (site.planner.known_directories(), drives::free());
+    let examine =
+        |drive: UnusedDrive| Some((Disk::examine(drive.path.as_ref(), &site.planner.state_dir, &known).ok()?, drive));
     let disks: Vec<(Disk, UnusedDrive)> = free.into_iter().filter_map(examine).collect();
     context.block_on(async |client| {
         let mut unused = Vec::new();
@@ -69,10 +79,11 @@ fn add(context: &Context, has_units: bool, (new, dry_run): (&NewDisk, bool), ans
     new.check()?;
     let options = StoreOptions::requested(new.size, new.force, has_units);
     let (mut site, inventory) = (Site::new(context, &options, None)?, inventory_of_member(context)?);
-    let disk = site.examine(&[new.path.clone().into()])?.remove(0);
+    let disk = site.planner.examine(&[new.path.clone().into()])?.remove(0);
     let state = drives::fingerprint(&disk)?;
     site.fingerprint = Some(state.clone());
-    if let Use::Orphan(server, _) = site.judge(&disk, &inventory)? {
+    let usage = context.with_local(async |local| Ok(site.planner.judge(local, &disk, &inventory).await?))?;
+    if let Use::Orphan(server, _) = usage {
         bail!(
             "{} holds the store of {}, whose directory is lost; run `cairn disk add` on the host",
             new.path,
@@ -81,7 +92,7 @@ fn add(context: &Context, has_units: bool, (new, dry_run): (&NewDisk, bool), ans
     }
     let mut plan = Plan::default();
     match new.replaces {
-        Some(old) => plan_replacement(&site, &mut plan, (&old.to_string(), disk.clone()), false, dry_run)?,
+        Some(old) => site.plan_replacement(&mut plan, (&old.to_string(), disk.clone()), false, dry_run)?,
         None => site.plan_disks(&mut plan, vec![disk.clone()], new.tier.unwrap_or(0), (&inventory, &[]))?,
     }
     if disk.would_fill_root() {

@@ -4,11 +4,12 @@ use crate::address::advertised;
 use crate::context::{Context, topology};
 use crate::exit::usage;
 use crate::verbs::hosts::plan::{Consent, Plan};
-use crate::verbs::hosts::site::{Job, Site, StoreOptions};
+use crate::verbs::hosts::site::{Site, StoreOptions};
 use crate::verbs::hosts::{answers, identity, inventory, leaving, service};
 use crate::verbs::mds::{self, MakeMdsArgs};
 use anyhow::{Context as _, Result, bail};
 use cairn_client::cluster::{MDS_PORT_DEFAULT, host_name};
+use cairn_hosts::disk_tasks::{DiskAnswer, HostSteps, NewMetadataServer};
 use cairn_hosts::disks::Disk;
 use cairn_hosts::inventory::{self, Inventory};
 use cairn_hosts::services::{Kind, Options, State};
@@ -62,20 +63,40 @@ fn is_only_here(ip: IpAddr) -> bool {
     !ip.is_loopback() && network::is_own(ip)
 }
 
+/// Does for the API the part of `node join --mds` that is about the metadata server.
+pub fn add_metadata_server(
+    context: &Context,
+    found: &Inventory,
+    new: &NewMetadataServer,
+    has_units: bool,
+) -> Result<DiskAnswer> {
+    let store = StoreOptions::requested(None, false, has_units);
+    let args = HostArgs { disk: Vec::new(), tier: 0, little_space: new.little_space, store };
+    let mut host = Host::check(context, &args, None)?;
+    host.addr = Some(SocketAddr::new(host.site.ip()?, new.port.unwrap_or(MDS_PORT_DEFAULT)));
+    let mut plan = Plan::default();
+    host.plan_mds(&mut plan, found, &[], Some(true))?;
+    let (steps, notes) = plan.texts();
+    Ok(match plan.run_aside() {
+        Ok(()) => DiskAnswer::Steps(HostSteps { steps, notes }),
+        Err(error) => DiskAnswer::Interrupted(crate::exit::in_words(&error)),
+    })
+}
+
 impl<'a> Host<'a> {
     /// Checks what can be checked before anything is changed.
     pub(super) fn check(context: &'a Context, args: &'a HostArgs, addr: Option<&String>) -> Result<Self> {
         let addr = addr.map(|text| advertised(text, MDS_PORT_DEFAULT)).transpose()?;
         let mut site = Site::new(context, &args.store, addr.map(|addr| addr.ip()))?;
-        let disks = site.examine(&args.disk)?;
-        Ok(Self { mds_dir: site.state_dir.join("mds"), site, args, addr, disks })
+        let disks = site.planner.examine(&args.disk)?;
+        Ok(Self { mds_dir: site.planner.state_dir.join("mds"), site, args, addr, disks })
     }
 
     pub(super) fn create_cluster(&self, password_file: Option<&Path>, with_console: bool) -> Result<()> {
         let (context, temporary) = (self.site.context, std::cell::OnceCell::new());
         // `make-cs` asks the cluster.
         let run_for_now = || {
-            if self.site.units.is_none() && !self.disks.is_empty() {
+            if self.site.planner.units.is_none() && !self.disks.is_empty() {
                 let mut command = Command::new(std::env::current_exe()?);
                 command.args(["mds", "run", "-r"]).arg(&self.mds_dir).stdin(Stdio::null()).stderr(Stdio::null());
                 let _ = temporary.set(Temporary(command.spawn().context("start the metadata server")?));
@@ -107,13 +128,12 @@ impl<'a> Host<'a> {
                 plan.step(text, move || self.make_mds(addr, Some(password_file)).and_then(|()| run_for_now()));
                 self.plan_mds_start(&mut plan);
                 for disk in self.disks.clone() {
-                    let (usage, tier) = (disk.judge_alone(self.args.store.force)?, self.args.tier);
-                    self.site.plan_disk(&mut plan, Job { disk, usage, model: None, replaces: false, tier })?;
+                    self.site.append(&mut plan, self.site.planner.plan_first_disk(disk, self.args.tier)?);
                 }
             }
         }
         self.plan_agent(&mut plan)?;
-        if let Some(units) = self.site.units.as_ref().filter(|_| with_console) {
+        if let Some(units) = self.site.planner.units.as_ref().filter(|_| with_console) {
             plan.step_with_result("start the console", "console", || self.start_console(units));
         }
         plan.run(context, false, self.args.store.yes)
@@ -145,7 +165,7 @@ impl<'a> Host<'a> {
             plan.ask(Consent::Wanted);
             plan.step(format!("take the place and the services of the earlier installation of {}", old.name), || {
                 if let Some(node) = &old.ha_node {
-                    leaving::leave_ha(context, node)?;
+                    leaving::run_step(context, &removal::Step::LeaveHa(node.clone()))?;
                     eprintln!("  the HA node {node} was removed; run `cairn ha join` here to have it back");
                 }
                 context.with_local(async |local| Ok(removal::record(&store(local), old, Some(&own)).await?))
@@ -268,7 +288,7 @@ impl<'a> Host<'a> {
         let is_taken = self.has_run() || ["mds.json", "log"].iter().any(|name| dir.join(name).exists());
         if is_taken && (password.is_none() || (!self.has_run() && self.site.context.key().is_err())) {
             let name = Units::of_directory("mdsd", dir);
-            self.site.units.iter().try_for_each(|units| units.disable(&[&name]))?;
+            self.site.planner.units.iter().try_for_each(|units| units.disable(&[&name]))?;
             let aside = dir.with_extension(format!("old-{:.8}", cairn_admin::access::new_id()));
             std::fs::rename(dir, &aside).with_context(|| format!("rename {}", dir.display()))?;
             eprintln!("  the files of an earlier metadata server were moved to {}", aside.display());
@@ -287,14 +307,14 @@ impl<'a> Host<'a> {
 
     fn plan_mds_start<'p>(&'p self, plan: &mut Plan<'p>) {
         let name = Units::of_directory("mdsd", &self.mds_dir);
-        match &self.site.units {
+        match &self.site.planner.units {
             Some(_) => plan.step(format!("enable and start {name}, and wait until it votes"), || self.start_mds()),
             None => plan.note(format!("run the server with: cairn mds run -r {}", crate::quote::shell(&self.mds_dir))),
         }
     }
 
     fn start_mds(&self) -> Result<()> {
-        let Some(units) = &self.site.units else { return Ok(()) };
+        let Some(units) = &self.site.planner.units else { return Ok(()) };
         let id = mds_identity(&self.mds_dir).context("the metadata server has no identity")?.id;
         self.site.start(units, "cairn-mdsd.target", &Units::of_directory("mdsd", &self.mds_dir), async |client| {
             let voter = topology(client).await?.0.into_iter().find(|mds| mds.mds.0 == id && mds.voter);
@@ -303,7 +323,7 @@ impl<'a> Host<'a> {
     }
 
     fn plan_agent<'p>(&'p self, plan: &mut Plan<'p>) -> Result<()> {
-        if let Some(units) = &self.site.units {
+        if let Some(units) = &self.site.planner.units {
             let names = [cairn_hosts::agent::unit_of(units)?, format!("cairn-send-diskinfo@{}.timer", units.cluster())];
             plan.step(format!("enable and start {}", names.join(" ")), move || Ok(units.enable(&names)?));
         }

@@ -6,6 +6,5 @@ mod lent_address;
 mod reachability;
 
 pub use alignment::warn_about_alignment;
-pub use cairn_command::reachability::accepts;
 pub use lent_address::warn_about_lent_address;
 pub use reachability::warn_about_reachability;

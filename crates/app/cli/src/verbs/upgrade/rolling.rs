@@ -1,31 +1,12 @@
 //! `cairn upgrade --rolling`: restarts the outdated units of one host after the other.
 
 use crate::context::Context;
-use crate::verbs::hosts::{list, poll};
-use anyhow::{Context as _, Result, bail};
-use cairn_admin::Local;
-use cairn_admin::upgrade::UpgradeMember;
-use cairn_env_real::release_level;
-use cairn_ha::maintenance;
-use cairn_hosts::inventory::{Host, Inventory};
-use cairn_hosts::tasks::{self, Reply, Task};
+use crate::verbs::hosts::say;
+use anyhow::{Context as _, Result};
+use cairn_hosts::rolling::{Restarts, Rollout};
 use cairn_hosts::units::Units;
-use cairn_hosts::upgrade::{self, Restarting};
-use cairn_service::{Handle, Store};
-use std::time::Duration;
-
-const RELEASE: &str = env!("CARGO_PKG_VERSION");
-/// The session of an interrupted command ends within this time, and the hosts answer within it.
-const ANSWER_SECONDS_MAX: u64 = 20;
-/// Health must last for this many looks: a server that has just stopped still counts as active for a moment.
-const HEALTHY_LOOKS: u32 = 4;
-
-struct Rollout<'a> {
-    local: &'a Local,
-    store: Store,
-    /// The time limit of each restart, and of each wait.
-    seconds: u64,
-}
+use cairn_hosts::upgrade;
+use cairn_service::Handle;
 
 /// Runs the helper of this host.
 pub fn help(context: &Context) -> Result<()> {
@@ -42,209 +23,16 @@ pub fn help(context: &Context) -> Result<()> {
 
 pub fn run(context: &Context, dry_run: bool, seconds: u64) -> Result<()> {
     context.patient().with_local(async |local| {
-        let rollout = Rollout { local, store: cairn_hosts::store(local), seconds };
-        let locked = poll(ANSWER_SECONDS_MAX, async || Ok(upgrade::lock(&rollout.store).await?.then_some(()))).await?;
-        locked.context("another `cairn upgrade --rolling` is running")?;
-        let hosts = rollout.survey().await?;
-        let work: Vec<(&Reply, &[String])> =
-            hosts.iter().filter_map(|host| Some((host, host.units.as_deref().filter(|it| !it.is_empty())?))).collect();
-        eprintln!("{}", if work.is_empty() { "no unit is left to restart" } else { "plan:" });
-        for (number, (host, units)) in (1u32..).zip(&work) {
-            eprintln!("  {number}. on {}, restart {}", host.name, units.join(" "));
-        }
-        if dry_run {
-            eprintln!("this was a dry run; nothing was changed");
-        } else {
-            // Agents of release 0.2 do not tell the witness that the cluster is alive while its bridge restarts.
-            let restarted = tokio::select! {
-                restarted = rollout.restart_all(&hosts, &work) => restarted,
-                never = cairn_bridge::manager::attest_always(cairn_bridge::Site::new(local)) => match never {},
-            };
-            restarted.inspect_err(|_| {
-                eprintln!("the upgrade has stopped; when the cause is fixed, the same command continues from there");
-            })?;
-        }
-        for host in hosts.iter().filter(|host| !host.attachments.is_empty()) {
-            let names = host.attachments.join(" ");
-            eprintln!(
-                "note: on {}, restart these when their users allow, since that ends their I/O: {names}",
-                host.name
-            );
-        }
-        if !dry_run {
-            rollout.conclude().await?;
+        let rollout = Rollout::lock(local, seconds, &say).await?;
+        let hosts = rollout.plan().await?;
+        match dry_run {
+            true => eprintln!("this was a dry run; nothing was changed"),
+            false => rollout.run(&hosts).await?,
         }
         if context.json() {
-            let host = |it: &Reply| serde_json::json!({"host": it.name, "units": it.units, "left": it.attachments});
-            println!(
-                "{:#}",
-                serde_json::json!({"hosts": hosts.iter().map(host).collect::<Vec<_>>(), "done": !dry_run})
-            );
+            let hosts = Vec::from_iter(hosts.iter().map(Restarts::from));
+            println!("{:#}", serde_json::json!({"hosts": hosts, "done": !dry_run}));
         }
         Ok(())
     })
-}
-
-impl Rollout<'_> {
-    /// The processes below this release's level, and whether the cluster is.
-    async fn behind(&self) -> Result<(Vec<UpgradeMember>, bool)> {
-        let status = cairn_admin::upgrade::status(&self.local.client).await?;
-        let is_behind = |member: &UpgradeMember| member.level.is_some_and(|level| level < release_level().0);
-        let behind = status.members.into_iter().chain(status.leader).filter(is_behind).collect();
-        Ok((behind, status.level < release_level().0))
-    }
-
-    /// What each host has to restart, with the leader's host last. It refuses unless all have the package.
-    async fn survey(&self) -> Result<Vec<Reply>> {
-        let inventory = Inventory::read(self.local).await?;
-        let has_client = |host: &Host| {
-            inventory.stat.clients.iter().any(|it| it.host_name == host.name && it.purpose != "command line")
-        };
-        let has_servers = |host: &Host| !host.chunk_servers.is_empty() || !host.metadata_servers.is_empty();
-        let expected: Vec<&Host> =
-            inventory.members().filter(|it| !it.id.is_empty() && (has_servers(it) || has_client(it))).collect();
-        let has_answered = |host: &Host, replies: &[Reply]| replies.iter().any(|it| it.host_id == host.id);
-        let patience = Duration::from_secs(ANSWER_SECONDS_MAX);
-        let is_enough = |replies: &[Reply]| expected.iter().all(|host| has_answered(host, replies));
-        let mut replies = tasks::ask(&self.store, None, Task::ListOutdated, patience, is_enough).await?;
-        let (behind, _) = self.behind().await?;
-        for host in expected.iter().filter(|host| !has_answered(host, &replies)) {
-            let is_behind = |kind: &str, id: u64| behind.iter().any(|member| (member.kind, member.id) == (kind, id));
-            let advice = format!(
-                "install the package of release {RELEASE} there, and start its agent or cairn-upgrade@{}",
-                inventory.stat.name
-            );
-            if replies.is_empty()
-                || (host.has_had_units && has_servers(host))
-                || host.chunk_servers.iter().any(|it| is_behind("CS", it.cs.0.into()))
-                || host.metadata_servers.iter().any(|it| is_behind("MDS", it.mds.0))
-            {
-                bail!("nothing was restarted, because {} does not answer; {advice}", host.name);
-            }
-            eprintln!("note: {} does not answer and is left out; {advice}", host.name);
-        }
-        for Reply { name, release, error, .. } in &replies {
-            if let Some(why) = error {
-                bail!("nothing was restarted; on {name}: {why}");
-            } else if release != RELEASE {
-                bail!("nothing was restarted, because {name} has release {release} installed, and this host {RELEASE}");
-            }
-        }
-        let leads = |host: &Host| host.metadata_servers.iter().any(|it| Some(it.mds) == inventory.stat.leader);
-        replies.sort_by_key(|reply| (inventory.get(&reply.host_id).is_some_and(leads), reply.name.clone()));
-        Ok(replies)
-    }
-
-    async fn restart_all(&self, hosts: &[Reply], work: &[(&Reply, &[String])]) -> Result<()> {
-        if let Some(left) = upgrade::current(&self.store).await? {
-            self.wait_for_health(self.seconds).await?;
-            // A unit that fails with the new release is no longer outdated, and would fail on the next host too.
-            if let Some((host, unit)) = hosts.iter().find(|host| host.name == left.host).zip(left.unit.as_ref()) {
-                self.restart(host, unit).await.with_context(|| format!("on {}", host.name))?;
-            }
-            self.release(&left).await?;
-        }
-        let ha = cairn_ha::status::Status::read_if_used(&self.store).await?;
-        if ha.stage.is_some() && !work.is_empty() {
-            bail!("the cluster is stopped; run `cairn cluster start` first");
-        }
-        for (number, (host, units)) in (1u32..).zip(work) {
-            let patience = if number == 1 { self.seconds.min(ANSWER_SECONDS_MAX) } else { self.seconds };
-            self.wait_for_health(patience).await.with_context(|| format!("{} was not restarted", host.name))?;
-            let node = cairn_ha::hosts::nodes(&self.store).await?.remove(&host.host_id);
-            // A node that an operator has drained stays so.
-            let drained = node.filter(|node| !ha.nodes.iter().any(|it| it.name == *node && it.draining));
-            let mut current = Restarting { host: host.name.clone(), drained, unit: None };
-            upgrade::set_current(&self.store, Some(&current)).await?;
-            if let Some(node) = &current.drained {
-                eprintln!("[{number}/{}] {}: move its HA resources away", work.len(), host.name);
-                if let Err(error) = self.evacuate(node).await {
-                    return self.release(&current).await.and(Err(error));
-                }
-            }
-            for unit in *units {
-                current.unit = Some(unit.clone());
-                upgrade::set_current(&self.store, Some(&current)).await?;
-                eprintln!("[{number}/{}] {}: restart {unit}", work.len(), host.name);
-                self.restart(host, unit).await.with_context(|| format!("on {}", host.name))?;
-            }
-            self.release(&current).await?;
-        }
-        Ok(())
-    }
-
-    async fn evacuate(&self, node: &str) -> Result<()> {
-        maintenance::drain(self.local, node, 0, true).await?;
-        let is_empty = async || Ok(maintenance::evacuation(&self.store, node).await?.is_empty().then_some(()));
-        poll(self.seconds, is_empty).await?.with_context(|| format!("the HA resources have not left {node} in time"))
-    }
-
-    async fn release(&self, host: &Restarting) -> Result<()> {
-        if let Some(node) = &host.drained {
-            maintenance::resume(self.local, node)
-                .await
-                .or_else(|error| if error.is_not_found() { Ok(()) } else { Err(error) })?;
-        }
-        Ok(upgrade::set_current(&self.store, None).await?)
-    }
-
-    async fn restart(&self, host: &Reply, unit: &str) -> Result<()> {
-        let in_sync: Vec<u64> =
-            self.mirrors().await?.iter().filter(|it| it.is_in_sync).map(|it| it.volume_id).collect();
-        let (task, patience) = (Task::Restart { unit: unit.to_owned() }, Duration::from_secs(self.seconds));
-        let replies = tasks::ask(&self.store, Some(&host.host_id), task, patience, |all| !all.is_empty()).await?;
-        if let Some(why) = &replies.first().with_context(|| format!("{unit} was not restarted in time"))?.error {
-            bail!("{why}");
-        }
-        self.wait_for_health(self.seconds).await.with_context(|| format!("after the restart of {unit}"))?;
-        let mut has_told = false;
-        let have_caught_up = async || {
-            let behind = self.mirrors().await?.into_iter().find(|it| !it.is_in_sync && in_sync.contains(&it.volume_id));
-            if let Some(it) = behind.as_ref().filter(|_| !std::mem::replace(&mut has_told, true)) {
-                eprintln!("  waiting: the mirror of {} is {}", crate::quote::escape(&it.volume), it.state);
-            }
-            Ok(behind.is_none().then_some(()))
-        };
-        let caught_up = poll(self.seconds, have_caught_up).await?;
-        caught_up.with_context(|| format!("a mirror is not in sync after the restart of {unit}; see `cairn explain`"))
-    }
-
-    async fn mirrors(&self) -> Result<Vec<cairn_bridge::mirror::Mirror>> {
-        Ok(cairn_bridge::mirror::list(&self.store).await?)
-    }
-
-    async fn wait_for_health(&self, seconds: u64) -> Result<()> {
-        let (mut looks, mut last) = (0, String::new());
-        let look = async || {
-            let trouble = match cairn_admin::cluster::stat(&self.local.client).await {
-                Err(cairn_admin::Error::Service(error)) if error.is_unavailable() => Some(error.to_string()),
-                stat => upgrade::trouble(&stat?),
-            };
-            looks = if trouble.is_some() { 0 } else { looks + 1 };
-            if let Some(trouble) = trouble.filter(|it| *it != last) {
-                eprintln!("  waiting: {trouble}");
-                last = trouble;
-            }
-            Ok((looks >= HEALTHY_LOOKS).then_some(()))
-        };
-        let healthy = poll(seconds, look).await?;
-        healthy.with_context(|| format!("the cluster is not healthy after {seconds} s: {last}; see `cairn explain`"))
-    }
-
-    async fn conclude(&self) -> Result<()> {
-        match self.behind().await? {
-            (behind, _) if !behind.is_empty() => {
-                let name = |it: &UpgradeMember| format!("{} {} ({})", it.kind, it.id, it.place);
-                eprintln!("these still run the previous release; restart them: {}", list(behind.iter().map(name)));
-                if behind.iter().any(|member| member.kind != "CLIENT") {
-                    bail!("the upgrade is not complete: no packaged unit has restarted those servers");
-                }
-            }
-            (_, true) => {
-                eprintln!("all processes run release {RELEASE}; `cairn upgrade --finalize` completes the upgrade")
-            }
-            (_, false) => eprintln!("the cluster is at the level of release {RELEASE}; nothing is left to finalize"),
-        }
-        Ok(())
-    }
 }

@@ -1,0 +1,98 @@
+//! Finds what depends on a key.
+
+use super::{Reference, WrappedKey, store};
+use crate::access::tokens;
+use crate::directories::{entries, is};
+use crate::{Local, Result, table, trash};
+use cairn_export::keys::S3_KEY;
+use cairn_service::secrets::{PREFIXES, WRAPPING, Wrapping};
+use cairn_types::InodeId;
+use cairn_wire::mds::encryption::KEY_TAG;
+use cairn_wire::mds::{DirEntry, InodeKind, MdsError, MdsReply, MdsRequest};
+use serde_json::Value;
+use std::io::ErrorKind;
+
+const BACKUP_TARGETS: &str = "backup/schedule/targets/";
+/// Files whose attributes are asked for at once.
+const QUESTIONS_MAX: usize = 64;
+
+/// One thing that needs the key, as a sentence. The slowest search comes last.
+pub(super) async fn first(local: &Local, key: &WrappedKey) -> Result<Option<String>> {
+    if let Some(user) = among_records(local, key).await? {
+        return Ok(Some(user));
+    }
+    if let Some(user) = among_volumes(local, &key.id).await? {
+        return Ok(Some(user));
+    }
+    Ok(among_files(local, &key.id).await?.map(|path| format!("{path:?} in the file system is encrypted with it")))
+}
+
+async fn among_records(local: &Local, key: &WrappedKey) -> Result<Option<String>> {
+    let store = store(local);
+    if store.get::<Reference>(S3_KEY).await?.is_some_and(|it| it.value.0.id == key.id) {
+        return Ok(Some("the S3 store is encrypted with it".to_owned()));
+    }
+    if store.get::<Wrapping>(WRAPPING).await?.is_some_and(|it| it.value.id == key.id) {
+        return Ok(Some("it wraps the secrets of services; see `cairn key unwrap-secrets`".to_owned()));
+    }
+    let is_wrapped = |value: &[u8]| serde_json::from_slice::<Value>(value).is_ok_and(|it| it["key"] == key.id);
+    for prefix in PREFIXES {
+        if table::all(&local.cluster, prefix).await?.iter().any(|entry| is_wrapped(&entry.value)) {
+            let advice = "repeat the `cairn key wrap-secrets` or `unwrap-secrets` that was interrupted";
+            return Ok(Some(format!("it still wraps a secret below `{prefix}`; {advice}")));
+        }
+    }
+    let targets = table::list::<Value>(&local.cluster, BACKUP_TARGETS).await?;
+    if let Some((record, _)) = targets.iter().find(|(_, target)| target["encryption_key"] == key.name) {
+        return Ok(Some(format!("backup target {} encrypts with it", &record[BACKUP_TARGETS.len()..])));
+    }
+    // A token names its keys, so it would pass to the next key of that name.
+    let token = tokens::list(&store).await?.into_iter().find(|token| token.keys.contains(&key.name));
+    Ok(token.map(|token| format!("token {} was given it; see `cairn token set`", token.name)))
+}
+
+/// Snapshots and clones are encrypted as their volume is.
+async fn among_volumes(local: &Local, id: &str) -> Result<Option<String>> {
+    let volumes = local.cluster.volumes().await?;
+    let details = local.cluster.details(&Vec::from_iter(volumes.iter().map(|info| info.volume))).await?;
+    let found = volumes.iter().zip(details).find(|(_, details)| details.tags.get(KEY_TAG).is_some_and(|it| it == id));
+    Ok(found.map(|(info, _)| match trash::contains(info) {
+        false => format!("volume {} is encrypted with it", info.name),
+        true => format!("the volume with id {} in the trash is encrypted with it", info.volume.0),
+    }))
+}
+
+/// A file keeps its key when it is moved out of its directory, so all are examined.
+async fn among_files(local: &Local, id: &str) -> Result<Option<String>> {
+    if has_key(local, InodeId::ROOT, id).await? {
+        return Ok(Some("/".to_owned()));
+    }
+    let mut pages = vec![(InodeId::ROOT, String::new(), 0)];
+    while let Some((directory, path, cookie)) = pages.pop() {
+        let (mut page, end) = match entries(local, directory, cookie).await {
+            Err(error) if is(&error, ErrorKind::NotFound) => continue,
+            page => page?,
+        };
+        pages.extend(page.last().filter(|_| !end).map(|last| (directory, path.clone(), last.cookie)));
+        page.retain(|entry| matches!(entry.kind, InodeKind::File | InodeKind::Directory));
+        let path_of = |entry: &DirEntry| format!("{path}/{}", String::from_utf8_lossy(&entry.name));
+        for some in page.chunks(QUESTIONS_MAX) {
+            let answers = futures::future::try_join_all(some.iter().map(|it| has_key(local, it.inode, id))).await?;
+            if let Some(index) = answers.iter().position(|has_key| *has_key) {
+                return Ok(Some(path_of(&some[index])));
+            }
+        }
+        pages.extend(page.iter().filter(|it| it.kind == InodeKind::Directory).map(|it| (it.inode, path_of(it), 0)));
+    }
+    Ok(None)
+}
+
+async fn has_key(local: &Local, inode: InodeId, id: &str) -> Result<bool> {
+    let reply: Result<MdsReply, MdsError> = local.client.call(MdsRequest::AttributesGet { inode }).await;
+    match reply {
+        Ok(MdsReply::Pairs(pairs)) => Ok(pairs.iter().any(|(name, value)| name == "encryption" && value == id)),
+        Ok(other) => Err(crate::Error::unexpected(&other)),
+        Err(error) if is(&error, ErrorKind::NotFound) => Ok(false),
+        Err(error) => Err(error.into()),
+    }
+}
