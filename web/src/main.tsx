@@ -13,6 +13,7 @@ import "./styles/hosts.css";
 import "./styles/selection.css";
 import "./styles/buckets.css";
 import "./styles/policies.css";
+import "./styles/lifecycle.css";
 
 createRoot(document.getElementById("root") as HTMLElement).render(
   <StrictMode>

@@ -1,4 +1,4 @@
-// The state of an upgrade and its end, the support bundle, and the backup of the metadata.
+// The state of an upgrade and its end, the stop of the cluster, the support bundle, and the backup of the metadata.
 
 import { Link } from "wouter";
 import { type Schemas, api, call, useLive } from "../../api/client";
@@ -9,6 +9,7 @@ import { None, Status } from "../../ui/display";
 import { Loaded, Page, Panel } from "../../ui/layout";
 import { type Columns, Table } from "../../ui/Table";
 import { MetadataBackupAction, SupportBundleAction } from "./downloads";
+import { PowerPanel, RollingAction, RunReport, useMaintenance } from "./Lifecycle";
 
 type Upgrade = Schemas["UpgradeStatus"];
 type Member = Schemas["UpgradeMember"];
@@ -24,11 +25,20 @@ const COLUMNS: Columns<Member> = [
 export function Maintenance() {
   const read = () => call(api.GET("/upgrade"));
   const upgrade = useLive(["upgrade"], ["cluster", "servers", "clients"], read, { refetchInterval: GAUGE_PERIOD_MS });
+  const rollout = useMaintenance().data?.runs.find(({ operation }) => operation === "upgrade");
+  const actions = upgrade.data && (
+    <div className="row">
+      <RollingAction />
+      <FinalizeAction upgrade={upgrade.data} />
+    </div>
+  );
   return (
     <Page title="Maintenance">
-      <Panel title="Upgrade" aside={upgrade.data && <FinalizeAction upgrade={upgrade.data} />}>
+      <Panel title="Upgrade" aside={actions}>
         <Loaded query={upgrade}>{(data) => <Progress upgrade={data} />}</Loaded>
+        {rollout && <RunReport run={rollout} />}
       </Panel>
+      <PowerPanel />
       <div className="columns">
         <Panel title="Support bundle" aside={<SupportBundleAction />}>
           <p className="body">
@@ -63,8 +73,7 @@ function Progress({ upgrade: { level, leader_level, ready_level, leader, members
           <>
             <Status tone="busy">Upgrade in progress</Status>
             <p>
-              {`The cluster uses release level ${level}. These do not run level ${newest} yet. Install the package on every host, and run `}
-              <code>cairn upgrade --rolling</code>.
+              {`The cluster uses release level ${level}. These do not run level ${newest} yet. Install the package on every host, and begin a rolling upgrade.`}
             </p>
           </>
         ) : (

@@ -1,8 +1,10 @@
 // The keys of encryption at rest.
 
-import { type Schemas } from "../../api/client";
+import { type Schemas, api, call } from "../../api/client";
 import { useKeys } from "../../api/queries";
+import { cairn } from "../../lib/command";
 import { count } from "../../lib/format";
+import { Action, ActionDialog } from "../../ui/dialogs";
 import { None, When } from "../../ui/display";
 import { Empty, Loaded, Panel } from "../../ui/layout";
 import { type Columns, Table } from "../../ui/Table";
@@ -19,7 +21,33 @@ const COLUMNS: Columns<Schemas["EncryptionKey"]> = [
     width: 120,
     cell: ({ rotated_ns: ns }) => (ns ? <When seconds={ns / 1e9} /> : <None>Never</None>),
   },
+  { title: "Actions", width: 90, kind: "actions", cell: (key) => <DeleteAction {...key} /> },
 ];
+
+function DeleteAction({ name, volumes, s3, secrets }: Schemas["EncryptionKey"]) {
+  const run = async () => {
+    await call(api.DELETE("/keys/{name}", { params: { path: { name } } }));
+    return `Key ${name} was deleted.`;
+  };
+  const dialog = (
+    <ActionDialog
+      title={`Delete key ${name}`}
+      submit="Delete"
+      loses="Keep its secret for as long as a backup or a stream is encrypted with it."
+      confirmWord={name}
+      command={cairn("key delete", [name])}
+      run={run}
+    >
+      <p>It is refused while anything in this cluster uses the key.</p>
+    </ActionDialog>
+  );
+  const blocked = (volumes > 0 || s3 || secrets) && "The key is in use.";
+  return (
+    <Action needs="admin" quiet label={`Delete key ${name}`} blocked={blocked} dialog={dialog}>
+      Delete
+    </Action>
+  );
+}
 
 export function Keys() {
   const empty = (
