@@ -214,6 +214,48 @@ def through_the_api(site: Site, link: str) -> None:
     assert "masked" in node[1].attempt(f"{curl} {url}/api/v1/hosts/node2/unused-drives")[1]
 
 
+def maintenance_through_the_api(site: Site, link: str) -> None:
+    """Changes a server, upgrades and stops the cluster. The last two end the management service that was asked."""
+    node, (url, token) = site.node, link.split("/#token=")
+    curl = f"curl --silent --fail-with-body --cacert /etc/cairn/clusters/stor1/console.crt --oauth2-bearer {token}"
+
+    def request(method: str, path: str, **body: object) -> Any:
+        return json.loads(node[1].run(f"{curl} -X {method} --json {shlex.quote(json.dumps(body))} {url}/api/v1{path}"))
+
+    def ended(operation: str) -> Any:
+        def look() -> Any:
+            code, said = node[1].attempt(f"{curl} {url}/api/v1/maintenance")
+            runs = json.loads(said)["runs"] if code == 0 else []
+            return next((it for it in runs if it["operation"] == operation and it["state"] != "running"), None)
+
+        wait(f"the {operation} has ended", look, 600)
+        return look()
+
+    def running(host: Host) -> str:
+        units = " ".join(f"'cairn-{name}@*'" for name in ("mdsd", "csd", "mgmt", "maintenance"))
+        return host.run(f"systemctl list-units --no-legend --state=running,failed {units}")
+
+    server = next(it for it in site.ask("disk list") if it["host"] == "node3")
+    node[1].run(f"cairn cs set {server['id']} --scrub-days 9")
+    assert "9" in node[3].run(f"cat {server['repository']}/settings.conf")
+    mds = next(it for it in site.ask("stat")["mds"] if it["addr"].startswith("10.0.0.13:"))
+    node[1].run(f"{curl} -X DELETE {url}/api/v1/metadata-servers/{mds['id']}")
+    assert request("POST", "/metadata-servers", host="node3", little_space=True)["steps"]
+    with site.task(disks=4):
+        for host in site.members:
+            host.install(site.package)
+        site.settle(4)
+        request("POST", "/upgrade/rolling")
+        run = ended("upgrade")
+        assert run["state"] == "succeeded" and "node1: restart cairn-mgmt@" in str(run["log"]), run
+        assert "no unit is left" in node[1].run("cairn upgrade --rolling --dry-run")
+    request("POST", "/cluster/stop", confirm="stor1")
+    wait("the servers and the helper have ended", lambda: not any(running(host) for host in site.members))
+    site.follow("hosts.md", "Stopping and starting the cluster", 1)
+    assert ended("stop")["state"] == "succeeded"
+    site.check(disks=4)
+
+
 def restarts(site: Site) -> None:
     node = site.node
     with site.task(disks=4):
@@ -353,6 +395,7 @@ def main() -> None:
                 return
             link = re.findall(r"https://\S+#token=\S+", said)[0]
             services(site, link)
+            maintenance_through_the_api(site, link)
             through_the_api(site, link)
             for part in (disks, restarts, hosts, clone, addresses):
                 part(site)

@@ -41,6 +41,7 @@ mod io_uring;
 mod iscsi;
 mod joining;
 mod journal;
+mod lifecycle;
 mod memory;
 mod metrics;
 mod mount_helper;

@@ -122,6 +122,13 @@ fn schemathesis_finds_no_server_error() {
     for operation in ["list_unused_drives", "plan_disk", "add_disk", "remove_host", "remove_metadata_server"] {
         command.args(["--exclude-operation-id", operation]);
     }
+    // These would stop the cluster, add a server to it, or fill this machine's disks.
+    for operation in ["stop_cluster", "begin_rolling_upgrade", "plan_rolling_upgrade", "add_metadata_server"] {
+        command.args(["--exclude-operation-id", operation]);
+    }
+    for operation in ["grow_server", "set_server_journal"] {
+        command.args(["--exclude-operation-id", operation]);
+    }
     let outcome = process::run(&mut command, 9 * HANGS);
     eprintln!("{}", outcome.stdout);
     outcome.must_succeed("schemathesis");
