@@ -23,6 +23,8 @@ use tokio::io::{AsyncRead, AsyncReadExt};
 
 /// The prefix of the records of keys; the id follows it.
 pub const KEYS: &str = "encryption/keys/";
+/// The same for deleted keys.
+pub const DELETED_KEYS: &str = "encryption/deleted/";
 /// The record that names the key of the S3 store.
 pub const S3_KEY: &str = "encryption/s3";
 /// Shortest and longest secret, in bytes.
@@ -231,12 +233,15 @@ fn get(key: &str) -> MdsRequest {
 pub async fn master_key(client: &LocalClient, id: KeyId) -> Result<MasterKey, Error> {
     let key = format!("{KEYS}{id}");
     let record: Option<WrappedKey> = parse_record(&key, client.call(get(&key)).await?)?;
-    let missing = || {
-        refused(format!(
-            "the data is encrypted with key {id}, which this cluster does not have; add it with `cairn key import`"
-        ))
+    if let Some(record) = record {
+        return record.open(client).await;
+    }
+    let deleted = format!("{DELETED_KEYS}{id}");
+    let remedy = match parse_record::<WrappedKey>(&deleted, client.call(get(&deleted)).await?)? {
+        Some(_) => format!("was deleted; give the output of `cairn key export {id}` to `cairn key import`"),
+        None => "this cluster does not have; add it with `cairn key import`".to_owned(),
     };
-    record.ok_or_else(missing)?.open(client).await
+    Err(refused(format!("the data is encrypted with key {id}, which {remedy}")))
 }
 
 /// The encryption of a new family of volumes.

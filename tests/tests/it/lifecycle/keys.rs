@@ -118,6 +118,13 @@ fn a_key_is_deleted_only_when_nothing_uses_it() {
     site.with_store(async |store| store.commit(Batch::new().put(&mark, &Json(json!({})))).await.expect("mark it"));
     done("volume create w 1M --encrypt k");
     assert!(site.with_store(async |store| store.get::<Json>(&mark).await.expect("read the mark")).is_none());
+
+    // A user that a deletion has missed tells how to get the key back.
+    let record = Json(exported.parse().expect("JSON"));
+    let missed = Batch::new().delete(format!("encryption/keys/{id}")).put(format!("encryption/deleted/{id}"), &record);
+    site.with_store(async |store| store.commit(missed).await.expect("delete it"));
+    let export = site.node.cairn(&["volume", "export", "w", &site.path("w.raw")]);
+    export.must_fail("a deleted key", 1, &format!("`cairn key export {id}`"));
 }
 
 #[test]

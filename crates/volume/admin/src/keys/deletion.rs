@@ -9,7 +9,7 @@
 
 use super::{KeyRecord, NAMES, WrappedKey, find, find_stored, insert, store, users};
 use crate::{Error, Local, Result, table};
-use cairn_export::keys::KEYS;
+use cairn_export::keys::{DELETED_KEYS, KEYS};
 use cairn_service::{Batch, Record, Stored};
 use cairn_wire::mds::Severity;
 use cairn_wire::mds::encryption::KeyId;
@@ -25,7 +25,7 @@ fn mark_key(id: &str) -> String {
 }
 
 pub(super) fn deleted_key(id: &str) -> String {
-    format!("encryption/deleted/{id}")
+    format!("{DELETED_KEYS}{id}")
 }
 
 /// Deletes the key with this name or id, unless something uses it.
