@@ -164,6 +164,17 @@ mod tests {
         }
     }
 
+    /// Chunks are hot enough only with small limits, which these seeds have in builds with planted bugs.
+    #[test]
+    fn replicas_follow_their_clients_amid_faults() {
+        for (nth, drawn) in [(18, "Rot, KillCs"), (21, "OldCopy"), (85, " as 3+2"), (97, "LostWrites")] {
+            let outcome = run((1 << 51) + (1 << 47) + nth, &Options::default());
+            assert!(!outcome.is_broken(), "{outcome}");
+            assert!(outcome.plan.contains(drawn) && outcome.plan.contains("hyperconverged"), "{outcome}");
+            assert!(!planted::available() || !outcome.plan.contains(" 0 chunks followed"), "{outcome}");
+        }
+    }
+
     #[test]
     fn metadata_lost_with_all_its_servers_are_found_at_the_chunk_servers() {
         use crate::scenario::{SEEDS_DISASTER, SEEDS_DISASTER_OF};

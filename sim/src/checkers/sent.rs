@@ -12,7 +12,7 @@ use cairn_stdx::checksum::crc64;
 use cairn_types::{BLOCK_SIZE, ChunkId, Level};
 use cairn_wire::FrameKind;
 use cairn_wire::data::{DataReply, DataRequest, DataStatus};
-use cairn_wire::mds::Call;
+use cairn_wire::mds::{Call, MdsError, MdsReply};
 use std::collections::BTreeMap;
 
 /// Who sends.
@@ -34,6 +34,8 @@ pub struct Sent {
     pub level_max: Option<Level>,
     /// Who sent one, and what.
     pub above_level_max: Option<String>,
+    /// Moves that the metadata servers said they started for locality, where these are counted.
+    pub followed: Option<u32>,
     /// The node that runs jobs.
     pub agent: Option<NodeIndex>,
     /// The start of a node of which a flush failed: what that process holds is not to be trusted any more.
@@ -64,6 +66,11 @@ impl Sent {
         let Sender { node, incarnation, process } = sender;
         if self.level_max.is_some() && kind == FrameKind::MdsCall {
             self.look_at_level(node, prefix);
+        }
+        if let Some(followed) = self.followed.as_mut().filter(|_| kind == FrameKind::MdsReply)
+            && let Ok(Ok(MdsReply::Following(it))) = cairn_wire::decode::<Result<MdsReply, MdsError>>("reply", prefix)
+        {
+            *followed += it.started;
         }
         if !matches!(kind, FrameKind::Data | FrameKind::DataReply | FrameKind::Raft) {
             return;

@@ -105,6 +105,8 @@ pub(super) struct Shape {
     pub fail_when_full: bool,
     /// Clients carry mounts, which wait for room themselves.
     pub mounts: bool,
+    /// Clients are on the hosts of chunk servers, in turn. Otherwise their hosts have no disks.
+    pub is_hyperconverged: bool,
     /// The release every process is first started with.
     pub level: Level,
     /// The level of the older of the seed's two releases.
@@ -479,7 +481,7 @@ impl Cluster {
         given.extend(known);
         let config = CoreConfig {
             mds: given,
-            host: host(3, index),
+            host: if self.shape.is_hyperconverged { host(2, index % self.shape.cs) } else { host(3, index) },
             host_name: format!("client{index}"),
             purpose: "simulation".to_owned(),
             kind: SessionKind::Client,

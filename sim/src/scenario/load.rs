@@ -487,8 +487,13 @@ impl Scenario {
 
     /// Writes many blocks at once.
     fn fill(&mut self, client: usize, volume: usize, handle: VolumeHandle) {
-        let (id, unit) = (self.volumes[volume].info.volume, self.volumes[volume].unit);
         let (first, count) = self.draw_run(client, volume);
+        self.write(client, volume, handle, first, count);
+    }
+
+    /// Writes stamped units.
+    pub(super) fn write(&mut self, client: usize, volume: usize, handle: VolumeHandle, first: u64, count: u64) {
+        let (id, unit) = (self.volumes[volume].info.volume, self.volumes[volume].unit);
         let (values, data) = self.stamped(id, unit, first, count);
         let op = self.shadow.write_submitted(self.now(), id.0, first, values.clone());
         let kind = Kind::Write { volume, op, first, values, durable: false };
@@ -534,7 +539,7 @@ impl Scenario {
     }
 
     /// Reads blocks and has them judged.
-    fn read(&mut self, client: usize, volume: usize, handle: VolumeHandle, first: u64, count: u64) {
+    pub(super) fn read(&mut self, client: usize, volume: usize, handle: VolumeHandle, first: u64, count: u64) {
         let (id, unit) = (self.volumes[volume].info.volume, self.volumes[volume].unit);
         let op = self.shadow.read_submitted(self.now(), id.0, first);
         let request = BlockOp::Read { offset: first * unit, len: (count * unit) as u32 };

@@ -16,6 +16,8 @@ mod fsx;
 mod journals;
 mod layers;
 mod load;
+#[cfg(test)]
+mod locality;
 mod logs;
 mod members;
 mod names;
@@ -165,11 +167,17 @@ impl Scenario {
             false => Plan::draw(seed, &mut rng.split(11), options.faultless),
         };
         plan.draw_storage(seed, &mut rng.split(24), options.faultless);
+        Self::with_plan(seed, plan, options)
+    }
+
+    fn with_plan(seed: u64, plan: Plan, options: &Options) -> Self {
+        let rng = Rng::new(seed);
         let mut cluster = Cluster::new(seed, plan.shape.clone(), rng.split(12));
         cluster.world.verbose = options.verbose;
         cluster.world.frames = options.frames;
         cluster.world.net.slow_one_in = plan.slow_one_in;
         cluster.world.sent.level_max = plan.skew.then_some(plan.shape.older);
+        cluster.world.sent.followed = plan.shape.is_hyperconverged.then_some(0);
         let loads = (0..plan.shape.clients as u64).map(|i| Load::new(rng.split(100 + i))).collect();
         let allowed_loss = AllowedLoss::new(plan.shape.cs);
         let faults = Faults::new(rng.split(13));
@@ -262,6 +270,8 @@ impl Scenario {
         let on_volumes = (self.shadow.writes_acknowledged, self.shadow.blocks_read);
         let on_volumes = self.layers.as_ref().map_or(on_volumes, Layers::work);
         let layers = self.layers.as_ref().map_or(String::new(), |layers| format!(", {}", layers.describe()));
+        let followed =
+            world.sent.followed.map_or(String::new(), |it| format!(", hyperconverged, {it} chunks followed"));
         Outcome {
             seed: self.seed,
             virtual_ns: world.now() - 1_000 * SECOND,
@@ -270,7 +280,7 @@ impl Scenario {
             work: self.fsx.as_ref().map_or(on_volumes, Fsx::work),
             fsx: self.fsx.is_some(),
             names_not_judged: self.names_not_judged,
-            plan: self.plan.describe() + &self.plan.describe_storage() + &layers,
+            plan: self.plan.describe() + &self.plan.describe_storage() + &layers + &followed,
             broken,
             recent,
         }

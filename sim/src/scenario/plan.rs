@@ -85,6 +85,8 @@ pub(crate) const SEEDS_FRESH_FROM: u64 = SEEDS_STORAGE_FROM;
 const _: () = assert!(SEEDS_FRESH_FROM >= LEVELS[LEVELS.len() - 1].0);
 /// How many seeds a fresh one is chosen from.
 pub(crate) const SEEDS_FRESH_COUNT: u64 = 1 << 48;
+/// In the upper half of them clients share hosts with chunk servers, so that replicas are placed there and follow them.
+const SEEDS_HYPERCONVERGED_FROM: u64 = SEEDS_FRESH_FROM + SEEDS_FRESH_COUNT / 2;
 const _: () = assert!(LEVELS[LEVELS.len() - 1].2.0 == Level::CURRENT.0, "fresh seeds must run the current level");
 
 /// From this seed on, every eleventh works with snapshots and clones, whatever its other remainders are.
@@ -399,6 +401,7 @@ impl Plan {
             journal_size: None,
             fail_when_full: false,
             mounts: false,
+            is_hyperconverged: seed >= SEEDS_HYPERCONVERGED_FROM,
             level: if SEEDS_NEWEST.contains(&(seed % SEEDS_SKEW_OF)) { newer } else { older },
             older,
             newer,

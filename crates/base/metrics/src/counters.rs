@@ -38,6 +38,8 @@ counters! {
     PackedFiles = "packed_files": "Files that a client has stored in packs.",
     DirectoryHits = "directory_hits": "Queries that a client has answered under a directory lease.",
     DirectoryRecalls = "directory_recalls": "Directory leases that were recalled from a client.",
+    ReplicaReads = "replica_reads": "Reads that chunk servers have served for a client.",
+    LocalReads = "local_reads": "Reads that chunk servers on a client's own host have served for it.",
 }
 
 /// A value for each [`Counter`].

@@ -14,6 +14,7 @@ mod error;
 pub mod file_layers;
 pub mod jobs;
 pub mod layers;
+pub mod locality;
 pub mod quotas;
 pub mod replicas;
 mod reply;

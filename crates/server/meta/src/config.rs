@@ -84,6 +84,13 @@ pub const PARAMETERS: &[Parameter] = &[
         doc: "Percentage of each chunk server that is reserved for repair and takes no new data.",
     },
     Parameter {
+        key: crate::redundancy::locality::ENABLED,
+        default: 1,
+        min: 0,
+        max: 1,
+        doc: "1: new and hot chunks get a replica on the host that uses their volume; 0: placement ignores that host.",
+    },
+    Parameter {
         key: "mds.alloc.strict_failure_domain",
         default: 1,
         min: 0,
@@ -171,6 +178,7 @@ fn known(level: Level) -> impl Iterator<Item = &'static Parameter> {
     let since = |key: &str| match key {
         _ if key.starts_with("gen.forward_port") => Level::FORWARD_PORTS,
         crate::packs::ENABLED => Level::PACKS,
+        crate::redundancy::locality::ENABLED => cairn_wire::mds::locality::LEVEL,
         safeguards::TRASH_DEFAULT | safeguards::TRASH_RETENTION => safeguards::LEVEL,
         _ if key.starts_with("gen.") => Level::SERVICES,
         _ => Level(0),

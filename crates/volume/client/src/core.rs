@@ -7,6 +7,7 @@ use crate::close_report::Left;
 use crate::config::{CoreConfig, IDLE_LEASE_TIME, IDLE_LEASES_MAX, OpenError, RELEASE_BATCH, SizeRule};
 use crate::frozen::{self, FrozenDone, FrozenRead, FrozenReads};
 use crate::io::{Ctx, Io, LinkUse, Links};
+use crate::locality::{Locality, ReplicaReads};
 use crate::log_reports::LogReports;
 use crate::servers::{ServerEvent, Servers};
 use crate::session::{CallDone, Session, Waiter};
@@ -118,6 +119,7 @@ pub struct ClientCore {
     servers: Servers,
     unflushed_writes: UnflushedWrites,
     log_reports: LogReports,
+    locality: Locality,
     frozen: FrozenReads,
     volumes: Slab<Box<Volume>>,
     by_id: BTreeMap<VolumeId, u64>,
@@ -161,6 +163,7 @@ impl ClientCore {
             servers: Servers::default(),
             unflushed_writes: UnflushedWrites::default(),
             log_reports: LogReports::default(),
+            locality: Locality::default(),
             frozen: FrozenReads::default(),
             volumes: Slab::default(),
             by_id: BTreeMap::new(),
@@ -251,6 +254,11 @@ impl ClientCore {
         &self.left
     }
 
+    /// The reads that chunk servers have served since the start, and how many of them on this host.
+    pub fn replica_reads(&self) -> ReplicaReads {
+        self.locality.reads
+    }
+
     /// What every volume waits for, in words; nothing of those at rest.
     pub fn explain(&self) -> Vec<String> {
         self.volumes.iter().flat_map(|(_, volume)| volume.explain(&self.servers)).collect()
@@ -309,6 +317,7 @@ impl ClientCore {
             session: &mut self.session,
             servers: &mut self.servers,
             unflushed_writes: &mut self.unflushed_writes,
+            locality: &mut self.locality,
             done: &mut self.done,
             config: &self.config,
             zeros: &self.zeros,
@@ -725,6 +734,7 @@ impl ClientCore {
                 }
                 keys.into_iter().for_each(|key| self.remove_volume(now, out, key));
             }
+            Waiter::Locality => self.locality.answered(now.mono, result),
             Waiter::Nobody | Waiter::Open | Waiter::Renew => {}
         }
     }
@@ -745,6 +755,10 @@ impl ClientCore {
                 self.send_releases(now, out);
             } else if let Some(keys) = self.log_reports.begin() {
                 self.report_logs(now, keys, out);
+            } else if !self.volumes.is_empty()
+                && let Some(request) = self.locality.next_request(now.mono)
+            {
+                self.ctx(now, out).0.call(request, Waiter::Locality);
             } else {
                 break;
             }

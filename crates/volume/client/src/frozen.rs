@@ -88,7 +88,7 @@ impl FrozenReads {
         self.turn = self.turn.wrapping_add(1);
         let Some(pending) = self.pending.get_mut(id) else { return };
         let entry = &pending.read.entry;
-        let mut best = None;
+        let (mut best, mut local) = (None, None);
         for step in 0..entry.replicas.len() {
             let position = (step + self.turn) % entry.replicas.len();
             let (replica, slot) = (entry.replicas[position], position as u16);
@@ -101,8 +101,10 @@ impl FrozenReads {
                 pending.failed.push((slot, Failure::Removed));
                 continue;
             }
-            let load = ctx.servers.load(number) + if ctx.servers.is_on(number, ctx.config.host) { 0 } else { 2 };
-            let rank = (ctx.servers.distance(number), load);
+            let rank = (ctx.servers.distance(number), ctx.servers.read_cost(number, ctx.config.host, ctx.io.now));
+            if ctx.servers.is_on(number, ctx.config.host) {
+                local = Some(number);
+            }
             if best.is_none_or(|(other, _, _)| rank < other) {
                 best = Some((rank, slot, number));
             }
@@ -114,6 +116,7 @@ impl FrozenReads {
         pending.asked = slot;
         let owner = Owner { volume: OWNER, slot, ask: Ask::Read { part: id } };
         ctx.servers.send(&mut ctx.io, number, Rc::new(pending.packet()), owner);
+        local.into_iter().for_each(|number| ctx.servers.approach(&mut ctx.io, number));
     }
 
     fn finish(&mut self, ctx: &mut Ctx<'_>, id: u64, reply: FrozenReply) {
@@ -153,6 +156,9 @@ impl FrozenReads {
             Answer::Call(Err(CsError::Invalid(_))) => Err(Failure::Corrupt),
             Answer::Call(_) => Err(Failure::Unavailable),
         };
+        if matches!(outcome, Ok(FrozenReply::Data(_))) {
+            pending.count(ctx);
+        }
         match outcome {
             Ok(reply) => self.finish(ctx, id, reply),
             Err(failure) => self.fail(ctx, id, failure),
@@ -170,6 +176,17 @@ impl FrozenReads {
 }
 
 impl Pending {
+    /// Notes where the read was served.
+    fn count(&self, ctx: &mut Ctx<'_>) {
+        let FrozenRead { volume, ref entry, ref blocks, .. } = self.read;
+        let Some(server) = ctx.servers.known(entry.replicas[usize::from(self.asked)].cs) else { return };
+        let current = entry.replicas.iter().filter(|replica| replica.role == ReplicaRole::Current);
+        let replicas = current.filter_map(|replica| ctx.servers.known(replica.cs));
+        if ctx.locality.count(ctx.servers, ctx.config.host, server, replicas) {
+            ctx.locality.heat(ctx.io.now, (volume, entry.index), blocks.clone());
+        }
+    }
+
     fn packet(&self) -> Packet {
         let FrozenRead { volume, epoch, ref entry, ref blocks, extents } = self.read;
         let (chunk, version, since) = (entry.chunk, entry.version, entry.replicas[usize::from(self.asked)].since);

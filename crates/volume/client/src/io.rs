@@ -2,6 +2,7 @@
 
 use crate::config::CoreConfig;
 use crate::core::Completion;
+use crate::locality::Locality;
 use crate::servers::Servers;
 use crate::session::{Session, Waiter};
 use crate::timers::Timers;
@@ -85,6 +86,8 @@ pub(crate) struct Ctx<'a> {
     pub servers: &'a mut Servers,
     /// Writes that may be lost.
     pub unflushed_writes: &'a mut UnflushedWrites,
+    /// Where reads are served.
+    pub locality: &'a mut Locality,
     /// Finished work of the users.
     pub done: &'a mut Vec<Completion>,
     /// Settings.

@@ -54,6 +54,9 @@ impl Reporting {
         let now = clock::monotonic();
         let report = {
             let mut meters = self.meters.borrow_mut();
+            let reads = reactor.peek(ClientCore::replica_reads);
+            meters.all_mut().counters_mut().set(Counter::ReplicaReads, reads.all);
+            meters.all_mut().counters_mut().set(Counter::LocalReads, reads.local);
             Report { volumes: meters.sample_volumes(now), ..self.reporter.report(now, meters.all_mut()) }
         };
         let Some(session) = reactor.peek(|core| core.session().filter(|_| core.is_linked())) else { return };

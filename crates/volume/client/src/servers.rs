@@ -24,7 +24,7 @@ use cairn_wire::cs::{CsError, CsReply, CsRequest};
 use cairn_wire::data::{DataReply, DataStatus, LINK_WINDOW};
 use cairn_wire::mds::{CsInfo, CsState, HeardLog, MdsError, MdsReply};
 use cairn_wire::{Frame, FrameKind, LinkId, NetEffect};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::rc::Rc;
 
@@ -34,6 +34,10 @@ const REPORT_EVERY: Duration = Duration::from_secs(1);
 /// A server that was out of reach so long ago is given as much time as any other.
 const KNOWN_FOR: Duration = Duration::from_secs(60);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
+/// A server on this host gets all reads that it can serve while it has owed no answer for longer.
+const PROMPT: Duration = Duration::from_millis(2);
+/// How often a link is tried that nobody waits for.
+const APPROACH_EVERY: Duration = Duration::from_secs(5);
 /// Ids between the oldest unanswered request and the newest.
 const SPAN_MAX: usize = 8 * LINK_WINDOW;
 /// Frame id of the hello; requests count from 1.
@@ -189,6 +193,8 @@ struct Server {
     reported: Option<Instant>,
     /// When a link to it could not be opened, the last time.
     refused: Option<Instant>,
+    /// When a link was last opened ahead of need.
+    approached: Option<Instant>,
     armed: bool,
     /// The process that answered last; zero before the first.
     boot: u64,
@@ -252,6 +258,8 @@ impl Server {
 pub(crate) struct Servers {
     servers: Vec<Server>,
     numbers: BTreeMap<CsId, u32>,
+    /// The hosts that have a server.
+    hosts: BTreeSet<HostId>,
     session: Option<ClientId>,
     /// News for the volumes, drained by the core.
     pub(crate) events: VecDeque<ServerEvent>,
@@ -282,6 +290,7 @@ impl Servers {
             attempts: 0,
             reported: None,
             refused: None,
+            approached: None,
             armed: false,
             boot: 0,
             boot_meant: 0,
@@ -352,6 +361,33 @@ impl Servers {
         self.servers[number as usize].host == Some(host)
     }
 
+    /// True when any server runs on `host`.
+    pub(crate) fn any_on(&self, host: HostId) -> bool {
+        self.hosts.contains(&host)
+    }
+
+    /// To choose among servers at the same [`Servers::distance`] for a read on `host`: the least is the one to ask.
+    /// That is a local one while it answers promptly, and otherwise the one with the least to do.
+    pub(crate) fn read_cost(&self, number: u32, host: HostId, now: Instant) -> (bool, usize) {
+        if !self.is_on(number, host) {
+            return (true, self.load(number) + 2);
+        }
+        let server = &self.servers[number as usize];
+        let oldest = server.window.iter().flatten().next();
+        let is_slow = !server.waiting.is_empty() || oldest.is_some_and(|sent| now.saturating_since(sent.at) > PROMPT);
+        (is_slow, self.load(number))
+    }
+
+    /// Opens the link to a server that nobody needs yet. Reads go to servers that have one.
+    pub(crate) fn approach(&mut self, io: &mut Io<'_>, number: u32) {
+        let server = self.at(number);
+        if server.state == State::Idle && server.approached.is_none_or(|at| io.now >= at + APPROACH_EVERY) {
+            server.approached = Some(io.now);
+            self.connect(io, number);
+            self.arm(io, number);
+        }
+    }
+
     /// New links say hello as this session.
     pub(crate) fn set_session(&mut self, session: ClientId) {
         self.session = Some(session);
@@ -363,6 +399,8 @@ impl Servers {
 
     /// What the metadata servers know.
     pub(crate) fn learn(&mut self, io: &mut Io<'_>, infos: &[CsInfo]) {
+        self.hosts =
+            infos.iter().filter(|info| info.state != CsState::Dropped).map(|info| info.location.host).collect();
         for info in infos {
             let number = self.number(info.cs);
             let server = self.at(number);

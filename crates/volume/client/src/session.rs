@@ -47,6 +47,8 @@ pub(crate) enum Waiter {
     Reported(Vec<HeardLog>, Vec<(u64, u64)>),
     /// Leases were given back; the volumes by key.
     Released(Vec<u64>),
+    /// Hot chunks were named, or the cluster's level was asked for before that.
+    Locality,
     /// Nobody.
     Nobody,
     /// This module: the session itself.

@@ -210,4 +210,6 @@ pub enum MdsReply {
     Replicas(replicas::ReplicaReply),
     /// About the quotas of directories.
     Quota(quotas::QuotaReply),
+    /// Which chunks follow the caller to its host.
+    Following(super::locality::Following),
 }

@@ -583,6 +583,12 @@ pub enum MdsRequest {
     MdsTopology,
     /// Quotas of directories. Of [`Level::QUOTAS`].
     Quota(quotas::QuotaRequest),
+    /// Asks for replicas on the caller's host; answered by [`MdsReply::Following`]. Of [`locality::LEVEL`].
+    ChunksFollow {
+        /// Data volume and index of chunks that it often reads from other hosts, the hottest first; at most
+        /// [`locality::FOLLOW_MAX`].
+        chunks: Vec<(VolumeId, u64)>,
+    },
 }
 
 /// What [`MdsRequest::CreateUnnamed`] creates.
@@ -625,6 +631,7 @@ impl MdsRequest {
             Self::CreateUnnamed(_) => Level::UNNAMED_FILES,
             Self::SmallFile(_) => Level::PACKS,
             Self::Quota(_) => Level::QUOTAS,
+            Self::ChunksFollow { .. } => locality::LEVEL,
             Self::SessionOpen { .. }
             | Self::SessionRenew
             | Self::SessionClose

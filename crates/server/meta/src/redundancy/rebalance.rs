@@ -4,6 +4,7 @@
 //! replicas are removed, starting with the one on the fullest server (`repair.rs`). So a move never reduces redundancy,
 //! and an interrupted move wastes only the copying.
 
+use crate::redundancy::locality::{self, Home};
 use crate::redundancy::placement::{self, REPAIR_FILL_PER_CENT};
 use crate::state::{Meta, decode_record};
 use crate::storage::keys;
@@ -18,23 +19,27 @@ pub(crate) const GAP: &str = "mds.rebalance.gap";
 pub(crate) const MOVES: &str = "mds.rebalance.moves_per_cs";
 
 /// Basis points in a whole.
-const WHOLE: u64 = 10_000;
+pub(crate) const WHOLE: u64 = 10_000;
 const SECOND_NS: u64 = 1_000_000_000;
 /// Copies looked at in one tick.
 const STEP_COPIES: usize = 128;
 /// Moves begun in one tick.
 const STEP_MOVES: usize = 16;
+/// Copies looked at to tell whether a server has any but local ones.
+const PROBE_COPIES: usize = 16;
+/// Without another move for so long, local replicas leave disks that are too full.
+const STALLED_NS: u64 = 5 * SECOND_NS;
 /// Without a move for so long, what remains cannot be moved.
 const FRUITLESS_NS: u64 = 60 * SECOND_NS;
 /// When to try again after that.
 const REST_NS: u64 = 600 * SECOND_NS;
 
 /// Basis points of `capacity` that `used` is.
-fn fill(used: u64, capacity: u64) -> u64 {
+pub(crate) fn fill(used: u64, capacity: u64) -> u64 {
     (u128::from(used) * u128::from(WHOLE) / u128::from(capacity.max(1))).min(u128::from(WHOLE)) as u64
 }
 
-fn filled(stats: &CsStats) -> u64 {
+pub(crate) fn filled(stats: &CsStats) -> u64 {
     fill(stats.used, stats.capacity)
 }
 
@@ -49,6 +54,16 @@ impl Spread {
     fn gap(&self) -> u64 {
         self.fullest.0 - self.emptiest.0
     }
+}
+
+/// What one tick did.
+#[derive(Default)]
+struct Round {
+    begun: u64,
+    /// Those of the moves that take a local replica off its host.
+    evicted: u64,
+    /// A server that is too full may have replicas to give.
+    has_source: bool,
 }
 
 impl<K: Kv> Meta<K> {
@@ -77,17 +92,23 @@ impl<K: Kv> Meta<K> {
                 _ => return self.note_balance(state, None),
             },
         };
-        if gap <= limit / 2 {
+        let round = self.begin_moves(limit / 2, now - last_ns >= STALLED_NS);
+        // Disks that hold only local replicas may stay ahead of the others.
+        if gap <= limit / 2 || (gap <= limit && !round.has_source) {
             let text = format!("the servers are balanced, {moved} replicas were moved");
             self.event(Severity::Info, "MDS-5041", text);
             return self.note_balance(state, None);
         }
-        let begun = self.begin_moves(limit / 2);
-        if begun > 0 {
-            (moved, last_ns) = (moved + begun, now);
+        if round.begun > 0 {
+            // While only local replicas move, it stays stalled.
+            let stalled_ns = if round.begun == round.evicted { STALLED_NS } else { 0 };
+            (moved, last_ns) = (moved + round.begun, now - stalled_ns);
         }
         if now - last_ns > FRUITLESS_NS && counts.replicating == 0 {
-            let text = format!("{moved} replicas were moved; failure domains prevent further moves to emptier servers");
+            let or_local = if locality::is_enabled(self) { " or local replicas" } else { "" };
+            let text = format!(
+                "{moved} replicas were moved; failure domains{or_local} prevent further moves to emptier servers"
+            );
             self.event(Severity::Info, "MDS-5042", text);
             return self.note_balance(state, Some(Balance::Resting { until_ns: now + REST_NS }));
         }
@@ -139,28 +160,56 @@ impl<K: Kv> Meta<K> {
         spreads
     }
 
-    /// Begins what moves may run now, from servers that are `limit` fuller than the emptiest of their tier. Returns how
-    /// many.
-    fn begin_moves(&mut self, limit: u64) -> u64 {
+    /// Begins what moves may run now, from servers that are `limit` fuller than the emptiest of their tier. Local
+    /// replicas leave their host only when balancing `is_stalled` otherwise.
+    fn begin_moves(&mut self, limit: u64, is_stalled: bool) -> Round {
         let per_cs = self.config(MOVES);
         let mut copies_left = STEP_COPIES;
-        let mut begun = 0;
+        let mut round = Round::default();
         for spread in self.spreads().into_iter().filter(|spread| spread.gap() > limit) {
             let in_tier = self.filled_servers().filter(|(_, _, tier)| *tier == spread.tier);
             let mut by_fill: Vec<(u64, CsId)> = in_tier.map(|(fill, cs, _)| (fill, cs)).collect();
             by_fill.sort_unstable();
             let full = by_fill.iter().rev().take_while(|(fill, _)| fill - spread.emptiest.0 > limit);
-            for (_, source) in full {
-                for (volume, index) in self.some_copies(*source, &mut copies_left) {
-                    let under_way = self.globals.counts.replicating;
-                    if begun as usize == STEP_MOVES || under_way >= per_cs * by_fill.len() as u64 {
-                        return begun;
+            for &(source_fill, source) in full {
+                if copies_left == 0 {
+                    return round;
+                }
+                let host = self.servers[&source].location.host;
+                let siblings: Vec<_> =
+                    by_fill.iter().copied().filter(|(_, cs)| self.servers[cs].location.host == host).collect();
+                let is_local =
+                    |(volume, _): &(VolumeId, u64)| Home::of(self, *volume).is_some_and(|it| it.has(self, source));
+                // A disk that has nothing to give does not use up the looks of the next ones.
+                let probe = self.some_copies(source, &mut { PROBE_COPIES });
+                let is_overfull = locality::is_overfull(self, source);
+                let is_pinned = !probe.is_empty() && probe.iter().all(is_local) && source_fill - siblings[0].0 <= limit;
+                round.has_source |= !is_pinned || is_overfull;
+                if is_pinned && !(is_overfull && is_stalled) {
+                    continue;
+                }
+                let (local, others): (Vec<_>, Vec<_>) =
+                    self.some_copies(source, &mut copies_left).into_iter().partition(is_local);
+                let evicted = if is_overfull && is_stalled { &local[..] } else { &[] };
+                for (copies, targets, evicts) in
+                    [(&others[..], &by_fill, false), (&local, &siblings, false), (evicted, &by_fill, true)]
+                {
+                    if evicts && round.begun > round.evicted {
+                        break;
                     }
-                    begun += u64::from(self.move_copy(volume, index, *source, &by_fill));
+                    for &(volume, index) in copies {
+                        let under_way = self.globals.counts.replicating;
+                        if round.begun as usize == STEP_MOVES || under_way >= per_cs * by_fill.len() as u64 {
+                            return round;
+                        }
+                        let begun = u64::from(self.move_copy(volume, index, source, targets));
+                        round.begun += begun;
+                        round.evicted += if evicts { begun } else { 0 };
+                    }
                 }
             }
         }
-        begun
+        round
     }
 
     /// Places of copies on a server, from one on that differs with each tick.
@@ -194,7 +243,7 @@ impl<K: Kv> Meta<K> {
     fn goes_for(&self, chunk: &Chunk, source: CsId, target: CsId, policy: &Policy) -> bool {
         let after: Vec<CsId> = chunk.servers().chain([target]).collect();
         let coming = policy.chunk_size().saturating_mul(u64::from(self.servers[&target].rebuilding) + 1);
-        self.least_wanted(&after, policy, Some((target, coming))) == source
+        self.least_wanted(chunk, &after, policy, Some((target, coming))) == source
     }
 
     /// Has one copy more made of a chunk; another goes when it is current.
@@ -207,7 +256,8 @@ impl<K: Kv> Meta<K> {
 
     /// The first of `candidates` that may have the copy of `source`, and is the emptier of both also afterwards, or
     /// fuller by no more than `slack` basis points. Copies that are under way count as full ones, away from the source
-    /// and onto the target: so nothing moves back and forth.
+    /// and onto the target: so nothing moves back and forth. A replica that stays at its volume's home moves only
+    /// between the disks there.
     pub(crate) fn other_place(
         &self,
         chunk: &Chunk,
@@ -225,7 +275,10 @@ impl<K: Kv> Meta<K> {
         let source_after = fill(from.used.saturating_sub(leaving), from.capacity);
         let stays = |cs: &CsId| *cs != source;
         let barred = self.barred_for(chunk);
-        let place = candidates.iter().map(|(_, cs)| *cs).filter(|cs| !barred.contains(cs)).find(|target| {
+        let home = Home::of_chunk(self, chunk)
+            .filter(|home| home.kept(self, &chunk.servers().collect::<Vec<_>>()) == Some(source));
+        let is_allowed = |cs: &CsId| !barred.contains(cs) && home.is_none_or(|home| home.has(self, *cs));
+        let place = candidates.iter().map(|(_, cs)| *cs).filter(is_allowed).find(|target| {
             let server = &self.servers[target];
             let coming = size.saturating_mul(u64::from(server.rebuilding) + 1);
             let target_after = fill(server.stats.used.saturating_add(coming), server.stats.capacity);

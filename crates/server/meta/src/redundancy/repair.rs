@@ -6,6 +6,7 @@
 //! on returning servers are resynchronized in preference to building new ones. Surplus and damaged replicas are removed
 //! only after the others are current.
 
+use crate::redundancy::locality::Home;
 use crate::redundancy::placement::{self, PlacementRequest};
 use crate::state::{Meta, short};
 use crate::storage::keys;
@@ -384,7 +385,7 @@ impl<K: Kv> Meta<K> {
             if stays { &mut kept } else { &mut drop }.push(cs);
         }
         while kept.len() > normal {
-            let worst = self.least_wanted(&kept, policy, None);
+            let worst = self.least_wanted(chunk, &kept, policy, None);
             kept.retain(|cs| *cs != worst);
             drop.push(worst);
         }
@@ -408,11 +409,19 @@ impl<K: Kv> Meta<K> {
     }
 
     /// The server whose copy goes first of those on `kept`. Differences in fill that balance of space allows do not
-    /// count before load does. `coming`: bytes of copies that one of them does not have yet.
-    pub(crate) fn least_wanted(&self, kept: &[CsId], policy: &Policy, coming: Option<(CsId, u64)>) -> CsId {
+    /// count before load does. `coming`: bytes of copies that one of them does not have yet. The replica at the
+    /// volume's home goes only for its failure domain, its tier or its server's state.
+    pub(crate) fn least_wanted(
+        &self,
+        chunk: &Chunk,
+        kept: &[CsId],
+        policy: &Policy,
+        coming: Option<(CsId, u64)>,
+    ) -> CsId {
         let (level, slack) = (policy.domain as usize, self.balance_slack().max(1));
         let slots = self.slots();
         let domain = |cs: CsId| placement::domain_of(slots, cs, level);
+        let local = Home::of_chunk(self, chunk).and_then(|home| home.kept(self, kept));
         let rank = |cs: &CsId| {
             let shares = kept.iter().any(|other| other != cs && domain(*other) == domain(*cs));
             let server = &self.servers[cs];
@@ -423,6 +432,7 @@ impl<K: Kv> Meta<K> {
                 shares,
                 self.standing(*cs) == Standing::Silent,
                 self.is_off_tier(*cs, policy),
+                Some(*cs) != local,
                 fill / slack,
                 server.busy,
                 fill,

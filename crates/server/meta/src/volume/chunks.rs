@@ -6,6 +6,7 @@
 
 use crate::command::Answer;
 use crate::redundancy::background::step_chunks;
+use crate::redundancy::locality::Home;
 use crate::redundancy::placement::{self, PlacementRequest};
 use crate::redundancy::repair::RETRY_WAIT_NS;
 use crate::state::{Meta, decode_record};
@@ -377,7 +378,7 @@ impl<K: Kv> Meta<K> {
                 self.report_no_space(inode.policy.minimum.into(), volume, client, &refusal);
                 return Err(MdsError::NoSpace(refusal));
             }
-            let chunk = self.place_chunk(ChunkId(next_chunk), client, volume, &inode)?;
+            let chunk = self.place_chunk(ChunkId(next_chunk), client, volume, &inode, &new_chunks)?;
             next_chunk += 1;
             new_chunks.push((index, chunk));
         }
@@ -409,17 +410,23 @@ impl<K: Kv> Meta<K> {
         }
     }
 
-    /// A new chunk on servers of its own choice: as many as wanted, at least as many as writes need.
+    /// A new chunk on servers of its own choice: as many as wanted, at least as many as writes need. The first is at
+    /// the volume's home if a disk there has space for it, and for what it got of the `earlier` chunks of this call.
     fn place_chunk(
         &mut self,
         id: ChunkId,
         client: ClientId,
         volume: VolumeId,
         inode: &Inode,
+        earlier: &[(u64, Chunk)],
     ) -> Result<Chunk, MdsError> {
         let policy = &inode.policy;
         let wish = PlacementRequest { count: policy.replicas as usize, ..self.wish(id, policy, false) };
-        let chosen = placement::choose(&wish, self.slots());
+        let coming = |cs| Some(earlier.iter().filter(|(_, chunk)| chunk.replica(cs).is_some()).count() as u64);
+        let local = Home::of(self, volume).and_then(|home| home.choose(self, &wish, policy, coming));
+        let mut chosen = Vec::from_iter(local);
+        let others = PlacementRequest { count: wish.count - chosen.len(), members: local.as_slice(), ..wish };
+        chosen.extend(placement::choose(&others, self.slots()));
         let needed = policy.minimum as usize;
         if chosen.len() < needed {
             let refusal = placement::explain(&wish, needed, chosen.len(), self.slots());

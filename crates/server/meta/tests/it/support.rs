@@ -108,10 +108,14 @@ impl<K: Kv> World<K> {
     }
 
     pub fn session(&mut self) -> ClientId {
+        self.session_on(1)
+    }
+
+    pub fn session_on(&mut self, host: u8) -> ClientId {
         self.nonce += 1;
         let request = MdsRequest::SessionOpen {
             kind: SessionKind::Client,
-            host: HostId([1; 16]),
+            host: HostId([host; 16]),
             host_name: "host".into(),
             purpose: "test".into(),
             nonce: self.nonce,

@@ -160,7 +160,7 @@ static EVENTS: &[Entry] = &[
         &[("cairn set-config mds.rebalance.gap=100", "To disable rebalancing")]),
     ("MDS-5041", Ok, "Rebalancing has completed.",
         "The servers of each tier are about equally full.", &[]),
-    ("MDS-5042", Ok, "Rebalancing cannot continue: no emptier server is in a suitable failure domain.",
+    ("MDS-5042", Ok, "Rebalancing cannot continue: failure domains or local replicas prevent more moves.",
         "Some free space is unusable. The cluster tries again after 10 minutes.",
         &[("cairn stat", "Compare the capacity of the hosts")]),
     ("MDS-5043", Ok, "A replica of a busy chunk is moving to an idle server.",

@@ -295,6 +295,8 @@ impl Page<'_> {
             ("client_packed_files", Counter::PackedFiles, "Files that were stored in packs."),
             ("client_directory_hits", Counter::DirectoryHits, "Queries that were answered under a directory lease."),
             ("client_directory_recalls", Counter::DirectoryRecalls, "Directory leases that were recalled."),
+            ("client_replica_reads", Counter::ReplicaReads, "Reads that chunk servers served."),
+            ("client_local_reads", Counter::LocalReads, "Reads that chunk servers on the client's host served."),
         ] {
             let family = out.counter(name, LABELS, help);
             rows.iter().for_each(|row| family.set(row.labels.clone(), row.get(counter)));

@@ -20,6 +20,7 @@ use cairn_wire::FrameKind;
 use cairn_wire::cs::{CsError, CsReply, CsRequest};
 use cairn_wire::data::{DataOp, DataReply, DataRequest, DataStatus, FLAG_ZERO};
 use cairn_wire::mds::LeaseMode;
+use std::ops::Range;
 use std::rc::Rc;
 
 const SOON: Duration = Duration::from_millis(100);
@@ -203,12 +204,11 @@ impl Volume {
         let candidates = current.filter(|slot| !is_bad(*slot) && (!strict || sources.contains(slot)));
         candidates.min_by_key(|slot| {
             let number = self.server(*slot).number;
-            let load = ctx.servers.load(number) + if ctx.servers.is_on(number, ctx.config.host) { 0 } else { 2 };
             (
                 !sources.is_empty() && !sources.contains(slot),
                 ctx.servers.distance(number),
                 self.lacks_fence(*slot),
-                load,
+                ctx.servers.read_cost(number, ctx.config.host, ctx.io.now),
             )
         })
     }
@@ -343,7 +343,7 @@ impl Volume {
     /// A server answered a read.
     pub(super) fn on_read(&mut self, ctx: &mut Ctx<'_>, id: u64, slot: u16, reply: &DataReply, data: Buf) {
         self.note_durable(ctx, slot, reply);
-        let Some((read, .., count)) = self.read_part(id) else { return };
+        let Some((read, index, first, count)) = self.read_part(id) else { return };
         if read.at != Some(slot) {
             return;
         }
@@ -352,6 +352,7 @@ impl Volume {
             DataStatus::Ok if is_good(reply, &data, count) => {
                 let zero = reply.flags & FLAG_ZERO != 0;
                 read.data = Some(if zero { ctx.zeros.slice(0, count as usize * BLOCK_SIZE) } else { data });
+                self.count_read(ctx, slot, index, first..first + count);
                 self.check_read(ctx, id, slot);
             }
             DataStatus::Ok if !read.garbled.contains(&slot) => {
@@ -363,6 +364,16 @@ impl Volume {
             // By a server that does not notice.
             DataStatus::Ok => self.on_read_failed(ctx, id, slot, DataStatus::Corrupt, reply.detail),
             status => self.on_read_failed(ctx, id, slot, status, reply.detail),
+        }
+    }
+
+    /// Notes where a read was served.
+    fn count_read(&self, ctx: &mut Ctx<'_>, slot: u16, index: u64, blocks: Range<u32>) {
+        // Looked up only for a remote read.
+        let entry = std::iter::once(index).filter_map(|index| self.chunks.get(&index)?.entry.as_ref());
+        let replicas = entry.flat_map(|entry| entry.current()).map(|slot| self.server(slot).number);
+        if ctx.locality.count(ctx.servers, ctx.config.host, self.server(slot).number, replicas) {
+            ctx.locality.heat(ctx.io.now, (self.id, index), blocks);
         }
     }
 

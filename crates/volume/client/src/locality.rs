@@ -1,0 +1,228 @@
+//! Counts reads by where they were served, and asks for a replica on this host of the chunks that are read often from
+//! other hosts. See `docs/design/locality.md`.
+//!
+//! Reads drive all of it. There is no timer, so a client that reads nothing sends nothing.
+
+use crate::servers::Servers;
+use cairn_stdx::limit;
+use cairn_types::{Duration, HostId, Instant, VolumeId};
+use cairn_wire::mds::locality::{FOLLOW_MAX, LEVEL};
+use cairn_wire::mds::{MdsError, MdsReply, MdsRequest};
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+
+/// The reads of a chunk are counted for so long, and then from zero again.
+const WINDOW: Duration = Duration::from_secs(600);
+/// A chunk that the metadata servers declined is not named again for so long, and neither is anything after an error.
+const REST: Duration = Duration::from_secs(120);
+/// Chunks whose reads are counted at a time.
+const CHUNKS_MAX: usize = 16_384;
+
+/// Repeated reads within [`WINDOW`] that make a chunk hot.
+fn hot_reads() -> u32 {
+    limit!(32, 1)
+}
+
+/// A chunk must be in use for so long, so that a short visit to a host moves nothing.
+fn dwell() -> Duration {
+    Duration::from_millis(limit!(10_000, 100))
+}
+
+/// Least time between two calls.
+fn period() -> Duration {
+    Duration::from_millis(limit!(2_000, 200))
+}
+
+/// Reads that chunk servers have served for a client.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ReplicaReads {
+    /// All of them.
+    pub all: u64,
+    /// Those that a server on the client's host served.
+    pub local: u64,
+}
+
+/// A data volume and an index in it.
+type Place = (VolumeId, u64);
+
+/// The remote reads of one chunk.
+struct Heat {
+    since: Instant,
+    /// The highest block read, plus one. Reads from there on do not count, so one pass over a volume heats nothing.
+    end: u32,
+    repeats: u32,
+    rests_until: Instant,
+}
+
+impl Heat {
+    fn new(now: Instant) -> Self {
+        Self { since: now, end: 0, repeats: 0, rests_until: now }
+    }
+
+    fn is_expired(&self, now: Instant) -> bool {
+        now.saturating_since(self.since) > WINDOW
+    }
+}
+
+/// See the module.
+#[derive(Default)]
+pub(crate) struct Locality {
+    pub reads: ReplicaReads,
+    chunks: BTreeMap<Place, Heat>,
+    /// Hot chunks that were read since the last call.
+    due: BTreeSet<Place>,
+    next_call: Option<Instant>,
+    next_expiry: Option<Instant>,
+    is_asking: bool,
+    /// The cluster is known to be at [`LEVEL`].
+    has_level: bool,
+}
+
+impl Locality {
+    /// Counts a read that `server` has served. True when it heats its chunk: this host has chunk servers, and none of
+    /// them is among `replicas`.
+    pub fn count(
+        &mut self,
+        servers: &Servers,
+        host: HostId,
+        server: u32,
+        mut replicas: impl Iterator<Item = u32>,
+    ) -> bool {
+        let is_local = servers.is_on(server, host);
+        self.reads.all += 1;
+        self.reads.local += u64::from(is_local);
+        !is_local && servers.any_on(host) && !replicas.any(|number| servers.is_on(number, host))
+    }
+
+    /// Notes a read of a chunk that has no replica on this host.
+    pub fn heat(&mut self, now: Instant, place: Place, blocks: Range<u32>) {
+        if self.chunks.len() >= CHUNKS_MAX && !self.chunks.contains_key(&place) && !self.expire(now) {
+            return;
+        }
+        let heat = self.chunks.entry(place).or_insert_with(|| Heat::new(now));
+        if heat.is_expired(now) {
+            *heat = Heat::new(now);
+        }
+        heat.repeats = heat.repeats.saturating_add(u32::from(blocks.start < heat.end));
+        heat.end = heat.end.max(blocks.end);
+        if heat.repeats >= hot_reads() && now.saturating_since(heat.since) >= dwell() && now >= heat.rests_until {
+            self.due.insert(place);
+        }
+    }
+
+    /// Forgets what is too old. True when there is space for another chunk.
+    fn expire(&mut self, now: Instant) -> bool {
+        if self.next_expiry.is_none_or(|at| now >= at) {
+            self.next_expiry = Some(now + REST);
+            self.chunks.retain(|_, heat| !heat.is_expired(now));
+            self.due.retain(|place| self.chunks.contains_key(place));
+        }
+        self.chunks.len() < CHUNKS_MAX
+    }
+
+    /// The call to make now, if any; [`Locality::answered`] has to follow.
+    pub fn next_request(&mut self, now: Instant) -> Option<MdsRequest> {
+        if self.due.is_empty() || self.is_asking || self.next_call.is_some_and(|at| now < at) {
+            return None;
+        }
+        self.is_asking = true;
+        if !self.has_level {
+            return Some(MdsRequest::Levels);
+        }
+        let mut chunks: Vec<Place> = std::mem::take(&mut self.due).into_iter().collect();
+        chunks.sort_by_cached_key(|place| Reverse(self.chunks.get(place).map(|heat| heat.repeats)));
+        chunks.truncate(FOLLOW_MAX);
+        Some(MdsRequest::ChunksFollow { chunks })
+    }
+
+    pub fn answered(&mut self, now: Instant, result: Result<MdsReply, MdsError>) {
+        self.is_asking = false;
+        match result {
+            Ok(MdsReply::Levels { cluster, .. }) if cluster >= LEVEL => self.has_level = true,
+            Ok(MdsReply::Following(following)) => {
+                self.next_call = Some(now + period());
+                for place in following.declined {
+                    self.due.remove(&place);
+                    self.chunks.get_mut(&place).into_iter().for_each(|heat| heat.rests_until = now + REST);
+                }
+            }
+            // A recovery of the metadata may lower the level.
+            _ => {
+                (self.has_level, self.next_call) = (false, Some(now + REST));
+                self.due.clear();
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use cairn_types::Level;
+    use cairn_wire::mds::locality::Following;
+
+    const PLACE: Place = (VolumeId(7), 3);
+
+    fn at(second: u64) -> Instant {
+        Instant(second * 1_000_000_000)
+    }
+
+    fn levels(cluster: Level) -> Result<MdsReply, MdsError> {
+        Ok(MdsReply::Levels { cluster, leader: Level::CURRENT, members: Vec::new() })
+    }
+
+    /// Reads one block four times a second, and returns the seconds in which a call was made.
+    fn calls(locality: &mut Locality, seconds: Range<u64>, answer: &Result<MdsReply, MdsError>) -> Vec<u64> {
+        let mut calls = Vec::new();
+        for second in seconds {
+            (0..4).for_each(|_| locality.heat(at(second), PLACE, 0..1));
+            if let Some(request) = locality.next_request(at(second)) {
+                assert_eq!(request == MdsRequest::Levels, !locality.has_level);
+                locality.answered(at(second), answer.clone());
+                calls.push(second);
+            }
+        }
+        calls
+    }
+
+    #[test]
+    fn a_hot_chunk_is_named_while_it_is_read_and_rests_when_it_is_declined() {
+        let mut locality = Locality::default();
+        assert_eq!(calls(&mut locality, 0..11, &levels(LEVEL)), [10]);
+        assert_eq!(calls(&mut locality, 11..16, &Ok(MdsReply::Following(Following::default()))), [11, 13, 15]);
+        assert_eq!(locality.next_request(at(100)), None);
+        let declined = Ok(MdsReply::Following(Following { started: 0, declined: vec![PLACE] }));
+        assert_eq!(calls(&mut locality, 100..300, &declined), [100, 220]);
+    }
+
+    #[test]
+    fn a_cluster_of_an_earlier_level_is_only_asked_for_its_level() {
+        let mut locality = Locality::default();
+        assert_eq!(calls(&mut locality, 0..200, &levels(Level::SERVICES)), [10, 130]);
+        assert!(!locality.has_level);
+    }
+
+    #[test]
+    fn one_pass_over_a_chunk_and_rare_reads_heat_nothing() {
+        let mut locality = Locality::default();
+        for block in 0..10_000u32 {
+            let now = at(u64::from(block) * 30);
+            locality.heat(now, PLACE, 0..1);
+            assert_eq!(locality.next_request(now), None);
+        }
+        for block in 0..10_000u32 {
+            let now = at(1_000_000 + u64::from(block) / 100);
+            locality.heat(now, PLACE, block..block + 1);
+            assert_eq!(locality.next_request(now), None);
+        }
+    }
+
+    #[test]
+    fn the_number_of_counted_chunks_is_limited_and_old_ones_give_way() {
+        let mut locality = Locality::default();
+        (0..2 * CHUNKS_MAX as u64).for_each(|index| locality.heat(at(0), (VolumeId(1), index), 0..1));
+        assert_eq!(locality.chunks.len(), CHUNKS_MAX);
+        assert_eq!(calls(&mut locality, 601..612, &levels(LEVEL)), [611]);
+    }
+}
