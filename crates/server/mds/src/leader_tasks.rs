@@ -140,7 +140,9 @@ impl LeaderTasks {
         let restarted = std::mem::replace(&mut server.boot, boot) != boot;
         let moved = stats.capacity != server.logged.capacity
             || stats.flags != server.logged.flags
-            || stats.used.abs_diff(server.logged.used) > (stats.capacity / 64).max(1);
+            || stats.used.abs_diff(server.logged.used) > (stats.capacity / 64).max(1)
+            // Placement counts thin chunks, which take almost no space yet.
+            || stats.chunks.saturating_sub(server.logged.chunks) > (stats.capacity / 64 / cairn_types::CHUNK_SIZE_DEFAULT).max(256);
         let old = server.logged_at.is_none_or(|at| now >= at + STATS_PERIOD);
         let differs = stats.used != server.logged.used || stats.chunks != server.logged.chunks;
         let late = old && differs && !planted!("server_figures_told_once");

@@ -14,7 +14,7 @@ use std::ops::Range;
 
 /// The reads of a chunk are counted for so long, and then from zero again.
 const WINDOW: Duration = Duration::from_secs(600);
-/// A chunk that the metadata servers declined is not named again for so long, and neither is anything after an error.
+/// After a call that was declined whole, only new chunks are named for so long. After an error, none are.
 const REST: Duration = Duration::from_secs(120);
 /// Chunks whose reads are counted at a time.
 const CHUNKS_MAX: usize = 16_384;
@@ -52,12 +52,13 @@ struct Heat {
     /// The highest block read, plus one. Reads from there on do not count, so one pass over a volume heats nothing.
     end: u32,
     repeats: u32,
-    rests_until: Instant,
+    /// How often the metadata servers have declined it.
+    declines: u32,
 }
 
 impl Heat {
     fn new(now: Instant) -> Self {
-        Self { since: now, end: 0, repeats: 0, rests_until: now }
+        Self { since: now, end: 0, repeats: 0, declines: 0 }
     }
 
     fn is_expired(&self, now: Instant) -> bool {
@@ -73,6 +74,10 @@ pub(crate) struct Locality {
     /// Hot chunks that were read since the last call.
     due: BTreeSet<Place>,
     next_call: Option<Instant>,
+    /// Until then, no chunk is named that was declined before.
+    next_retry: Option<Instant>,
+    /// Chunks in the last call.
+    named_count: usize,
     next_expiry: Option<Instant>,
     is_asking: bool,
     /// The cluster is known to be at [`LEVEL`].
@@ -102,11 +107,12 @@ impl Locality {
         }
         let heat = self.chunks.entry(place).or_insert_with(|| Heat::new(now));
         if heat.is_expired(now) {
-            *heat = Heat::new(now);
+            *heat = Heat { declines: heat.declines, ..Heat::new(now) };
         }
         heat.repeats = heat.repeats.saturating_add(u32::from(blocks.start < heat.end));
         heat.end = heat.end.max(blocks.end);
-        if heat.repeats >= hot_reads() && now.saturating_since(heat.since) >= dwell() && now >= heat.rests_until {
+        let rests = heat.declines > 0 && self.next_retry.is_some_and(|at| now < at);
+        if heat.repeats >= hot_reads() && now.saturating_since(heat.since) >= dwell() && !rests {
             self.due.insert(place);
         }
     }
@@ -131,8 +137,9 @@ impl Locality {
             return Some(MdsRequest::Levels);
         }
         let mut chunks: Vec<Place> = std::mem::take(&mut self.due).into_iter().collect();
-        chunks.sort_by_cached_key(|place| Reverse(self.chunks.get(place).map(|heat| heat.repeats)));
+        chunks.sort_by_cached_key(|place| self.chunks.get(place).map(|heat| (heat.declines, Reverse(heat.repeats))));
         chunks.truncate(FOLLOW_MAX);
+        self.named_count = chunks.len();
         Some(MdsRequest::ChunksFollow { chunks })
     }
 
@@ -142,9 +149,12 @@ impl Locality {
             Ok(MdsReply::Levels { cluster, .. }) if cluster >= LEVEL => self.has_level = true,
             Ok(MdsReply::Following(following)) => {
                 self.next_call = Some(now + period());
-                for place in following.declined {
-                    self.due.remove(&place);
-                    self.chunks.get_mut(&place).into_iter().for_each(|heat| heat.rests_until = now + REST);
+                for place in &following.declined {
+                    self.chunks.get_mut(place).into_iter().for_each(|it| it.declines = it.declines.saturating_add(1));
+                }
+                if following.declined.len() >= self.named_count {
+                    self.next_retry = Some(now + REST);
+                    self.due.retain(|place| self.chunks.get(place).is_some_and(|heat| heat.declines == 0));
                 }
             }
             // A recovery of the metadata may lower the level.
@@ -194,6 +204,20 @@ mod tests {
         assert_eq!(locality.next_request(at(100)), None);
         let declined = Ok(MdsReply::Following(Following { started: 0, declined: vec![PLACE] }));
         assert_eq!(calls(&mut locality, 100..300, &declined), [100, 220]);
+    }
+
+    #[test]
+    fn many_chunks_that_cannot_follow_cost_one_call_in_two_minutes_and_hide_no_other() {
+        let (mut locality, mut calls) = (Locality { has_level: true, ..Locality::default() }, Vec::new());
+        for second in 0..400 {
+            let places = (0..300).map(|index| (VolumeId(1), index)).chain((second >= 200).then_some(PLACE));
+            places.for_each(|place| (0..4).for_each(|_| locality.heat(at(second), place, 0..1)));
+            if let Some(MdsRequest::ChunksFollow { chunks }) = locality.next_request(at(second)) {
+                calls.push((second, chunks.contains(&PLACE)));
+                locality.answered(at(second), Ok(MdsReply::Following(Following { started: 0, declined: chunks })));
+            }
+        }
+        assert_eq!(calls[5..], [(138, false), (210, true), (330, false)]);
     }
 
     #[test]

@@ -34,8 +34,11 @@ const REPORT_EVERY: Duration = Duration::from_secs(1);
 /// A server that was out of reach so long ago is given as much time as any other.
 const KNOWN_FOR: Duration = Duration::from_secs(60);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
-/// A server on this host gets all reads that it can serve while it has owed no answer for longer.
+/// A server on this host gets all reads that it can serve while its answers take no longer.
 const PROMPT: Duration = Duration::from_millis(2);
+/// After a read that took so long, other hosts are preferred for [`SHUNNED_FOR`].
+const SLUGGISH: Duration = Duration::from_millis(100);
+const SHUNNED_FOR: Duration = Duration::from_secs(5);
 /// How often a link is tried that nobody waits for.
 const APPROACH_EVERY: Duration = Duration::from_secs(5);
 /// Ids between the oldest unanswered request and the newest.
@@ -195,6 +198,8 @@ struct Server {
     refused: Option<Instant>,
     /// When a link was last opened ahead of need.
     approached: Option<Instant>,
+    /// When it last answered a read, and how long that had taken.
+    last_read: Option<(Instant, Duration)>,
     armed: bool,
     /// The process that answered last; zero before the first.
     boot: u64,
@@ -291,6 +296,7 @@ impl Servers {
             reported: None,
             refused: None,
             approached: None,
+            last_read: None,
             armed: false,
             boot: 0,
             boot_meant: 0,
@@ -374,8 +380,9 @@ impl Servers {
         }
         let server = &self.servers[number as usize];
         let oldest = server.window.iter().flatten().next();
-        let is_slow = !server.waiting.is_empty() || oldest.is_some_and(|sent| now.saturating_since(sent.at) > PROMPT);
-        (is_slow, self.load(number))
+        let took = server.last_read.filter(|(at, _)| now < *at + SHUNNED_FOR).map_or(Duration::ZERO, |(_, took)| took);
+        let delay = took.max(oldest.map_or(Duration::ZERO, |sent| now.saturating_since(sent.at)));
+        (!server.waiting.is_empty() || delay > PROMPT, self.load(number) + if took > SLUGGISH { 4 } else { 0 })
     }
 
     /// Opens the link to a server that nobody needs yet. Reads go to servers that have one.
@@ -705,6 +712,9 @@ impl Servers {
         let place = usize::try_from(frame.id.checked_sub(server.base)?).ok()?;
         let sent = server.window.get_mut(place)?.take()?;
         server.written |= durable.is_some() && matches!(sent.owner, Some(Owner { ask: Ask::Write { .. }, .. }));
+        if matches!(sent.owner, Some(Owner { ask: Ask::Read { .. }, .. })) {
+            server.last_read = Some((io.now, io.now.saturating_since(sent.at)));
+        }
         server.in_flight -= 1;
         server.trim();
         if !server.waiting.is_empty() {

@@ -30,6 +30,8 @@ pub(crate) struct Home(HostId);
 struct Ceiling {
     takes: u64,
     keeps: u64,
+    /// The replicas and the bytes of capacity of the whole tier.
+    tier: (u64, u64),
 }
 
 /// What became of one hot chunk.
@@ -48,6 +50,12 @@ pub(crate) fn is_enabled<K: Kv>(meta: &Meta<K>) -> bool {
 pub(crate) fn is_overfull<K: Kv>(meta: &Meta<K>, cs: CsId) -> bool {
     let server = &meta.servers[&cs];
     filled(&server.stats) > Ceiling::of(meta, server.tier).keeps
+}
+
+/// True for a disk that is halfway from there to full. Its local replicas cannot wait for other moves.
+pub(crate) fn is_filling_up<K: Kv>(meta: &Meta<K>, cs: CsId) -> bool {
+    let server = &meta.servers[&cs];
+    filled(&server.stats) > Ceiling::of(meta, server.tier).keeps.midpoint(usable(meta))
 }
 
 /// The fill, in basis points, at which the margin for repair begins.
@@ -108,12 +116,19 @@ impl Home {
         policy: &Policy,
         coming: impl Fn(CsId) -> Option<u64>,
     ) -> Option<CsId> {
-        let takes = Ceiling::of(meta, policy.tier).takes;
+        let Ceiling { takes, tier: (all_replicas, all_capacity), .. } = Ceiling::of(meta, policy.tier);
         let has_space = |cs: CsId| {
             let server = &meta.servers[&cs];
             let size = |count: u64| policy.chunk_size().saturating_mul(count + u64::from(server.rebuilding) + 1);
             let fits = |count| fill(server.stats.used.saturating_add(size(count)), server.stats.capacity) <= takes;
-            coming(cs).is_some_and(fits)
+            // Thin chunks grow. They must fit when they are whole, or be no denser here than in the tier.
+            let can_grow = |count: u64| {
+                let (replicas, capacity) = (server.stats.chunks.saturating_add(count), server.stats.capacity);
+                fill(policy.chunk_size().saturating_mul(replicas), capacity) <= usable(meta)
+                    || u128::from(replicas) * u128::from(all_capacity)
+                        <= u128::from(all_replicas) * u128::from(capacity)
+            };
+            coming(cs).is_some_and(|count| fits(count) && can_grow(count))
         };
         let slots = meta.slots().iter().filter(|slot| self.has(meta, slot.cs) && has_space(slot.cs));
         let request = PlacementRequest { count: 1, strict_tier: true, ..*request };
@@ -125,12 +140,13 @@ impl Ceiling {
     /// Half of the rebalancer's gap above the mean of a tier, and never within the margin for repair.
     fn of<K: Kv>(meta: &Meta<K>, tier: u8) -> Self {
         let servers = meta.servers.values().filter(|server| server.tier == tier && server.standing() == Standing::Good);
-        let (used, capacity) = servers.fold((0u64, 0u64), |(used, capacity), server| {
-            (used.saturating_add(server.stats.used), capacity.saturating_add(server.stats.capacity))
+        let [used, capacity, replicas] = servers.fold([0u64; 3], |sums, server| {
+            let own = [server.stats.used, server.stats.capacity, server.stats.chunks];
+            std::array::from_fn(|index| sums[index].saturating_add(own[index]))
         });
         let gap = meta.config(GAP).min(GAP_PER_CENT_MAX) * WHOLE / 100;
         let keeps = (fill(used, capacity) + gap / 2).min(usable(meta));
-        Self { takes: keeps.saturating_sub(gap / 10), keeps }
+        Self { takes: keeps.saturating_sub(gap / 10), keeps, tier: (replicas, capacity) }
     }
 }
 

@@ -161,7 +161,7 @@ impl<K: Kv> Meta<K> {
     }
 
     /// Begins what moves may run now, from servers that are `limit` fuller than the emptiest of their tier. Local
-    /// replicas leave their host only when balancing `is_stalled` otherwise.
+    /// replicas leave their host only when balancing `is_stalled` otherwise, or their disk is filling up.
     fn begin_moves(&mut self, limit: u64, is_stalled: bool) -> Round {
         let per_cs = self.config(MOVES);
         let mut copies_left = STEP_COPIES;
@@ -185,16 +185,18 @@ impl<K: Kv> Meta<K> {
                 let is_overfull = locality::is_overfull(self, source);
                 let is_pinned = !probe.is_empty() && probe.iter().all(is_local) && source_fill - siblings[0].0 <= limit;
                 round.has_source |= !is_pinned || is_overfull;
-                if is_pinned && !(is_overfull && is_stalled) {
+                let is_urgent = is_overfull && locality::is_filling_up(self, source);
+                let may_evict = is_urgent || (is_overfull && is_stalled);
+                if is_pinned && !may_evict {
                     continue;
                 }
                 let (local, others): (Vec<_>, Vec<_>) =
                     self.some_copies(source, &mut copies_left).into_iter().partition(is_local);
-                let evicted = if is_overfull && is_stalled { &local[..] } else { &[] };
+                let evicted = if may_evict { &local[..] } else { &[] };
                 for (copies, targets, evicts) in
                     [(&others[..], &by_fill, false), (&local, &siblings, false), (evicted, &by_fill, true)]
                 {
-                    if evicts && round.begun > round.evicted {
+                    if evicts && !is_urgent && round.begun > round.evicted {
                         break;
                     }
                     for &(volume, index) in copies {

@@ -154,6 +154,24 @@ fn a_writer_fills_its_disk_only_a_little_beyond_the_others() {
 }
 
 #[test]
+fn a_disk_takes_no_more_thin_chunks_than_it_could_hold_unless_all_have_as_many() {
+    for (others, is_local) in [(0, false), (3000, true)] {
+        let mut cluster = empty();
+        let home = servers_on(&cluster, FIRST)[0];
+        for cs in Vec::from_iter(cluster.servers.keys().copied()) {
+            let chunks = if cs == home { 1000 } else { others };
+            let stats = CsStats { capacity: 1000 << 20, chunks, ..CsStats::default() };
+            let (done, damaged) = (Vec::new(), Vec::new());
+            let heartbeat = MdsRequest::CsHeartbeat { cs, boot: 1, stats, done, damaged, failed: None };
+            cluster.world.call(cairn_types::ClientId(0), heartbeat).unwrap();
+        }
+        let (volume, epoch, indexes) = (cluster.volume, cluster.epoch, (0..CHUNKS).collect());
+        cluster.world.call(cluster.session, MdsRequest::ChunkAllocate { volume, epoch, indexes }).unwrap();
+        assert_eq!(local(&cluster, FIRST) == CHUNKS, is_local);
+    }
+}
+
+#[test]
 fn one_call_does_not_allocate_beyond_the_ceiling() {
     let mut cluster = empty();
     cluster.capacity = Some(100 << 20);
@@ -245,6 +263,18 @@ fn local_replicas_leave_a_disk_that_is_too_full_and_do_not_return() {
     work(&mut cluster, 200, 60);
     assert!((20..=25).contains(&local(&cluster, FIRST)), "{}", local(&cluster, FIRST));
     assert_at_rest(&mut cluster, 60);
+}
+
+#[test]
+fn local_replicas_do_not_wait_to_leave_a_disk_that_is_filling_up() {
+    for (capacity, leaves) in [(200 << 20, false), (75 << 20, true)] {
+        let mut cluster = fill(empty(), 60);
+        cluster.capacity = Some(capacity);
+        cluster.run(4);
+        let moving = cluster.world.meta.chunk_counts().replicating;
+        let home = servers_on(&cluster, FIRST)[0];
+        assert_eq!(cluster.servers[&home].copies.len() < 60, leaves, "{moving} are moving");
+    }
 }
 
 #[test]
