@@ -26,6 +26,8 @@ struct Peer {
     addr: SocketAddr,
     link: Option<LinkId>,
     up: bool,
+    /// It had spoken when `link` was begun, so it was listening somewhere.
+    was_heard: bool,
     retry_at: Instant,
 }
 
@@ -58,7 +60,7 @@ impl Group {
         if info.mds == self.own {
             return;
         }
-        let peer = Peer { addr, link: None, up: false, retry_at: Instant(0) };
+        let peer = Peer { addr, link: None, up: false, was_heard: false, retry_at: Instant(0) };
         let known = self.peers.entry(info.mds).or_insert(peer);
         known.addr = addr;
     }
@@ -89,7 +91,8 @@ impl Group {
     }
 
     pub fn reconnect(&mut self, now: Instant, effects: &mut Effects) {
-        for peer in self.peers.values_mut().filter(|peer| peer.link.is_none() && now >= peer.retry_at) {
+        for (mds, peer) in self.peers.iter_mut().filter(|(_, peer)| peer.link.is_none() && now >= peer.retry_at) {
+            peer.was_heard = self.heard.contains_key(mds);
             let link = LinkId(self.next_link);
             self.next_link += 1;
             peer.link = Some(link);
@@ -130,7 +133,7 @@ impl Group {
     /// Forgets the move of a peer that speaks, although this link to its new address could not be opened. The move was
     /// derived from an outdated address, and the state will have the right one. True if it forgot one.
     pub fn forget_wrong_move(&mut self, link: LinkId) -> bool {
-        let failed = self.peers.iter().find(|(_, peer)| peer.link == Some(link) && !peer.up);
+        let failed = self.peers.iter().find(|(_, peer)| peer.link == Some(link) && !peer.up && peer.was_heard);
         failed.is_some_and(|(mds, _)| self.heard.contains_key(mds) && self.moved.remove(mds).is_some())
     }
 
@@ -294,11 +297,14 @@ mod tests {
         group.reconnect(Instant(1), &mut Effects::default());
         assert!(!group.forget_wrong_move(LinkId(1)), "it may not have started yet");
         group.hear(MdsId(2), LinkId(LinkId::ACCEPTED | 1));
-        group.link_up(LinkId(1));
-        assert!(!group.forget_wrong_move(LinkId(1)), "it was there");
+        assert!(!group.forget_wrong_move(LinkId(1)), "it has started after the attempt");
         group.forget_link(LinkId(1));
         group.reconnect(Instant(0) + Duration::from_secs(1), &mut Effects::default());
-        assert!(group.forget_wrong_move(LinkId(2)));
+        group.link_up(LinkId(2));
+        assert!(!group.forget_wrong_move(LinkId(2)), "it was there");
+        group.forget_link(LinkId(2));
+        group.reconnect(Instant(0) + Duration::from_secs(2), &mut Effects::default());
+        assert!(group.forget_wrong_move(LinkId(3)));
         group.know(&info(2));
         assert_eq!((group.addr(MdsId(2)), group.awaits_move(MdsId(2))), (Some(info(2).addr), false));
     }
