@@ -67,10 +67,17 @@ pub(crate) struct Ring {
     /// `next_used` when the need for an interrupt was last checked.
     checked_used: u16,
     used_log: Option<UsedLog>,
+    /// The last element of the used ring, as it was written or found.
+    last_used: [u32; 2],
 }
 
 fn at(start: u64, offset: u64) -> Result<GuestAddress> {
     start.checked_add(offset).map(GuestAddress).ok_or(Error::Protocol("a ring ends beyond the address space"))
+}
+
+fn last_element(memory: &Memory, layout: Layout, next_used: u16) -> Result<[u32; 2]> {
+    let slot = next_used.wrapping_sub(1) & (layout.size - 1);
+    Ok(memory.read_obj(at(layout.used, ENTRIES_AT + 8 * u64::from(slot))?)?)
 }
 
 /// Fails for the ring of a guest that has migrated without its server. Requests complete out of order, so without
@@ -104,6 +111,7 @@ impl Ring {
             None => (VecDeque::new(), base),
         };
         let (checked_used, used_log) = (next_used, None);
+        let last_used = last_element(&memory, layout, next_used)?;
         Ok(Self {
             memory,
             layout,
@@ -114,6 +122,7 @@ impl Ring {
             next_used,
             checked_used,
             used_log,
+            last_used,
         })
     }
 
@@ -137,7 +146,9 @@ impl Ring {
     pub fn set_drained(&self, is_drained: bool) -> Result<()> {
         let (used, [old, new]) = (self.layout.used, if is_drained { [0, DRAINED] } else { [DRAINED, 0] });
         // After a kexec, the guest has put the memory to another use before it resets the disk.
-        if self.next_used == 0 || (self.load(used, 0)?, self.load(used, INDEX_AT)?) != (old, self.next_used) {
+        let found = (self.load(used, 0)?, self.load(used, INDEX_AT)?);
+        let last = last_element(&self.memory, self.layout, self.next_used)?;
+        if self.next_used == 0 || (found, last) != ((old, self.next_used), self.last_used) {
             return Ok(());
         }
         self.memory.store(new.to_le(), at(used, 0)?, Release)?;
@@ -215,7 +226,8 @@ impl Ring {
     pub fn complete(&mut self, head: u16, written: u32) -> Result<()> {
         let used = self.layout.used;
         let entry_at = ENTRIES_AT + 8 * self.slot(self.next_used);
-        self.memory.write_obj([u32::from(head).to_le(), written.to_le()], at(used, entry_at)?)?;
+        self.last_used = [u32::from(head).to_le(), written.to_le()];
+        self.memory.write_obj(self.last_used, at(used, entry_at)?)?;
         self.mark_used(entry_at, 8)?;
         self.next_used = self.next_used.wrapping_add(1);
         if let Some(inflight) = &self.inflight {
