@@ -173,7 +173,7 @@ impl FrontEnd {
     }
 
     /// Whether the server hangs up instead of starting the queue.
-    pub fn is_refused(mut self, guest: &Guest) -> bool {
+    pub fn is_refused(&mut self, guest: &Guest) -> bool {
         let theirs = self.prepare(guest);
         self.send(SET_VRING_KICK, &words(&[0]), &[theirs.as_raw_fd()]);
         self.socket.read(&mut [0]).expect("a reply or the end") == 0
