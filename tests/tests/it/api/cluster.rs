@@ -105,8 +105,9 @@ fn a_drain_returns_a_job_that_says_what_it_waits_for_and_ends() {
     api.patch("/volumes/demo", json!({"replicas": "3:2"})).expect(200);
     let mut nbd = cluster.nbd();
     nbd.write_at(&[1; 4096], 0).and_then(|()| nbd.flush()).expect("write");
-    let server =
-        poll("a server has a replica", HANGS, || api.list("/servers").into_iter().find(|it| it["chunks"] != 0));
+    // A report may count the replica before its first block is written.
+    let has_data = |server: &Value| server["chunks"] != 0 && server["used"].as_u64().expect("a number") > 0;
+    let server = poll("a server has a replica", HANGS, || api.list("/servers").into_iter().find(has_data));
     let path = format!("/servers/{}/drain", server["id"]);
     let hold = |value: u8| api.patch("/config", json!({"values": {"mds.recovery.hold": value}})).expect(200);
     hold(1);
