@@ -22,6 +22,7 @@ mod handle;
 mod io;
 mod locality;
 mod log_reports;
+mod read_pace;
 mod reporting;
 pub mod roster;
 mod servers;

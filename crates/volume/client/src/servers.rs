@@ -16,6 +16,7 @@
 
 use crate::config::{CONNECT_WITHIN, RECONNECT_WITHIN, REQUEST_MAX, SILENCE_MAX};
 use crate::io::{Io, LinkUse};
+use crate::read_pace::{Asked, ReadPace};
 use crate::timers::Timer;
 use cairn_env::Buf;
 use cairn_stdx::planted;
@@ -34,11 +35,6 @@ const REPORT_EVERY: Duration = Duration::from_secs(1);
 /// A server that was out of reach so long ago is given as much time as any other.
 const KNOWN_FOR: Duration = Duration::from_secs(60);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
-/// A server on this host gets all reads that it can serve while its answers take no longer.
-const PROMPT: Duration = Duration::from_millis(2);
-/// After a read that took so long, other hosts are preferred for [`SHUNNED_FOR`].
-const SLUGGISH: Duration = Duration::from_millis(100);
-const SHUNNED_FOR: Duration = Duration::from_secs(5);
 /// How often a link is tried that nobody waits for.
 const APPROACH_EVERY: Duration = Duration::from_secs(5);
 /// Ids between the oldest unanswered request and the newest.
@@ -133,6 +129,8 @@ struct Sent {
     /// None when whoever waited does not any more.
     owner: Option<Owner>,
     at: Instant,
+    /// [`ReadPace::delivered`] when it was sent.
+    delivered: u64,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -198,8 +196,7 @@ struct Server {
     refused: Option<Instant>,
     /// When a link was last opened ahead of need.
     approached: Option<Instant>,
-    /// When it last answered a read, and how long that had taken.
-    last_read: Option<(Instant, Duration)>,
+    reads: ReadPace,
     armed: bool,
     /// The process that answered last; zero before the first.
     boot: u64,
@@ -296,7 +293,7 @@ impl Servers {
             reported: None,
             refused: None,
             approached: None,
-            last_read: None,
+            reads: ReadPace::default(),
             armed: false,
             boot: 0,
             boot_meant: 0,
@@ -379,10 +376,9 @@ impl Servers {
             return (true, self.load(number) + 2);
         }
         let server = &self.servers[number as usize];
-        let oldest = server.window.iter().flatten().next();
-        let took = server.last_read.filter(|(at, _)| now < *at + SHUNNED_FOR).map_or(Duration::ZERO, |(_, took)| took);
-        let delay = took.max(oldest.map_or(Duration::ZERO, |sent| now.saturating_since(sent.at)));
-        (!server.waiting.is_empty() || delay > PROMPT, self.load(number) + if took > SLUGGISH { 4 } else { 0 })
+        let oldest = server.window.iter().flatten().next().map(|sent| Asked(sent.at, sent.delivered));
+        let is_behind = !server.waiting.is_empty() || !server.reads.is_prompt(now, oldest);
+        (is_behind, self.load(number) + if server.reads.is_sluggish(now) { 4 } else { 0 })
     }
 
     /// Opens the link to a server that nobody needs yet. Reads go to servers that have one.
@@ -467,7 +463,7 @@ impl Servers {
     pub(crate) fn send(&mut self, io: &mut Io<'_>, number: u32, packet: Rc<Packet>, owner: Owner) {
         let now = io.now;
         let server = self.at(number);
-        server.waiting.push_back(Sent { packet, owner: Some(owner), at: now });
+        server.waiting.push_back(Sent { packet, owner: Some(owner), at: now, delivered: 0 });
         match server.state {
             State::Up { .. } => self.fill(io, number),
             State::Idle => self.connect(io, number),
@@ -487,7 +483,7 @@ impl Servers {
         let State::Up { link } = server.state else { return };
         while server.in_flight < LINK_WINDOW && server.window.len() < SPAN_MAX {
             let Some(mut sent) = server.waiting.pop_front() else { return };
-            sent.at = io.now;
+            (sent.at, sent.delivered) = (io.now, server.reads.delivered);
             let id = server.base + server.window.len() as u64;
             transmit(io, link, id, &sent.packet);
             server.window.push_back(Some(sent));
@@ -713,7 +709,8 @@ impl Servers {
         let sent = server.window.get_mut(place)?.take()?;
         server.written |= durable.is_some() && matches!(sent.owner, Some(Owner { ask: Ask::Write { .. }, .. }));
         if matches!(sent.owner, Some(Owner { ask: Ask::Read { .. }, .. })) {
-            server.last_read = Some((io.now, io.now.saturating_since(sent.at)));
+            let bytes = if let Answer::Data(_, data) = &answer { data.len() } else { 0 };
+            server.reads.answered(io.now, Asked(sent.at, sent.delivered), bytes);
         }
         server.in_flight -= 1;
         server.trim();
