@@ -65,6 +65,12 @@ impl std::ops::DerefMut for BufMut {
     }
 }
 
+/// Lets this thread keep up to `bytes` more of freed buffers, as far as it has had to allocate them. For a thread that
+/// frees that much at once and then needs it again.
+pub fn allow_reuse_of(bytes: usize) {
+    pool::POOL.with_borrow_mut(|pool| pool.extra_max = bytes / 4096);
+}
+
 /// Buffers that wait for their next use. Bounded per thread; a buffer freed by another thread joins the pool there.
 mod pool {
     use super::Page;
@@ -78,14 +84,17 @@ mod pool {
     const CLASSES: usize = CLASS_PAGES_MAX.ilog2() as usize + 1;
 
     #[derive(Default)]
-    struct Pool {
+    pub(super) struct Pool {
         /// By the logarithm of their number of pages.
         classes: [Vec<Vec<Page>>; CLASSES],
         kept: usize,
+        /// Pages that it keeps beyond [`KEPT_PAGES_MAX`]. They grow with each allocation, up to `extra_max`.
+        extra: usize,
+        pub extra_max: usize,
     }
 
     thread_local! {
-        static POOL: RefCell<Pool> = RefCell::default();
+        pub(super) static POOL: RefCell<Pool> = RefCell::default();
     }
 
     fn fresh(pages: usize) -> Vec<Page> {
@@ -101,7 +110,10 @@ mod pool {
         let take = |pool: &RefCell<Pool>| {
             let pool = &mut *pool.borrow_mut();
             let taken = pool.classes[size.ilog2() as usize].pop();
-            pool.kept -= taken.as_ref().map_or(0, Vec::len);
+            match taken {
+                Some(_) => pool.kept -= size,
+                None => pool.extra = (pool.extra + size).min(pool.extra_max),
+            }
             taken
         };
         POOL.try_with(take).ok().flatten().unwrap_or_else(|| fresh(size))
@@ -115,13 +127,13 @@ mod pool {
         // Without a pool the thread is ending.
         let _ = POOL.try_with(|pool| {
             let pool = &mut *pool.borrow_mut();
-            let class = size.ilog2() as usize;
-            if pool.kept + size > KEPT_PAGES_MAX {
+            let (class, kept_max) = (size.ilog2() as usize, KEPT_PAGES_MAX + pool.extra);
+            if pool.kept + size > kept_max {
                 // What was in use lately is kept, the other sizes go.
                 pool.classes.iter_mut().enumerate().filter(|(other, _)| *other != class).for_each(|(_, c)| c.clear());
                 pool.kept = pool.classes[class].len() * size;
             }
-            if pool.kept + size <= KEPT_PAGES_MAX {
+            if pool.kept + size <= kept_max {
                 pool.kept += size;
                 pool.classes[class].push(pages);
             }
@@ -202,6 +214,24 @@ impl Eq for Buf {}
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// How many of 40 buffers of 1 MiB come back after they were freed together on a thread that may keep `extra` more.
+    fn reused(extra: usize, is_their_source: bool) -> usize {
+        let take = || (0..40).map(|_| BufMut::recycled(1 << 20)).collect::<Vec<_>>();
+        let foreign = (!is_their_source).then(|| std::thread::spawn(take).join().unwrap());
+        let thread = std::thread::spawn(move || {
+            allow_reuse_of(extra);
+            foreign.unwrap_or_else(take).iter_mut().for_each(|buf| buf[0] = 1);
+            take().iter().filter(|buf| buf[0] == 1).count()
+        });
+        thread.join().unwrap()
+    }
+
+    #[test]
+    fn a_thread_keeps_more_buffers_only_if_it_may_and_has_allocated_them() {
+        assert_eq!([reused(0, true), reused(8 << 20, true), reused(64 << 20, true)], [16, 24, 40]);
+        assert_eq!(reused(64 << 20, false), 16);
+    }
 
     #[test]
     fn buffers_are_aligned_and_slices_share() {

@@ -217,6 +217,8 @@ impl LocalClient {
         }
         let mut core = ClientCore::new(config.core(), Rng::new(u64::from_le_bytes(random_bytes())));
         core.workers = crate::Workers::of_process();
+        // A flush frees the data of all unsettled writes at once.
+        cairn_env::buf::allow_reuse_of(crate::config::UNSETTLED_BYTES_MAX as usize);
         let cluster_dir = config.key.dir().map(Path::to_owned);
         let identity = Identity {
             key: config.key,
