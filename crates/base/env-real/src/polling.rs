@@ -2,7 +2,8 @@
 //!
 //! A task keeps yielding, so that the runtime asks epoll for events without blocking. That covers sockets and the kicks
 //! of vhost-user queues. Between two yields it looks at the disks' completions and at the rings of busy links, whose
-//! peers then need no doorbell. By default only data frames on rings start it, for as long as the [`Policy`] says.
+//! peers then need no doorbell. By default only data frames start it, for as long as the [`Policy`] says, and between two
+//! looks the thread offers its core to others.
 
 mod load;
 mod policy;
@@ -12,12 +13,15 @@ use crate::reactor::Reactor;
 use crate::shared_memory::stream::LocalStream;
 use cairn_types::{Duration, Instant};
 use cairn_wire::Process;
+use cairn_wire::frame::FrameKind;
 use policy::{Phase, Policy};
 use std::rc::{Rc, Weak};
 use tokio::sync::Notify;
 
 /// Microseconds to poll after every turn, for dedicated cores. 0 switches all polling off.
 const VARIABLE: &str = "CAIRN_POLL_US";
+/// After so long without data frames, requests in flight count as lost with their link.
+const RECOUNT_AFTER: Duration = Duration::from_millis(100);
 
 #[derive(Default)]
 pub(crate) enum Mode {
@@ -33,17 +37,29 @@ pub(crate) struct Poller {
     pub(crate) mode: Mode,
     /// Their readers ask for no doorbell. Unless `until` is set, they are let go at the end of the turn.
     streams: Vec<Weak<LocalStream>>,
-    /// One of them has carried a data frame since the end of the last turn, so a turn is due.
+    /// A link has carried a data frame since the end of the last turn, so a turn is due.
     has_traffic: bool,
+    /// Data requests without a reply, in either direction. It only chooses the [`Phase`].
+    in_flight: u32,
+    traffic_at: Instant,
     until: Option<Instant>,
     begun: Rc<Notify>,
 }
 
 impl Poller {
-    /// Notes a data frame on a link that has rings. A turn must follow, or be under way.
-    pub(crate) fn note_traffic(&mut self, stream: &Rc<LocalStream>) {
+    /// Notes a frame that was queued or received, and its link's stream if that is local. A turn must follow, or be
+    /// under way.
+    pub(crate) fn note_frame(&mut self, kind: FrameKind, stream: Option<&Rc<LocalStream>>) {
+        match kind {
+            FrameKind::Data => {
+                self.in_flight = self.in_flight.saturating_add(1);
+                stream.inspect(|stream| stream.count_request());
+            }
+            FrameKind::DataReply => self.in_flight = self.in_flight.saturating_sub(1),
+            _ => return,
+        }
         self.has_traffic = true;
-        if stream.begin_polling() {
+        if let Some(stream) = stream.filter(|stream| stream.reads_ring() && stream.begin_polling()) {
             self.streams.push(Rc::downgrade(stream));
         }
     }
@@ -56,9 +72,11 @@ impl Poller {
             Mode::Fixed(period) => Some(clock::monotonic() + *period),
             Mode::Adaptive(_) if !has_traffic => return,
             Mode::Adaptive(policy) => {
-                let is_in_flight = self.streams.iter().filter_map(Weak::upgrade).any(|it| it.has_request_in_flight());
-                let phase = if is_in_flight { Phase::InFlight } else { Phase::Answered };
                 let now = clock::monotonic();
+                if now.saturating_since(std::mem::replace(&mut self.traffic_at, now)) > RECOUNT_AFTER {
+                    self.in_flight = 0;
+                }
+                let phase = if self.in_flight > 0 { Phase::InFlight } else { Phase::Answered };
                 policy.end_wait(began);
                 policy.begin_wait(now, phase, load::has_spare_core).map(|window| now + window)
             }
@@ -71,7 +89,17 @@ impl Poller {
     }
 
     /// Looks at the rings once. False when the time is up.
-    fn poll(&mut self, now: Instant) -> bool {
+    fn poll(&mut self, is_idle: bool) -> bool {
+        let mut now = clock::monotonic();
+        if let Mode::Adaptive(policy) = &mut self.mode
+            && is_idle
+            && self.until.is_some_and(|until| now < until)
+        {
+            // The peer, or the kernel's worker for the disk, may be waiting for this core.
+            std::thread::yield_now();
+            let before = std::mem::replace(&mut now, clock::monotonic());
+            policy.has_yielded(now, now.saturating_since(before));
+        }
         if !self.has_traffic && self.until.is_none_or(|until| until <= now) {
             self.stop();
             return false;
@@ -103,7 +131,7 @@ pub(crate) fn start<P: Process + 'static>(reactor: &Reactor<P>) {
 }
 
 async fn poll<P: Process + 'static>(reactor: Reactor<P>, begun: Rc<Notify>) {
-    let poll_rings = || reactor.0.state().links.poller.poll(clock::monotonic());
+    let poll_rings = || reactor.0.state().links.poller.poll(!reactor.0.is_turn_due());
     loop {
         begun.notified().await;
         while poll_rings() {

@@ -438,6 +438,10 @@ impl<P: Process + 'static> Inner<P> {
         }
     }
 
+    pub(crate) fn is_turn_due(&self) -> bool {
+        self.turn_due.get()
+    }
+
     /// Asks for a turn if a disk has answered, without waiting for epoll to say so.
     pub(crate) fn poll_disks(&self) {
         if self.state().ring.as_mut().is_some_and(Ring::poll_completions) {

@@ -43,10 +43,10 @@ impl Links {
 
     /// Counts a frame that was queued or received.
     pub(super) fn count_frame(&mut self, link: LinkId, kind: FrameKind) {
-        if let Some(WriteHalf::Local(stream)) = self.table.get(&link).and_then(|entry| entry.socket.as_deref())
-            && stream.count_frame(kind)
-        {
-            self.poller.note_traffic(stream);
+        match self.table.get(&link).and_then(|entry| entry.socket.as_deref()) {
+            Some(WriteHalf::Local(stream)) => self.poller.note_frame(kind, Some(stream)),
+            Some(_) => self.poller.note_frame(kind, None),
+            None => {}
         }
     }
 }

@@ -12,11 +12,18 @@ static HOST: LazyLock<Option<(File, u64)>> = LazyLock::new(|| {
     Some((File::open("/proc/loadavg").ok()?, sys::online_cores()))
 });
 
-/// True if there is a core for each thread that can run at this moment, the caller included.
+/// Threads that a request may keep runnable besides the caller: other pollers and the kernel's workers for disks. They
+/// take turns with it on a core.
+const FELLOWS: u64 = 4;
+
+/// True if there is a core for each thread that can run at this moment, the caller included, except for [`FELLOWS`].
 pub(super) fn has_spare_core() -> bool {
     let Some((file, cores)) = &*HOST else { return false };
     let mut text = [0; 128];
-    file.read_at(&mut text, 0).ok().and_then(|len| runnable(&text[..len])).is_some_and(|threads| threads <= *cores)
+    file.read_at(&mut text, 0)
+        .ok()
+        .and_then(|len| runnable(&text[..len]))
+        .is_some_and(|threads| threads <= *cores + FELLOWS)
 }
 
 /// The fourth field is `RUNNABLE/ALL` (proc_loadavg(5)). Sandboxes that only imitate the file say zero.

@@ -12,6 +12,8 @@ const ANSWERED_MAX: Duration = Duration::from_micros(120);
 const MARGIN: Duration = Duration::from_micros(10);
 /// A spare core is taken for granted for this long.
 const LOAD_CHECK_PERIOD: Duration = Duration::from_millis(1);
+/// A thread that keeps a core for longer is not serving a small request.
+const YIELD_MAX: Duration = Duration::from_micros(500);
 /// A miss adds this to the debt and a hit takes one off, so polling goes on while three in four are hits.
 const MISS_COST: u32 = 3;
 const DEBT_MAX: u32 = 4 * MISS_COST;
@@ -113,6 +115,13 @@ impl Policy {
         window
     }
 
+    /// The thread has offered its core, and got it back after `away`. Sleeping would have let it in sooner.
+    pub(super) fn has_yielded(&mut self, now: Instant, away: Duration) {
+        if away > YIELD_MAX {
+            self.histories.iter_mut().for_each(|history| history.pause(now));
+        }
+    }
+
     pub(super) fn end_wait(&mut self, now: Instant) {
         if let Some((phase, began, window)) = self.wait.take() {
             self.histories[phase as usize].record(now, now.saturating_since(began), window);
@@ -175,6 +184,22 @@ mod tests {
         assert!(run.play(Phase::InFlight, 10_000, |_| 40)[6500..].iter().all(Option::is_some));
         run.is_contended = true;
         assert!(run.play(Phase::InFlight, 1000, |_| 40)[25..].iter().all(Option::is_none));
+    }
+
+    #[test]
+    fn a_core_that_another_thread_keeps_is_rarely_polled_on() {
+        let polled = |away_us: u64| {
+            let (mut run, mut count) = (Run::default(), 0);
+            for _ in 0..50_000 {
+                if run.play(Phase::InFlight, 1, |_| 40)[0].is_some() {
+                    run.policy.has_yielded(run.now, Duration::from_micros(away_us));
+                    count += 1;
+                }
+            }
+            count
+        };
+        assert!(polled(30) > 49_900);
+        assert!((1..20).contains(&polled(3000)));
     }
 
     #[test]

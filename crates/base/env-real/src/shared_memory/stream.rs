@@ -98,9 +98,8 @@ pub struct LocalStream {
     is_polled: Cell<bool>,
     reader: Cell<Option<Waker>>,
     writer: RefCell<Option<Waker>>,
-    /// Data requests and their replies, in either direction.
+    /// Data requests, in either direction.
     requests: Cell<u64>,
-    replies: Cell<u64>,
 }
 
 fn put(output: &mut Output, step: u8) {
@@ -123,7 +122,6 @@ impl LocalStream {
             reader: Cell::new(None),
             writer: RefCell::new(None),
             requests: Cell::new(0),
-            replies: Cell::new(0),
         }
     }
 
@@ -380,18 +378,9 @@ impl LocalStream {
 
 /// What the poller needs.
 impl LocalStream {
-    /// Counts a frame in either direction. True if it is a data request or a reply on a link that has rings.
-    pub fn count_frame(&self, kind: FrameKind) -> bool {
-        match kind {
-            FrameKind::Data => self.requests.set(self.requests.get() + 1),
-            FrameKind::DataReply => self.replies.set(self.replies.get() + 1),
-            _ => return false,
-        }
-        self.reads_ring.get()
-    }
-
-    pub fn has_request_in_flight(&self) -> bool {
-        self.requests.get() > self.replies.get()
+    /// Counts a data request in either direction.
+    pub fn count_request(&self) {
+        self.requests.set(self.requests.get() + 1);
     }
 
     /// The caller watches the ring with [`LocalStream::poll`] until [`LocalStream::end_polling`]. False if it does
