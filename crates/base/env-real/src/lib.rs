@@ -48,6 +48,7 @@ pub use disk::{Disk, DiskOptions, OpenDiskError};
 pub use file::{InBackground, put_in_place, replace_file, sync_parent};
 pub use level::release_level;
 pub use offline::OfflineDisk;
+pub use polling::is_polling;
 pub use reactor::{Identity, Reactor, ReactorConfig, ReactorOptions, Stats, Stopped, block_on_local};
 pub use sys::{drop_cached, free_bytes, random_bytes, reserve_range};
 pub use task::{run_local, spawn_local};

@@ -1,9 +1,9 @@
 //! Polling: after a turn, the thread looks for more work for a while instead of sleeping.
 //!
-//! A task keeps yielding, so that the runtime asks epoll for events without blocking. That covers sockets and the kicks
-//! of vhost-user queues. Between two yields it looks at the disks' completions and at the rings of busy links, whose
-//! peers then need no doorbell. By default only data frames start it, for as long as the [`Policy`] says, and between two
-//! looks the thread offers its core to others.
+//! A task keeps yielding, so that the runtime asks epoll for events without blocking. That covers sockets. Between two
+//! yields it looks at the disks' completions and at the rings of busy links, whose peers then need no doorbell. By
+//! default only data frames start it, for as long as the [`Policy`] says, and the thread offers its core to others
+//! before each look.
 
 mod load;
 mod policy;
@@ -15,6 +15,7 @@ use cairn_types::{Duration, Instant};
 use cairn_wire::Process;
 use cairn_wire::frame::FrameKind;
 use policy::{Phase, Policy};
+use std::cell::Cell;
 use std::rc::{Rc, Weak};
 use tokio::sync::Notify;
 
@@ -22,6 +23,15 @@ use tokio::sync::Notify;
 const VARIABLE: &str = "CAIRN_POLL_US";
 /// After so long without data frames, requests in flight count as lost with their link.
 const RECOUNT_AFTER: Duration = Duration::from_millis(100);
+
+thread_local! {
+    static IS_POLLING: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Whether a reactor keeps this thread from sleeping at present. A front end can then watch its own queues for free.
+pub fn is_polling() -> bool {
+    IS_POLLING.get()
+}
 
 #[derive(Default)]
 pub(crate) enum Mode {
@@ -135,8 +145,10 @@ async fn poll<P: Process + 'static>(reactor: Reactor<P>, begun: Rc<Notify>) {
     loop {
         begun.notified().await;
         while poll_rings() {
+            IS_POLLING.set(true);
             reactor.0.poll_disks();
             tokio::task::yield_now().await;
         }
+        IS_POLLING.set(false);
     }
 }

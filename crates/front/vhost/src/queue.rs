@@ -2,7 +2,8 @@
 //!
 //! A kick wakes the task, which submits all available requests in one turn of the client. A completion fills the used
 //! ring at once. If it was the last in flight it also interrupts the guest; otherwise it leaves that to the task, so
-//! that the completions of one turn share an interrupt.
+//! that the completions of one turn share an interrupt. While the thread polls, the task watches a busy ring and asks for
+//! no kicks.
 
 use crate::dirty_log::DirtyLog;
 use crate::disk::Disk;
@@ -15,6 +16,7 @@ use std::cell::{Cell, RefCell};
 use std::fs::File;
 use std::future::poll_fn;
 use std::io::Write;
+use std::pin::pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 use tokio::io::Interest;
@@ -25,6 +27,8 @@ use tokio::sync::Notify;
 const BYTES_IN_FLIGHT_MAX: u64 = 64 << 20;
 /// Requests that a queue takes before other tasks get their turn.
 const BATCH_MAX: usize = 256;
+/// Times that an empty ring is looked at before the guest is asked to kick again. Each takes a microsecond or more.
+const LOOKS_MAX: u32 = 256;
 /// Failed requests that are logged for one connection.
 const FAILURES_LOGGED_MAX: u32 = 20;
 
@@ -35,6 +39,8 @@ pub(crate) struct Shared {
     pub log: Rc<DirtyLog>,
     /// The guest cannot flush, so each change must be durable when it completes.
     pub is_write_through: Cell<bool>,
+    /// Whether the thread stays awake anyway.
+    pub is_polling: Cell<fn() -> bool>,
     bytes_in_flight: Cell<u64>,
     /// The tasks that wait for `bytes_in_flight` to fall.
     throttled: RefCell<Vec<Waker>>,
@@ -48,6 +54,7 @@ impl Shared {
             memory: RefCell::new(memory),
             log: Rc::default(),
             is_write_through: Cell::new(true),
+            is_polling: Cell::new(cairn_env_real::is_polling),
             bytes_in_flight: Cell::new(0),
             throttled: RefCell::default(),
             failures: Cell::new(0),
@@ -91,6 +98,7 @@ pub(crate) struct Queue {
     call: RefCell<Option<Rc<File>>>,
     phase: Cell<Phase>,
     in_flight: Cell<usize>,
+    looks_left: Cell<u32>,
     task: RefCell<Waker>,
     has_ended: Cell<bool>,
     ended: Notify,
@@ -112,6 +120,7 @@ impl Queue {
             call: RefCell::default(),
             phase: Cell::new(Phase::Running),
             in_flight: Cell::new(0),
+            looks_left: Cell::new(0),
             task: RefCell::new(Waker::noop().clone()),
             has_ended: Cell::new(false),
             ended: Notify::new(),
@@ -198,12 +207,19 @@ impl Queue {
         }
     }
 
-    fn take_requests(self: &Rc<Self>, cx: &Context<'_>, chain: &mut Chain) -> Result<()> {
+    fn take_requests(self: &Rc<Self>, cx: &mut Context<'_>, chain: &mut Chain) -> Result<()> {
         for _ in 0..BATCH_MAX {
             if !self.may_take() || self.shared.throttle(cx.waker()) {
                 return Ok(());
             }
+            if self.looks_left.get() > 0 && self.shared.is_polling.get()() && !self.ring.borrow().has_request()? {
+                self.looks_left.set(self.looks_left.get() - 1);
+                // It wakes this task after the runtime has looked for events.
+                let _ = pin!(tokio::task::yield_now()).poll(cx);
+                return Ok(());
+            }
             let Some(head) = self.ring.borrow_mut().take()? else { return Ok(()) };
+            self.looks_left.set(LOOKS_MAX);
             let memory = Rc::clone(&self.shared.memory.borrow());
             self.ring.borrow().walk(head, &memory, chain)?;
             let response = Response::new(memory, chain)?;

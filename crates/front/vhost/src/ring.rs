@@ -163,6 +163,11 @@ impl Ring {
         !self.repeated.is_empty()
     }
 
+    /// Whether there is a request to take. Unlike [`Ring::take`], it asks for no kick.
+    pub fn has_request(&self) -> Result<bool> {
+        Ok(self.has_repeated() || self.load(self.layout.available, INDEX_AT)? != self.next_available)
+    }
+
     /// Takes the head of the next request. If there is none, the guest will kick for the next.
     pub fn take(&mut self) -> Result<Option<u16>> {
         if let Some(head) = self.repeated.pop_front() {

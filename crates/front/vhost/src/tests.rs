@@ -274,3 +274,38 @@ fn completions_share_an_interrupt_and_an_abandoned_queue_leaves_guest_memory_alo
         assert!(guest.get(0, MEMORY_SIZE) == before);
     });
 }
+
+#[test]
+fn a_polled_queue_needs_no_kicks_and_asks_for_them_when_it_is_idle_or_polling_ends() {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    tokio::task::LocalSet::new().block_on(&runtime, async {
+        let (guest, device) = (Guest::new(), Rc::new(Held::default()));
+        let disk = Disk { name: "test".into(), serial: "test".into(), sector_size: 512, device: device.clone() };
+        let shared = Shared::new(disk, Rc::clone(&guest.0));
+        shared.is_polling.set(|| true);
+        let (ours, mut theirs) = UnixStream::pair().unwrap();
+        let kick_at = || guest.word(LAYOUT.used + 4 + 8 * 16);
+        let pass = async |turns: u32| {
+            for _ in 0..turns {
+                tokio::task::yield_now().await;
+            }
+        };
+
+        guest.offer_read(0);
+        let _queue = Queue::start(Rc::clone(&shared), guest.ring(None), &OwnedFd::from(ours).into(), None).unwrap();
+        device.wait_for(1).await;
+        guest.offer_read(1);
+        device.wait_for(2).await;
+        assert_eq!(kick_at(), 0);
+        pass(1000).await;
+        assert_eq!(kick_at(), 2);
+
+        guest.offer_read(2);
+        std::io::Write::write_all(&mut theirs, &[1]).unwrap();
+        device.wait_for(3).await;
+        assert_eq!(kick_at(), 2);
+        shared.is_polling.set(|| false);
+        pass(3).await;
+        assert_eq!(kick_at(), 3);
+    });
+}
