@@ -49,6 +49,8 @@ test("requests and commands become sentences, also those that no table knows", (
     'POST /api/v1/volumes/a%20b/rollback {"snapshot":"s"}': "Rolled back volume “a b” (snapshot s).",
     'POST /api/v1/volumes/a/snapshots {"name":"s"}': "Created snapshot “s” of volume “a”.",
     "PUT /api/v1/volumes/a/snapshots/s/protection": "Protected snapshot “s” of volume “a”.",
+    'PUT /api/v1/hosts/a/address {"address":"10.0.0.3"}': "Requested a new address for host “a” (address 10.0.0.3).",
+    'PUT /api/v1/hosts/a/ha-node {"spare":true}': "Added host “a” to high availability (spare: yes).",
     "POST /api/v1/iscsi/targets/db/stop": "Stopped iSCSI target “db”.",
     'POST /api/v1/iscsi/accounts {"secret":"(hidden)","user":"u"}': "Created an iSCSI account (user u).",
     'PATCH /api/v1/config {"values":{"k":5}}': "Changed the settings (k=5).",

@@ -1,5 +1,7 @@
 //! The routine tasks on hosts. The gate runs them without units; the soak runs the guide in a lab with systemd.
 
+mod address;
+
 use crate::by_hand::{Node, PASSWORD, active, voters};
 use crate::compat::release::V0_2_0;
 use crate::needs;

@@ -7,7 +7,7 @@ use cairn_tests::process::{self, HANGS, poll};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-fn install(path: &Path, script: &str) {
+pub fn install(path: &Path, script: &str) {
     // Written by a child, so that no other thread of this process has the script open while it is executed.
     let mut tee = std::process::Command::new("tee");
     process::run_with_input(tee.arg(path), script, HANGS).must_succeed("tee");

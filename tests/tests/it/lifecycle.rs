@@ -266,6 +266,28 @@ fn servers_are_changed_and_added_through_the_agent_of_their_host() {
 }
 
 #[test]
+fn a_host_becomes_an_ha_node_through_the_api_only_with_its_consent() {
+    let mut site = Site::new();
+    site.start_agent();
+    let (api, host) = (site.api.clone(), site.node.json(&["stat"])["cs"][0]["host_id"].clone());
+    let path = format!("/hosts/{}/ha-node", host.as_str().expect("an id"));
+    let nodes = || api.get("/ha").expect(200)["nodes"].clone();
+    assert!(api.put(&path, json!({})).expect_problem(409, "refused").contains("run `cairn ha join` there"));
+    assert_eq!(nodes(), json!([]));
+
+    site.node.done(&["ha", "join", "--name", "first"]);
+    api.with_role("operator").put(&path, json!({})).expect_problem(403, "forbidden");
+    api.put(&path, json!({"interfaces": ["lo"]})).expect_problem(400, "invalid");
+    let uri = json!({"migration_uri": "qemu+ssh://first/system"});
+    assert!(api.put(&path, uri).expect_problem(409, "refused").contains("allows no libvirt"));
+    api.put(&path, json!({"spare": true})).expect(200);
+    assert_eq!(nodes()[0]["spare"], true);
+    api.delete("/ha/nodes/first").expect(204);
+    assert_eq!(api.put(&path, json!({})).expect(200)["steps"], json!(["join high availability as first"]));
+    assert_eq!((&nodes()[0]["name"], &nodes()[0]["spare"]), (&json!("first"), &json!(false)));
+}
+
+#[test]
 fn an_administrator_upgrades_stops_and_starts_the_cluster_in_the_console() {
     needs!("node", "chromium");
     if !crate::console::has_packages() {

@@ -101,6 +101,8 @@ const ROUTES: Record<string, [verb: string, object: string]> = {
   "POST cluster/stop": ["request", "a stop of the cluster"],
   "POST cluster/start": ["request", "a start of the cluster"],
   "POST upgrade/rolling": ["request", "a rolling upgrade"],
+  "PUT hosts/*/address": ["request", "a new address for host $1"],
+  "PUT hosts/*/ha-node": ["add", "host $1 to high availability"],
   "PATCH sso": ["change", "single sign-on"],
   "DELETE sso": ["switch off", "single sign-on"],
   "PATCH s3": ["change", "the S3 store"],

@@ -3,6 +3,8 @@
 //! A command counts as a change unless it is listed here, so a new one cannot be forgotten.
 
 #[cfg(test)]
+mod requests;
+#[cfg(test)]
 mod routes;
 
 use cairn_command::audit::Change;

@@ -3,7 +3,8 @@
 use crate::exit::usage;
 use anyhow::Result;
 use cairn_client::cluster;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+pub use cairn_hosts::procedures::listen::advertised;
+use std::net::{Ipv4Addr, SocketAddr};
 
 /// Longest path of a Unix socket: `sun_path` less the zero byte at its end (unix(7)).
 pub const UNIX_PATH_MAX: usize = 107;
@@ -34,28 +35,6 @@ pub fn listen(text: &str, port: u16) -> Result<SocketAddr> {
     Ok(SocketAddr::from((Ipv4Addr::LOCALHOST, port)))
 }
 
-/// The address at which other hosts will look for a server.
-pub fn advertised(text: &str, port: u16) -> Result<SocketAddr> {
-    choose_advertised(text.trim(), &cluster::addresses(text, port).map_err(usage)?)
-}
-
-/// Many systems map their own host name to 127.0.1.1. Loopback is used only when it is asked for explicitly.
-fn choose_advertised(text: &str, found: &[SocketAddr]) -> Result<SocketAddr> {
-    let Some(first) = found.first() else { return Err(usage(format!("`{text}` has no address"))) };
-    let is_literal = text.parse::<SocketAddr>().is_ok() || text.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
-    let name = text.split(':').next().unwrap_or(text).to_ascii_lowercase();
-    if is_literal || name.split(['.', '-']).any(|label| label == "localhost") {
-        return Ok(*first);
-    }
-    found.iter().find(|addr| !addr.ip().to_canonical().is_loopback()).copied().ok_or_else(|| {
-        usage(format!(
-            "the host name `{name}` resolves to the loopback address {ip} (see /etc/hosts), which other hosts cannot \
-             reach; use the host's IP address on the cluster network, or {ip} for a cluster on this host only",
-            ip = first.ip()
-        ))
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -83,16 +62,5 @@ mod tests {
             assert_eq!(list(&values, 2510).unwrap(), expected);
         }
         assert!(list(&[" ".to_owned()], 2510).is_err());
-    }
-
-    #[test]
-    fn a_host_name_that_resolves_to_loopback_is_not_advertised() {
-        let (loopback, public) = (addr("127.0.1.1:2510"), addr("192.0.2.1:2510"));
-        let refused = choose_advertised("node1:2510", &[loopback]).unwrap_err().to_string();
-        assert!(refused.contains("`node1` resolves to the loopback address 127.0.1.1"), "{refused}");
-        assert_eq!(choose_advertised("node1", &[loopback, public]).unwrap(), public);
-        for explicit in ["127.0.1.1", "127.0.1.1:2510", "localhost:2510", "[::1]", "::1"] {
-            assert_eq!(choose_advertised(explicit, &[loopback]).unwrap(), loopback);
-        }
     }
 }

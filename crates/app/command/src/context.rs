@@ -1,15 +1,16 @@
 //! What every verb needs: which cluster, its key, its metadata servers, a client session.
 
 pub use crate::address::address;
-use crate::exit::usage;
+use crate::exit::{self, usage};
 use crate::{Output, discovery};
 use anyhow::{Context as _, Result, anyhow, bail};
 use cairn_client::cluster::{self, ClusterFileError, ClusterFiles, MDS_PORT_DEFAULT};
 use cairn_client::{ClientConfig, ConnectError, LocalClient, OnNoSpace, PATIENCE_MAX};
+use cairn_hosts::Say;
+use cairn_hosts::procedures::{self, HostContext, SessionWork};
 use cairn_types::{Duration, HostId};
 use cairn_wire::auth::{AuthError, ClusterKey, is_cluster_name};
 use cairn_wire::mds::{ClusterStat, CsInfo, MdsInfo, MdsReply, MdsRequest, SessionKind, VolumeInfo};
-use futures::future::LocalBoxFuture;
 use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
@@ -232,6 +233,60 @@ impl Context {
     }
 }
 
+impl HostContext for Context {
+    fn say(&self) -> Say<'_> {
+        &|line| eprintln!("{line}")
+    }
+
+    fn name(&self) -> Result<&str> {
+        Self::name(self)
+    }
+
+    fn host(&self) -> Result<HostId> {
+        Self::host(self)
+    }
+
+    fn files(&self) -> Result<ClusterFiles> {
+        Self::files(self)
+    }
+
+    fn key(&self) -> Result<ClusterKey> {
+        Self::key(self)
+    }
+
+    fn mds(&self) -> Result<Vec<SocketAddr>> {
+        Self::mds(self)
+    }
+
+    fn own_ip(&self) -> Result<IpAddr> {
+        Self::own_ip(self)
+    }
+
+    fn keep_bootstrap(&self) -> Result<()> {
+        Self::keep_bootstrap(self)
+    }
+
+    fn patient(&self) -> Box<dyn HostContext> {
+        Box::new(Self::patient(self))
+    }
+
+    fn session_config(&self, key: Option<ClusterKey>, kind: SessionKind, purpose: &str) -> Result<ClientConfig> {
+        key.map_or_else(|| self.client_config(kind, purpose), |key| self.client_config_with_key(key, kind, purpose))
+    }
+
+    fn run_session(&self, config: ClientConfig, work: SessionWork<'_>) -> Result<()> {
+        run_session(config, work)
+    }
+
+    fn in_words(&self, error: &anyhow::Error) -> String {
+        exit::in_words(error)
+    }
+
+    fn is_unreachable(&self, error: &anyhow::Error) -> bool {
+        exit::code_of(error) == exit::UNREACHABLE
+    }
+}
+
 /// The key of a cluster, as this node has it.
 pub fn key_of(files: &ClusterFiles) -> Result<ClusterKey> {
     files.key().map_err(|error| with_advice(files, error))
@@ -276,20 +331,11 @@ fn told_once(error: ConnectError) -> ConnectError {
 
 /// Runs `work` with a client session made from `config`.
 pub fn block_on_config<T>(config: ClientConfig, work: impl AsyncFnOnce(LocalClient) -> Result<T>) -> Result<T> {
-    let mut value = None;
-    let slot = &mut value;
-    let work = Box::new(move |client| -> LocalBoxFuture<'_, Result<()>> {
-        Box::pin(async move { work(client).await.map(|value| *slot = Some(value)) })
-    });
-    run_session(config, work)?;
-    Ok(value.expect("the work has succeeded"))
+    procedures::with_value(work, |work| run_session(config, work))
 }
 
 /// The part of [`block_on_config`] that is compiled once, and not for each command.
-fn run_session<'a>(
-    config: ClientConfig,
-    work: Box<dyn FnOnce(LocalClient) -> LocalBoxFuture<'a, Result<()>> + 'a>,
-) -> Result<()> {
+fn run_session(config: ClientConfig, work: SessionWork<'_>) -> Result<()> {
     let mut outcome = Ok(());
     let session = async {
         let client = LocalClient::connect(config.clone()).await.map_err(told_once)?;

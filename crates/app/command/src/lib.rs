@@ -7,18 +7,18 @@ pub mod lines;
 
 pub mod address;
 pub mod audit;
-pub mod chunk_server;
 pub mod context;
 mod discovery;
 pub mod exit;
 pub mod json;
 pub mod lists;
-pub mod metadata_server;
 pub mod operations;
 pub mod process;
 pub mod quote;
-pub mod reachability;
 pub mod units;
+
+pub use cairn_hosts::procedures::{chunk_server, metadata_server};
+pub use cairn_hosts::reachability;
 
 use clap::ValueEnum;
 

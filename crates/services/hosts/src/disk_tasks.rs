@@ -4,6 +4,7 @@
 
 use crate::drives::UnusedDrive;
 use crate::inventory::{Host, Inventory};
+use crate::maintenance::Operation;
 use crate::server_changes::{ServerChange, refused};
 use crate::tasks::{self, Inbox, REQUESTS, Reply, Task};
 use crate::{Error, Result, Say, blocking, failed, network, refuse};
@@ -12,6 +13,7 @@ use cairn_types::{ClusterId, CsId};
 use cairn_wire::mds::CsState;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::thread::JoinHandle;
@@ -86,7 +88,18 @@ pub struct NewMetadataServer {
     pub little_space: bool,
 }
 
-/// What a host has done.
+/// How a host takes part in high availability.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct HaNodeOptions {
+    /// Keeps the node empty for the relocation mode `spare`.
+    #[serde(default)]
+    pub spare: bool,
+    /// Where other nodes reach the libvirt of a host that allows domains. Default: `qemu+ssh://HOST/system`.
+    pub migration_uri: Option<String>,
+}
+
+/// What a host has done, or will do.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct HostSteps {
     /// The steps, in order.
@@ -149,6 +162,12 @@ pub enum DiskTask {
     Change(ServerTask),
     /// Add a metadata server, unless the host has one.
     AddMetadataServer(NewMetadataServer),
+    /// Plan the move to a new address, and change nothing.
+    PlanAddress(IpAddr),
+    /// Answer with that plan, and then carry it out.
+    SetAddress(IpAddr),
+    /// Become an HA node, if the host allows that.
+    JoinHa(HaNodeOptions),
     /// That of a later release.
     #[serde(untagged)]
     Unknown(serde_json::Value),
@@ -164,7 +183,7 @@ pub enum DiskAnswer {
     Plan(DiskPlan),
     /// The result of [`ServerChange::apply`].
     Changed(serde_json::Value),
-    /// What it has done to add a metadata server.
+    /// The steps of any other task.
     Steps(HostSteps),
     /// A step has failed, for this reason.
     Interrupted(String),
@@ -178,13 +197,20 @@ async fn ask(local: &Local, host: &str, work: DiskTask) -> Result<DiskAnswer> {
 }
 
 async fn ask_host(local: &Local, host: &Host, work: DiskTask) -> Result<DiskAnswer> {
-    let (name, is_change) = (&host.name, !matches!(work, DiskTask::List | DiskTask::Plan(_)));
+    let (name, is_change) =
+        (&host.name, !matches!(work, DiskTask::List | DiskTask::Plan(_) | DiskTask::PlanAddress(_)));
     host.check_reachable(match work {
         DiskTask::Change(_) => "use `cairn cs` with -r there",
         DiskTask::AddMetadataServer(_) => "use `cairn node join --mds` there",
+        DiskTask::PlanAddress(_) | DiskTask::SetAddress(_) => "use `cairn node address` there",
+        DiskTask::JoinHa(_) => "use `cairn ha join` there",
         _ => "use `cairn disk` there",
     })?;
     let (store, patience) = (crate::store(local), if is_change { ADD_PATIENCE } else { LOOK_PATIENCE });
+    // A server that is created or changed meanwhile could keep the old address.
+    if is_change && crate::maintenance::is_running(&store, Operation::Address).await? {
+        return refuse("the change of address is running; try again when it has ended");
+    }
     let replies = tasks::ask(&store, Some(&host.id), Task::Disk { work }, patience, |all| !all.is_empty()).await?;
     match replies.into_iter().next() {
         Some(Reply { disk: Some(DiskAnswer::Interrupted(why)), .. }) => {
@@ -252,7 +278,32 @@ pub async fn add_metadata_server(local: &Local, new: NewMetadataServer) -> Resul
     if new.port == Some(0) {
         return Err(Error::Invalid("a port is 1 to 65535".to_owned()));
     }
-    match ask(local, &new.host.clone(), DiskTask::AddMetadataServer(new)).await? {
+    ask_for_steps(local, &new.host.clone(), DiskTask::AddMetadataServer(new)).await
+}
+
+/// Has a host plan the move of its servers and services to `address`, which it has. Unless it is a dry run, the host
+/// carries the plan out after it has answered; [`crate::maintenance::runs`] has the outcome.
+pub async fn set_address(local: &Local, host: &str, address: &str, dry_run: bool) -> Result<HostSteps> {
+    let ip = address.parse().ok().map(|ip: IpAddr| ip.to_canonical());
+    let Some(ip) = ip.filter(|ip| !ip.is_unspecified() && !ip.is_multicast()) else {
+        return Err(Error::Invalid("give the IP address of one host, without a port".to_owned()));
+    };
+    crate::maintenance::check_idle(&crate::store(local)).await?;
+    ask_for_steps(local, host, if dry_run { DiskTask::PlanAddress(ip) } else { DiskTask::SetAddress(ip) }).await
+}
+
+/// Has a host become an HA node, or change its options, within what `cairn ha join` has allowed there.
+pub async fn join_ha(local: &Local, host: &str, options: HaNodeOptions) -> Result<HostSteps> {
+    options
+        .migration_uri
+        .iter()
+        .try_for_each(|uri| cairn_ha::host::check_migration_uri(uri))
+        .map_err(Error::Invalid)?;
+    ask_for_steps(local, host, DiskTask::JoinHa(options)).await
+}
+
+async fn ask_for_steps(local: &Local, host: &str, work: DiskTask) -> Result<HostSteps> {
+    match ask(local, host, work).await? {
         DiskAnswer::Steps(steps) => Ok(steps),
         _ => Err(failed("the host has answered another question")),
     }

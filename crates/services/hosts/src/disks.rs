@@ -5,11 +5,12 @@
 use crate::units::Units;
 use crate::{Error, Result, failed, mounts, network};
 use cairn_admin::config;
+use cairn_admin::servers::has_store;
 use cairn_client::LocalClient;
 use cairn_cs::device::{self, StoreLabel};
 use cairn_cs::{CsIdentity, RepositoryError};
 use cairn_types::CsId;
-use cairn_wire::mds::{ClusterStat, CsInfo, CsState, MdsError, MdsRequest};
+use cairn_wire::mds::{ClusterStat, CsInfo, CsState};
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
@@ -221,14 +222,6 @@ impl Disk {
 /// A new directory for a server on a block device. Its name says nothing of the device, whose name may change.
 pub fn new_directory(state_dir: &Path) -> PathBuf {
     state_dir.join(format!("cs-{:.8}", cairn_admin::access::new_id()))
-}
-
-/// True when a server that was not dropped has this store. Asking to give it the store that it has changes nothing.
-async fn has_store(client: &LocalClient, cs: CsId, store: [u8; 16]) -> Result<bool> {
-    match client.call(MdsRequest::CsReplace { cs, store }).await {
-        Err(MdsError::Refused(_)) => Ok(false),
-        answer => Ok(answer.map(|_| true)?),
-    }
 }
 
 /// True when the disk of a server is not attached to this host, or cannot be read.

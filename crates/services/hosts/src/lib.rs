@@ -3,6 +3,7 @@
 //! - [`units`], [`mounts`], [`network`] and [`disks`] look at this host. Only [`units`] runs `systemctl`.
 //! - [`inventory`] lists the hosts of the cluster, and [`removal`] checks that one can leave.
 //! - [`planner`] plans to add, replace and remove disks.
+//! - [`procedures`] carries plans out on this host, for the commands and for the API.
 //! - [`services`] keeps which services run where, and the [`agent`] of each host makes it so.
 //! - [`tasks`] asks other hosts to do something once; [`upgrade`], [`power`] and [`disk_tasks`] are built on it.
 //! - [`shutdown`] and [`rolling`] stop, start and upgrade the cluster, also for the API: see [`maintenance`].
@@ -15,12 +16,16 @@ pub mod agent;
 pub mod disk_tasks;
 pub mod disks;
 pub mod drives;
+#[doc(hidden)]
+pub mod fixtures;
 pub mod inventory;
 pub mod maintenance;
 pub mod mounts;
 pub mod network;
 pub mod planner;
 pub mod power;
+pub mod procedures;
+pub mod reachability;
 pub mod removal;
 pub mod report;
 pub mod rolling;

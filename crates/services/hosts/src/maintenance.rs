@@ -6,6 +6,7 @@
 mod helper;
 
 pub use helper::help;
+pub(crate) use helper::{RunRecord, await_delivery};
 
 use crate::inventory::{Host, Inventory};
 use crate::rolling::Restarts;
@@ -37,6 +38,8 @@ pub enum Operation {
     Start,
     /// `cairn upgrade --rolling`.
     Upgrade,
+    /// `cairn node address`, for one host.
+    Address,
 }
 
 impl Operation {
@@ -45,6 +48,7 @@ impl Operation {
             Self::Stop => "stop",
             Self::Start => "start",
             Self::Upgrade => "upgrade",
+            Self::Address => "address",
         };
         format!("hosts/maintenance/runs/{name}")
     }
@@ -54,6 +58,7 @@ impl Operation {
             Self::Stop => "the stop of the cluster",
             Self::Start => "the start of the cluster",
             Self::Upgrade => "the rolling upgrade",
+            Self::Address => "the change of address",
         }
     }
 }
@@ -96,7 +101,7 @@ pub enum State {
     Interrupted,
 }
 
-/// A stop, a start or a rolling upgrade that the API has asked for.
+/// A stop, a start, a rolling upgrade or a change of address that the API has asked for.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[schema(as = MaintenanceRun)]
 pub struct Run {
@@ -130,10 +135,15 @@ impl Record for Running {}
 /// The last run of each operation that has had one.
 pub async fn runs(store: &Store) -> Result<Vec<Run>> {
     let mut runs = Vec::new();
-    for operation in [Operation::Stop, Operation::Start, Operation::Upgrade] {
+    for operation in [Operation::Stop, Operation::Start, Operation::Upgrade, Operation::Address] {
         runs.extend(last_run(store, operation).await?);
     }
     Ok(runs)
+}
+
+/// True while a helper runs this operation.
+pub(crate) async fn is_running(store: &Store, operation: Operation) -> Result<bool> {
+    Ok(last_run(store, operation).await?.is_some_and(|run| run.state == State::Running))
 }
 
 async fn last_run(store: &Store, operation: Operation) -> Result<Option<Run>> {
@@ -182,7 +192,7 @@ async fn ask(local: &Local, host: Option<&str>, order: Order) -> Result<Reply> {
 }
 
 /// Refuses while a sequence of the API, or the rolling upgrade of a command, runs.
-async fn check_idle(store: &Store) -> Result<()> {
+pub(crate) async fn check_idle(store: &Store) -> Result<()> {
     if let Some(run) = runs(store).await?.into_iter().find(|run| run.state == State::Running) {
         return refuse(format!("{} is running on {}", run.operation.title(), run.host));
     }

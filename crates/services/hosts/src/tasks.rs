@@ -143,6 +143,12 @@ pub(crate) async fn revision(store: &Store, request: &str) -> Result<Option<u64>
     Ok(store.get::<Request>(request).await?.map(|it| it.revision))
 }
 
+/// The key of a request that gives a host this task.
+pub(crate) async fn find(store: &Store, host_id: &str, task: &Task) -> Result<Option<String>> {
+    let mut requests = store.list::<Request>(REQUESTS).await?.into_iter();
+    Ok(requests.find(|it| it.value.host.as_deref() == Some(host_id) && it.value.task == *task).map(|it| it.key))
+}
+
 /// The requests that one process has seen.
 pub(crate) struct Inbox {
     host_id: String,

@@ -53,6 +53,11 @@ impl Outcome {
         let (severity, code, text) = self.event(request);
         batch.event(severity, code, text)
     }
+
+    /// Adds that event to the log.
+    pub async fn record(&self, store: &Store, request: &str) -> Result<(), Error> {
+        store.commit(self.add_to(Batch::new(), request)).await.map(drop)
+    }
 }
 
 /// A request that is about to change something.

@@ -1,15 +1,37 @@
-//! Removing a metadata server from the group.
+//! Adding a metadata server to the group, and removing one.
 
 use crate::cluster::{accepts, topology};
 use crate::{Error, Result};
 use cairn_client::LocalClient;
-use cairn_types::MdsId;
-use cairn_wire::mds::{MdsError, MdsRequest};
+use cairn_types::{ClusterId, MdsId};
+use cairn_wire::mds::{MdsError, MdsInfo, MdsReply, MdsRequest};
+use std::net::SocketAddr;
 use std::time::Duration;
 
 /// How often a removal looks whether the server has left, and how many times.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 const LOOKS_MAX: u32 = 300;
+
+/// What a new metadata server needs to know to join.
+#[derive(Clone, Debug)]
+pub struct Admission {
+    /// Its id.
+    pub id: MdsId,
+    /// The id of the cluster.
+    pub cluster: ClusterId,
+    /// The name of the cluster.
+    pub name: String,
+    /// All metadata servers, the new one included.
+    pub servers: Vec<MdsInfo>,
+}
+
+/// Admits the server that will listen at `addr`. `instance` tells it from earlier ones there.
+pub async fn admit(client: &LocalClient, addr: SocketAddr, dir: &std::path::Path, instance: u64) -> Result<Admission> {
+    match client.call(MdsRequest::MdsAdd { addr, repository: dir.display().to_string(), nonce: instance }).await? {
+        MdsReply::MdsAdmitted { mds: id, cluster, name, servers } => Ok(Admission { id, cluster, name, servers }),
+        other => Err(Error::unexpected(&other)),
+    }
+}
 
 /// Removes a metadata server, and waits until it has left. The leader refuses the last voter, and a removal that would
 /// leave no quorum.

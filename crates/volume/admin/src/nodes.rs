@@ -3,9 +3,9 @@
 pub mod records;
 
 use crate::{Error, Local, Result, cluster};
-use cairn_client::roster;
+use cairn_client::{LocalClient, roster};
 use cairn_env_real::clock;
-use cairn_env_real::trust::{Fingerprint, Password, Roster, key_at};
+use cairn_env_real::trust::{Fingerprint, Node, Password, Roster, key_at};
 use cairn_wire::auth::ClusterKey;
 use cairn_wire::mds::services::NewEvent;
 use cairn_wire::mds::{CsState, Severity};
@@ -187,6 +187,28 @@ pub async fn set_password(local: &Local, password: String) -> Result<LinkSecurit
         Ok::<_, Error>(event(Severity::Info, "SEC-1003", "the cluster password was changed"))
     };
     Ok(describe(local, roster::update(&local.client, change).await?))
+}
+
+/// Lists this host, which is a clone, as `node`. Returns true if it has the key of the original, and so must use the
+/// new `key` from now on.
+pub async fn separate_clone(client: &LocalClient, key: &str, node: &Node) -> Result<bool> {
+    let (trust, mut is_shared) = (client.trust(), true);
+    let own = trust.host_key().unwrap_or_default();
+    let change = |roster: &mut Roster| {
+        // A clone that joined by itself has a key of its own already.
+        let first = roster.nodes.get(own).and_then(|own| {
+            let same_id = roster.nodes.iter().filter(|(_, it)| it.host == own.host && it.expelled_ns.is_none());
+            same_id.min_by_key(|(_, it)| it.joined_ns).map(|(key, _)| key.clone())
+        });
+        is_shared = first.is_none_or(|first| first == own);
+        if is_shared {
+            return Ok::<_, Error>(roster::register(roster, key, node));
+        }
+        roster.nodes.get_mut(own).into_iter().for_each(|it| it.host.clone_from(&node.host));
+        Ok(None)
+    };
+    roster::update(client, change).await?;
+    Ok(is_shared)
 }
 
 /// The host with this name, host id or start of its key. An expelled one is found only by its key.

@@ -3,9 +3,9 @@
 use crate::{Error, Result, cluster, config};
 use cairn_client::LocalClient;
 use cairn_meta::recover::HOLD;
-use cairn_types::{CsId, InodeId, VolumeId};
+use cairn_types::{CsId, HostId, InodeId, VolumeId};
 use cairn_wire::mds::small_files::{PACK_BIT, SmallFileReply, SmallFileRequest, is_pack};
-use cairn_wire::mds::{CsInfo, CsState, InodeKind, LostChunks, MdsReply, MdsRequest};
+use cairn_wire::mds::{CsInfo, CsState, InodeKind, LostChunks, MdsError, MdsReply, MdsRequest};
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use utoipa::ToSchema;
@@ -177,14 +177,11 @@ impl Removal {
 
     /// Drops the server at once. Without `lose_data` it is refused as by [`Removal::check_drop`].
     pub async fn drop_server(&self, client: &LocalClient, lose_data: bool) -> Result<()> {
-        let request = if lose_data {
-            MdsRequest::CsAbandon { cs: self.cs }
-        } else {
-            self.check_drop()?;
-            MdsRequest::CsRemove { cs: self.cs, force: true, cancel: false }
-        };
-        client.call(request).await?;
-        Ok(())
+        if lose_data {
+            return Ok(client.call(MdsRequest::CsAbandon { cs: self.cs }).await.map(drop)?);
+        }
+        self.check_drop()?;
+        Ok(drop_unreachable(client, self.cs).await?)
     }
 }
 
@@ -236,6 +233,24 @@ pub async fn drain_job(client: &LocalClient, cs: CsId) -> Result<DrainJob> {
 pub async fn cancel_drain(client: &LocalClient, cs: CsId) -> Result<()> {
     client.call(MdsRequest::CsRemove { cs, force: false, cancel: true }).await?;
     Ok(())
+}
+
+/// Drops a server that does not serve. The cluster refuses that while it has the only usable replica of a chunk.
+pub async fn drop_unreachable(client: &LocalClient, cs: CsId) -> Result<(), MdsError> {
+    client.call(MdsRequest::CsRemove { cs, force: true, cancel: false }).await.map(drop)
+}
+
+/// Tells the cluster that a host lacks the directory of a server, or a file in it.
+pub async fn report_missing(client: &LocalClient, host: HostId, path: &std::path::Path) -> Result<(), MdsError> {
+    client.call(MdsRequest::CsMissing { host, repository: path.display().to_string() }).await.map(drop)
+}
+
+/// True when a server that was not dropped has this store. Asking to give it the store that it has changes nothing.
+pub async fn has_store(client: &LocalClient, cs: CsId, store: [u8; 16]) -> Result<bool> {
+    match client.call(MdsRequest::CsReplace { cs, store }).await {
+        Err(MdsError::Refused(_)) => Ok(false),
+        answer => Ok(answer.map(|_| true)?),
+    }
 }
 
 /// Gives a dropped server a new store, and returns when the replicas of the old one are forgotten. `waiting` hears how

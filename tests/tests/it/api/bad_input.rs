@@ -129,6 +129,10 @@ fn schemathesis_finds_no_server_error() {
     for operation in ["grow_server", "set_server_journal"] {
         command.args(["--exclude-operation-id", operation]);
     }
+    // These would have a host try, or move its servers to, a generated address.
+    for operation in ["plan_host_address", "set_host_address", "set_ha_node"] {
+        command.args(["--exclude-operation-id", operation]);
+    }
     let outcome = process::run(&mut command, 9 * HANGS);
     eprintln!("{}", outcome.stdout);
     outcome.must_succeed("schemathesis");

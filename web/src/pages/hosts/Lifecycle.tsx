@@ -18,7 +18,12 @@ type Maintenance = Schemas["Maintenance"];
 
 const BUSY_PERIOD_MS = 1000;
 const DAY_SECONDS = 86_400;
-const TITLES: Record<Run["operation"], string> = { stop: "Stop", start: "Start", upgrade: "Rolling upgrade" };
+const TITLES: Record<Run["operation"], string> = {
+  stop: "Stop",
+  start: "Start",
+  upgrade: "Rolling upgrade",
+  address: "Change of address",
+};
 const STATES: Record<Run["state"], [Tone, string]> = {
   running: ["busy", "is running"],
   succeeded: ["ok", "is complete"],
@@ -153,7 +158,8 @@ export function PowerPanel() {
     <Panel title="Stop and start" aside={actions}>
       <Loaded query={query}>
         {({ is_stopped, runs }) => {
-          const [last] = runs.filter((it) => it.operation !== "upgrade").sort((a, b) => b.started_ns - a.started_ns);
+          const own = runs.filter((it) => it.operation === "stop" || it.operation === "start");
+          const [last] = own.sort((a, b) => b.started_ns - a.started_ns);
           return (
             <>
               <p className="body">

@@ -25,7 +25,9 @@ const COLUMNS: Columns<Member> = [
 export function Maintenance() {
   const read = () => call(api.GET("/upgrade"));
   const upgrade = useLive(["upgrade"], ["cluster", "servers", "clients"], read, { refetchInterval: GAUGE_PERIOD_MS });
-  const rollout = useMaintenance().data?.runs.find(({ operation }) => operation === "upgrade");
+  const runs = useMaintenance().data?.runs;
+  const rollout = runs?.find(({ operation }) => operation === "upgrade");
+  const move = runs?.find(({ operation }) => operation === "address");
   const actions = upgrade.data && (
     <div className="row">
       <RollingAction />
@@ -39,6 +41,11 @@ export function Maintenance() {
         {rollout && <RunReport run={rollout} />}
       </Panel>
       <PowerPanel />
+      {move && (
+        <Panel title="Host address">
+          <RunReport run={move} />
+        </Panel>
+      )}
       <div className="columns">
         <Panel title="Support bundle" aside={<SupportBundleAction />}>
           <p className="body">

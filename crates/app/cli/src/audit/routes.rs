@@ -42,6 +42,7 @@ const ROUTES: &str = "
     export delete: DELETE /peer-exports
     ha accept: PUT /ha/peers/{name}
     ha add: POST /ha/resources
+    ha join: PUT /hosts/{host}/ha-node
     ha leave: DELETE /ha/nodes/{name}
     ha move: POST /ha/resources/{name}/move
     ha remove: DELETE /ha/resources/{name}
@@ -76,6 +77,7 @@ const ROUTES: &str = "
     msm unregister: DELETE /msm
     nfs export add: POST /nfs/exports
     nfs export remove: DELETE /nfs/exports/{id}
+    node address: PUT /hosts/{host}/address
     node drain: POST /ha/nodes/{name}/drain
     node expel: POST /security/nodes/{node}/expel
     node invite: POST /security/invitations
@@ -160,14 +162,14 @@ const ROUTES: &str = "
     volume seal: POST /volumes/{volume}/seal
     witness disable, witness enable: PUT /witness";
 
-/// Commands, and why they can only run on a host.
+/// Commands, and why they can only run on a host. `docs/guide/api.md` names the routes for their parts in the cluster.
 const WITHOUT_ROUTE: &str = "
-    auth-node, node init, node join, node new-id: they write the keys and the identity of this host
-    configure-mds: it works on stopped metadata servers, so there is no API
-    node address: it gives this host its address, and only an operator there can tell a moved host from a clone
+    auth-node, node join: they give a key to a host that the cluster cannot ask yet, and list that key
+    node new-id: it gives a key to a clone, which the cluster cannot ask apart from its original, and lists that key
+    node init: it creates the cluster
+    configure-mds: it changes the files of a stopped metadata server, and sends no request
     prepare-drive: it formats a local drive, which the administrator then mounts
     recover-metadata: it reads local stores and files while there is no cluster, and so no API
-    ha join: it writes the file that says what this host allows the cluster to run on it
     key load: it notes on this host where that finds a secret, and the cluster never names a command to run
     bench: it measures the disks and the network as this host sees them
     msm forget, msm user create, msm user delete: they change the files of a manager, and no cluster

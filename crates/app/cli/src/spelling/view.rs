@@ -16,6 +16,10 @@ const TIME_SECONDS_MAX: u64 = 1 << 34;
 /// Fields that hold bytes, besides those that end in `_bytes`.
 const SIZES: [&str; 3] = ["capacity", "size", "used"];
 
+/// The titles of fields whose names are not the words that the other commands use.
+const TITLES: [(&str, &str); 4] =
+    [("addr", "address"), ("capacity", "size"), ("flags", "faults"), ("repository", "directory")];
+
 /// What is wanted of the output of a command.
 #[derive(Debug)]
 pub struct View {
@@ -51,16 +55,21 @@ impl View {
         Ok(())
     }
 
-    /// One line for each field, those that identify the item first.
+    /// One line for each field, first those that identify the item, and then those of its list.
     fn text(&self, item: &Value) -> String {
         let mut fields = Vec::new();
         flatten("", item, &mut fields);
-        fields.sort_by_key(|(path, _)| self.thing.keys.split(' ').position(|key| key == path).unwrap_or(usize::MAX));
-        let title = |path: &str| path.trim_end_matches("_ns").trim_end_matches("_bytes").replace('_', " ");
+        let first = self.thing.keys.split(' ').chain(self.thing.columns.iter().map(|(_, key)| *key));
+        fields.sort_by_key(|(path, _)| first.clone().position(|key| key == path).unwrap_or(usize::MAX));
         let width = fields.iter().map(|(path, _)| title(path).chars().count()).max().unwrap_or(0);
         let line = |(path, text): &(String, String)| escape(&format!("{:width$}  {text}", title(path))).into_owned();
         fields.iter().map(line).collect::<Vec<_>>().join("\n")
     }
+}
+
+fn title(path: &str) -> String {
+    let path = TITLES.iter().find(|(name, _)| *name == path).map_or(path, |(_, title)| title);
+    path.trim_end_matches("_ns").trim_end_matches("_bytes").replace('_', " ")
 }
 
 fn items(value: Value, place: Place) -> Vec<Value> {
@@ -139,6 +148,15 @@ mod tests {
         });
         let expected = "name     a\\nb\ncreated  1970-01-02T00:00:00Z\nexpires  1970-01-02T00:00:00Z\n\
                         io.read  1.00 KiB\ntags     x, y\nuser     -\nvoter    yes";
+        assert_eq!(view.text(&item), expected);
+    }
+
+    #[test]
+    fn a_chunk_server_is_shown_in_the_words_and_the_order_of_its_list() {
+        let view = View { thing: THINGS.iter().find(|it| it.noun == "cs").unwrap(), wanted: None };
+        let item = json!({"addr": "a:1", "capacity": 1024, "flags": "", "host": "h", "id": 1025, "repository": "/cs"});
+        let expected =
+            "id         1025\nhost       h\naddress    a:1\nsize       1.00 KiB\nfaults     -\ndirectory  /cs";
         assert_eq!(view.text(&item), expected);
     }
 }

@@ -27,7 +27,7 @@ pub fn run(context: &Context, args: &AuthNodeArgs) -> Result<()> {
     // Nothing is kept before the cluster has agreed: a mistake leaves nothing behind.
     files.write_key(&key)?;
     context.keep_bootstrap()?;
-    super::nodes::register(context, &key)?;
+    cairn_hosts::procedures::membership::register(context, &key)?;
     eprintln!("this host can now use cluster {name}; its key is in {}", files.key_path().display());
     Ok(())
 }

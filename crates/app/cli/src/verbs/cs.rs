@@ -1,19 +1,20 @@
 //! Verbs of chunk servers: `make-cs`, `rm-cs`, `replace-cs`, `cs run`.
 
-use crate::address::advertised;
 use crate::context::{Context, key_of, topology};
 use crate::exit::{self, usage};
 use crate::quote;
-use crate::verbs::{cluster, preflight, removal, waits};
+use crate::verbs::{cluster, removal};
 use anyhow::{Context as _, Result, bail};
 use cairn_admin::servers;
 pub use cairn_command::chunk_server::{CsOptions, Place, free_space, make_with_options};
 use cairn_cs::journal::JournalFileError;
-use cairn_cs::{CsIdentity, CsRunConfig, CsRunError, MakeCs, RepositoryError};
+use cairn_cs::{CsRunConfig, CsRunError, RepositoryError};
+use cairn_hosts::procedures::stores::{self, Role, StoreSpec, begin_drain, server};
+use cairn_hosts::procedures::waits;
 use cairn_hosts::server_changes::{self, ServerLocation};
 use cairn_hosts::{mounts, network};
 use cairn_types::{CsId, HostId};
-use cairn_wire::mds::{CsInfo, CsState, MdsRequest};
+use cairn_wire::mds::CsInfo;
 use clap::{Args, Subcommand};
 use serde_json::json;
 use std::net::SocketAddr;
@@ -26,34 +27,41 @@ use std::time::Duration;
 pub struct StoreArgs {
     /// Directory on the disk to use; created if missing.
     #[arg(short = 'r', value_name = "DIR")]
-    pub(super) repository: PathBuf,
+    repository: PathBuf,
     /// Address to listen on, `IP[:PORT]`. Default: the address from which the metadata servers are reached, and any
     /// free port.
     #[arg(short = 'a', value_name = "ADDR")]
-    pub(super) addr: Option<String>,
+    addr: Option<String>,
     /// Space to use. Default: 90 % of the free space.
     #[arg(long, value_parser = crate::size)]
-    pub(super) size: Option<u64>,
+    size: Option<u64>,
     /// Raw block device to use instead of a file in the directory; everything on it is lost.
     #[arg(long, value_name = "DEV")]
-    pub(super) device: Option<PathBuf>,
+    device: Option<PathBuf>,
     /// Uses the device even if it holds a file system, a partition table, another store or similar data.
     #[arg(long, requires = "device")]
-    pub(super) force: bool,
+    force: bool,
     /// Initializes the whole store now instead of in the background.
     #[arg(long)]
-    pub(super) fill: bool,
+    fill: bool,
     /// Host id, to simulate several hosts on one machine in tests.
     #[arg(long)]
-    pub(super) host_id: Option<HostId>,
+    host_id: Option<HostId>,
     /// Makes every write durable before it is acknowledged, for clients that never flush.
     #[arg(long)]
-    pub(super) durable_always: bool,
+    durable_always: bool,
     #[command(flatten)]
-    pub(super) journal: super::journal::JournalArgs,
+    journal: super::journal::JournalArgs,
 }
 
 impl StoreArgs {
+    fn spec(&self) -> StoreSpec {
+        let Self { size, force, fill, host_id, durable_always, .. } = *self;
+        let (repository, addr, device) = (self.repository.clone(), self.addr.clone(), self.device.clone());
+        let journal = self.journal.wanted();
+        StoreSpec { repository, addr, size, device, force, fill, host_id, durable_always, journal }
+    }
+
     /// Refuses a mount point without its disk, and asks before a store takes most of the root file system.
     fn check_place(&self) -> Result<()> {
         mounts::check_mounted(&self.repository)?;
@@ -207,58 +215,6 @@ pub enum CsVerb {
     Scan(super::recover::ScanArgs),
 }
 
-/// Who a new store is for.
-pub(super) struct Role {
-    replaces: Option<CsId>,
-    /// The host it counts as for good; the machine that runs it when there is none.
-    host: Option<HostId>,
-    tier: u8,
-    place: Place,
-}
-
-impl Role {
-    pub(super) fn new(tier: u8) -> Self {
-        Self { replaces: None, host: None, tier, place: Place::default() }
-    }
-
-    /// In the tier and the place of another server, and if it `replaces` that one, with its id.
-    pub(super) fn like(old: &CsInfo, replaces: bool) -> Self {
-        let cairn_wire::mds::Location { rack, row, room, site, .. } = old.location.clone();
-        Self {
-            replaces: replaces.then_some(old.cs),
-            host: None,
-            tier: old.tier,
-            place: Place { rack, row, room, site },
-        }
-    }
-}
-
-/// Gives the raw store of a server that has lost its directory a new one.
-pub(super) fn adopt(
-    context: &Context,
-    dir: &Path,
-    device: &Path,
-    (server, store): (&CsInfo, [u8; 16]),
-    listen: SocketAddr,
-) -> Result<()> {
-    let options = CsOptions { listen, durable_always: false, place: Role::like(server, true).place };
-    let make = MakeCs {
-        dir: dir.to_owned(),
-        cluster: context.block_on(async |client| client.cluster().context("the cluster did not send its id"))?,
-        cluster_name: context.name()?.to_owned(),
-        replaces: Some(server.cs),
-        host: context.host()?,
-        host_is_given: false,
-        tier: server.tier,
-        size: None,
-        device: None,
-        force: false,
-        fill: false,
-        options: serde_json::to_string_pretty(&options)? + "\n",
-    };
-    Ok(cairn_cs::repository::adopt(&make, device, store)?)
-}
-
 /// Runs `make-cs`.
 pub fn make(context: &Context, args: &MakeCsArgs) -> Result<()> {
     create(context, args)?;
@@ -273,61 +229,13 @@ fn create(context: &Context, args: &MakeCsArgs) -> Result<()> {
     args.store.check_place()?;
     let mut role = Role::new(args.tier);
     args.place.apply(&mut role.place);
-    make_store(context, &args.store, role)?;
+    stores::make_store(context, &args.store.spec(), role)?;
     let dir = args.store.repository.display();
     eprintln!("created a chunk server of cluster {} in {dir}", context.name()?);
     Ok(())
 }
 
-pub(super) fn make_store(context: &Context, args: &StoreArgs, role: Role) -> Result<()> {
-    let name = context.name()?;
-    let cluster = context.block_on(async |client| client.cluster().context("the cluster did not send its id"))?;
-    let addr = match &args.addr {
-        Some(text) => advertised(text, 0)?,
-        None => SocketAddr::new(context.own_ip()?, 0),
-    };
-    // One that takes the place of another may listen where that one does until it is drained.
-    super::mds::check_address(SocketAddr::new(addr.ip(), if role.replaces.is_none() { addr.port() } else { 0 }))?;
-    let given = args.host_id.or(role.host);
-    let host = given.map_or_else(|| context.host(), Ok)?;
-    let free = free_space(&args.repository).unwrap_or(u64::MAX);
-    if let Some(size) = args.size.filter(|size| args.device.is_none() && *size > free) {
-        let (size, free) = (cairn_types::format_size(size), cairn_types::format_size(free));
-        bail!("--size {size}: {} has only {free} free", args.repository.display());
-    }
-    preflight::warn_about_alignment(args.device.as_deref().unwrap_or(&args.repository));
-    preflight::warn_about_reachability(context, cluster, addr, role.replaces);
-    if args.size.is_none() && args.device.is_none() && free != u64::MAX {
-        let takes = cairn_types::format_size(free / 100 * cairn_cs::FREE_SHARE_PERCENT);
-        let (free, dir) = (cairn_types::format_size(free), args.repository.display());
-        eprintln!("the store will use {takes} of the {free} free in {dir}; choose another size with --size SIZE");
-    }
-    let journal = args.journal.create(&args.repository)?;
-    let make = MakeCs {
-        dir: args.repository.clone(),
-        cluster,
-        cluster_name: name.to_owned(),
-        replaces: role.replaces,
-        host,
-        host_is_given: given.is_some(),
-        tier: role.tier,
-        size: args.size,
-        device: args.device.clone(),
-        force: args.force,
-        fill: args.fill,
-        options: String::new(),
-    };
-    make_with_options(&make, &CsOptions { listen: addr, durable_always: args.durable_always, place: role.place })?;
-    if let Some(journal) = journal {
-        let attach = || anyhow::Ok(journal.attach(&mut cairn_cs::Repository::open(&args.repository, name)?)?);
-        attach().context("the server was created without its journal; add it with `cairn configure-cs`")?;
-    }
-    Ok(())
-}
-
 /// Runs `replace-cs`: a new, empty store for a server, under its id.
-///
-/// Each step may be the last one before a crash; the same command goes on from there.
 pub fn replace(context: &Context, args: &ReplaceCsArgs) -> Result<()> {
     replace_store(context, args)?;
     super::print_if_json(context, json!({"id": args.id, "repository": args.store.repository.to_string_lossy()}));
@@ -338,88 +246,11 @@ fn replace_store(context: &Context, args: &ReplaceCsArgs) -> Result<()> {
     args.store.check_device()?;
     args.store.check_place()?;
     let (cs, dir) = (CsId(args.id), &args.store.repository);
-    let old = server(context, cs)?;
-    let made = match cairn_cs::read_identity(dir) {
-        Ok(found) if found.cs != Some(cs) || found.cluster_name != context.name()? => {
-            bail!("{} belongs to another chunk server; name an empty directory on the new disk", dir.display())
-        }
-        Ok(found) => Some(found),
-        Err(_) => None,
-    };
-    // An earlier run of this command may have come to its end without being able to say so.
-    if let Some(made) = &made
-        && old.state != CsState::Dropped
-        && context.call(MdsRequest::CsReplace { cs, store: made.store }).is_ok()
-    {
-        eprintln!(
-            "nothing was changed: {} is the store of {cs} already. To replace that store, name an empty directory",
-            dir.display()
-        );
-        return Ok(());
+    if stores::replace(context, cs, &args.store.spec())? {
+        eprintln!("{cs} has a new store in {}; missing replicas will be rebuilt on it", dir.display());
+        eprintln!("run it with: cairn cs run -r {}", quote::shell(dir));
     }
-    let old = waits::until_noticed(context, old)?;
-    // Asked first, so that what is refused leaves no directory behind.
-    let works = old.state.serves();
-    match old.state {
-        CsState::Dropped => {}
-        _ if works && old.draining => {}
-        _ if works => removal::check_drain(context, cs)?,
-        _ => removal::check(context, cs)?,
-    }
-    let made = match made {
-        Some(made) => made,
-        None => make_replacement(context, &args.store, &old)?,
-    };
-    if works {
-        // Not before the new store is there: one that cannot be made must not cost the one that works.
-        if !old.draining {
-            begin_drain(context, cs)?;
-        }
-        eprintln!("{cs} is reachable: draining it to other servers first");
-        waits::until_drained(context, cs, true)?;
-    } else if old.state != CsState::Dropped {
-        context.call(MdsRequest::CsRemove { cs, force: true, cancel: false })?;
-    }
-    finish_replacement(context, cs, made.store)?;
-    replaced(cs, dir)
-}
-
-/// Gives a dropped server its new store.
-pub(super) fn finish_replacement(context: &Context, cs: CsId, store: [u8; 16]) -> Result<()> {
-    let waiting = |left| eprintln!("{left} replicas of the old store are being removed");
-    context.block_on(async |client| Ok(servers::replace_store(&client, cs, store, waiting).await?))
-}
-
-/// Makes the new store of a server, in its tier and place.
-fn make_replacement(context: &Context, args: &StoreArgs, old: &CsInfo) -> Result<CsIdentity> {
-    let (_, servers) = context.block_on(async |client| topology(&client).await)?;
-    let host = kept_host(old, &servers, context.host()?);
-    make_store(context, args, Role { host, ..Role::like(old, true) })?;
-    Ok(cairn_cs::read_identity(&args.repository)?)
-}
-
-/// The host a new store keeps from the old one of its server; none when it counts as on the machine that runs it.
-///
-/// It keeps one only where this machine is seen to play several. A single other host at its addresses may be what the
-/// machine itself was before its system disk was replaced.
-fn kept_host(old: &CsInfo, servers: &[CsInfo], machine: HostId) -> Option<HostId> {
-    let host = old.location.host;
-    if host == machine || !cluster::is_local(old.addr) {
-        return None;
-    }
-    let others = servers.iter().filter(|cs| cs.state != CsState::Dropped && cluster::is_local(cs.addr));
-    let plays_another = others.map(|cs| cs.location.host).any(|other| other != host && other != machine);
-    plays_another.then_some(host)
-}
-
-fn replaced(cs: CsId, dir: &Path) -> Result<()> {
-    eprintln!("{cs} has a new store in {}; missing replicas will be rebuilt on it", dir.display());
-    eprintln!("run it with: cairn cs run -r {}", quote::shell(dir));
     Ok(())
-}
-
-fn server(context: &Context, cs: CsId) -> Result<CsInfo> {
-    context.block_on(async |client| Ok(servers::find(&client, cs).await?))
 }
 
 /// Runs `rm-cs`; the exit code is 1 when it would be refused, with `--dry-run` too.
@@ -450,13 +281,6 @@ pub fn remove(context: &Context, args: &RmCsArgs) -> Result<i32> {
         println!("{:#}", cluster::cs_json(&server(context, cs)?));
     }
     Ok(exit::DONE)
-}
-
-/// Begins to empty a server. One that is being emptied goes on, whatever has come to speak against it since.
-fn begin_drain(context: &Context, cs: CsId) -> Result<()> {
-    let waits_for = context.block_on(async |client| Ok(servers::drain(&client, cs).await?))?;
-    waits_for.iter().for_each(|line| eprintln!("{line}"));
-    Ok(())
 }
 
 /// Runs a verb of the daemon.
@@ -507,7 +331,7 @@ fn tell_missing(repository: &Path, file: Option<&str>) {
             if file.is_some() {
                 wait_until_down(&context, host, &dir)?;
             }
-            context.call(MdsRequest::CsMissing { host, repository: path.display().to_string() }).map(|_| ())
+            context.block_on(async |client| Ok(servers::report_missing(&client, host, &path).await?))
         });
         if let Err(error) = told {
             eprintln!("could not notify cluster {name} that {} is missing: {error:#}", path.display());
@@ -591,34 +415,6 @@ fn machine() -> Option<HostId> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::verbs::fixtures;
-
-    #[test]
-    fn a_new_store_keeps_its_host_only_where_one_machine_plays_several() {
-        let [machine, first, second] = [1, 2, 3].map(|byte| HostId([byte; 16]));
-        let (here, elsewhere) = ("127.0.0.1", "192.0.2.1");
-        let (active, dropped) = (CsState::Active, CsState::Dropped);
-        let cases = [
-            (here, first, vec![(here, second, active)], Some(first)),
-            // One that was made without `--host-id` beside them changes nothing for the others.
-            (here, first, vec![(here, second, active), (here, machine, active)], Some(first)),
-            (here, machine, vec![(here, first, active), (here, second, active)], None),
-            // Another machine, whatever its name.
-            (elsewhere, first, vec![(here, second, active)], None),
-            // This machine had another identity when the old disk was last run.
-            (here, first, vec![(here, machine, active)], None),
-            (here, first, vec![(here, first, active), (elsewhere, second, active)], None),
-            (here, first, vec![(here, second, dropped)], None),
-        ];
-        for (ip, host, others, kept) in cases {
-            let old = CsInfo { state: dropped, ..fixtures::cs(1025, ip, host) };
-            let mut servers = vec![old.clone()];
-            for (ip, host, state) in &others {
-                servers.push(CsInfo { state: *state, ..fixtures::cs(1026, ip, *host) });
-            }
-            assert_eq!(kept_host(&old, &servers, machine), kept, "{ip}, {host}, {others:?}");
-        }
-    }
 
     #[test]
     fn a_file_is_no_device() {

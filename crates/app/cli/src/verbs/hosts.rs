@@ -1,22 +1,18 @@
 //! The routine tasks on hosts: `cairn disk`, `cairn service`, and `cairn node remove`, `address` and `new-id`.
-//!
-//! Each command looks at the present state, makes a [`plan::Plan`] of what is missing, and runs it. So the same command
-//! continues after an interruption.
 
-mod address;
-mod disk;
-pub(super) mod identity;
-pub(super) mod leaving;
+pub(super) mod disk;
+mod leaving;
 pub(super) mod maintenance;
 pub(super) mod plan;
-pub(super) mod requested;
+mod requested;
 pub(super) mod service;
-pub(super) mod site;
 
 use crate::context::Context;
 use anyhow::Result;
-use cairn_hosts::inventory::Inventory;
-use clap::Subcommand;
+use cairn_hosts::procedures::{address, identity};
+use clap::{Args, Subcommand};
+use plan::{DryRun, runner};
+use std::path::PathBuf;
 
 /// Commands for disks and services.
 #[derive(Subcommand, Debug)]
@@ -35,9 +31,33 @@ pub enum ChangeCommand {
     /// Removes a host that is alive or lost, with its servers, services and units.
     Remove(leaving::RemoveArgs),
     /// Moves this host's servers and services to its new address, or to a renumbered network.
-    Address(address::AddressArgs),
+    Address(AddressArgs),
     /// Gives a cloned host an id and a key of its own, and disables its copies of servers.
-    NewId(identity::NewIdArgs),
+    NewId(NewIdArgs),
+}
+
+/// Options of `node address`.
+#[derive(Args, Debug)]
+pub struct AddressArgs {
+    /// The new IP address of this host. Or OLD=NEW for each address or network that changes, such as
+    /// 10.0.0.0/24=10.1.0.0/24; run the same command on every host then.
+    #[arg(required = true, value_name = "NEW|OLD=NEW", value_delimiter = ',')]
+    words: Vec<String>,
+    /// The directory of a stopped server that has no unit; may be repeated.
+    #[arg(short = 'r', value_name = "DIR")]
+    directories: Vec<PathBuf>,
+    #[command(flatten)]
+    plan: DryRun,
+}
+
+/// Options of `node new-id`.
+#[derive(Args, Debug)]
+pub struct NewIdArgs {
+    /// Does not ask for confirmation when the original is down.
+    #[arg(short, long)]
+    yes: bool,
+    #[command(flatten)]
+    plan: DryRun,
 }
 
 /// Runs one of them.
@@ -52,31 +72,15 @@ pub fn run(context: &Context, command: &HostsCommand) -> Result<()> {
 pub fn change(context: &Context, command: &ChangeCommand) -> Result<()> {
     match command {
         ChangeCommand::Remove(args) => leaving::remove_host(&context.patient(), args),
-        ChangeCommand::Address(args) => address::run(context, args),
-        ChangeCommand::NewId(args) => identity::run(context, args),
+        ChangeCommand::Address(args) => {
+            let change = address::Change::examine(context, &args.words, &args.directories)?;
+            runner(context, args.plan.dry_run, true)(change.plan(context)?)
+        }
+        ChangeCommand::NewId(args) => runner(context, args.plan.dry_run, args.yes)(identity::plan(context)?),
     }
-}
-
-pub(super) fn inventory(context: &Context) -> Result<Inventory> {
-    context.with_local(async |local| Ok(Inventory::read(local).await?))
-}
-
-/// True when a server accepts connections now. The cluster's view lags by some seconds.
-pub(super) fn answers(addr: std::net::SocketAddr) -> bool {
-    cairn_command::reachability::unreachable(&[(String::new(), addr)]).is_empty()
-}
-
-/// Looks until `look` finds something, or the time is over.
-pub(super) async fn poll<T>(seconds: u64, look: impl AsyncFnMut() -> Result<Option<T>>) -> Result<Option<T>> {
-    cairn_hosts::poll(seconds, look).await
 }
 
 /// Prints the progress of an operation.
 pub(super) fn say(line: &str) {
     eprintln!("{line}");
-}
-
-/// Names in a line.
-pub(super) fn list<T: ToString>(items: impl IntoIterator<Item = T>) -> String {
-    items.into_iter().map(|it| it.to_string()).collect::<Vec<_>>().join(", ")
 }

@@ -243,7 +243,7 @@ pub fn agent(context: &Context) -> Result<()> {
     let ha = super::ha::host(context)?;
     ha.stop_leftovers();
     let host = cairn_hosts::agent::Agent::new(context.name()?, context.host()?.to_string());
-    let host = host.with_disk_worker(super::hosts::requested::worker(context, false));
+    let host = host.with_disk_worker(cairn_hosts::procedures::requested::worker(context, false));
     let host = host.with_maintenance_helper(super::hosts::maintenance::helper(context));
     block_on_config(config, async |client| {
         eprintln!("agent of cluster {} is running", context.name()?);

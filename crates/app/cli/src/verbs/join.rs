@@ -1,20 +1,19 @@
 //! `cairn node init`, `invite` and `join`: a host becomes part of a cluster with one command.
 
-mod host;
-
-pub(super) use host::add_metadata_server;
-
-use crate::context::{Context, block_on_config};
+use super::hosts::disk::StoreOptions;
+use super::hosts::plan::runner;
+use super::hosts::service;
+use crate::context::Context;
 use crate::exit::{self, usage};
+use crate::password::Password;
 use crate::units::{format_time, seconds};
-use anyhow::{Context as _, Result, bail};
+use anyhow::Result;
 use cairn_admin::invitations::{self, Token};
-use cairn_client::{ClientConfig, roster};
-use cairn_env_real::trust::{Roster, Trust, files};
-use cairn_wire::mds::SessionKind;
-use clap::Subcommand;
-use host::{Host, HostArgs};
-use std::net::SocketAddr;
+use cairn_hosts::procedures::joining::{Host, Servers, StartConsole};
+use cairn_hosts::procedures::membership;
+use cairn_hosts::services::{Kind, Options, State};
+use cairn_hosts::units::Units;
+use clap::{Args, Subcommand};
 use std::path::PathBuf;
 
 /// Clocks that differ by more than this many seconds get a warning.
@@ -72,6 +71,29 @@ pub enum JoinCommand {
     },
 }
 
+/// Options for the servers of a host.
+#[derive(Args, Debug)]
+pub struct HostArgs {
+    /// A block device, whose content is lost, or the mount point of a disk. Each gets a chunk server. May be repeated.
+    #[arg(long, value_name = "DEV|DIR")]
+    disk: Vec<PathBuf>,
+    /// Tier of the chunk servers, 0 to 3.
+    #[arg(short = 't', default_value_t = 0, value_parser = clap::value_parser!(u8).range(0..=3))]
+    tier: u8,
+    /// Accepts less than 10 GB of free space for the metadata server, for tests and small clusters.
+    #[arg(long)]
+    little_space: bool,
+    #[command(flatten)]
+    store: StoreOptions,
+}
+
+impl HostArgs {
+    fn servers(&self) -> Servers {
+        let Self { tier, little_space, .. } = *self;
+        Servers { disks: self.disk.clone(), tier, little_space, options: self.store.with_ip(None) }
+    }
+}
+
 /// Runs the command.
 pub fn run(context: &Context, command: &JoinCommand) -> Result<()> {
     match command {
@@ -79,7 +101,12 @@ pub fn run(context: &Context, command: &JoinCommand) -> Result<()> {
             if !context.is_named() {
                 return Err(usage("name the new cluster with -c NAME or CAIRN_CLUSTER"));
             }
-            Host::check(&context.patient(), host, Some(addr))?.create_cluster(password_file.as_deref(), !no_console)
+            let context = &context.patient();
+            let new_key = || Password::ask(password_file.as_deref(), true)?.key(context.name()?);
+            let console: StartConsole<'_> = &|units| start_console(context, units);
+            let (run, host) =
+                (runner(context, false, host.store.yes), Host::check(context, host.servers(), Some(addr))?);
+            host.create_cluster(&new_key, (!no_console).then_some(console), &run)
         }
         JoinCommand::Invite { count, expires_in } => invite(context, *count, *expires_in),
         JoinCommand::Join { token, addr, mds, no_mds, replaces, host } => {
@@ -98,11 +125,31 @@ pub fn run(context: &Context, command: &JoinCommand) -> Result<()> {
             }
             // A mistake in the options must not use the token up.
             let patient = context.patient();
-            let host = Host::check(&patient, host, addr.as_ref())?;
+            let (run, host) =
+                (runner(context, false, host.store.yes), Host::check(&patient, host.servers(), addr.as_ref())?);
             token.iter().try_for_each(|token| authenticate(context, token))?;
-            host.join((*mds || *no_mds).then_some(*mds), replaces.as_deref())
+            host.join((*mds || *no_mds).then_some(*mds), replaces.as_deref(), &run)
         }
     }
+}
+
+/// Returns the link. The cluster works without a console, so its failure is only a warning.
+fn start_console(context: &Context, units: &Units) -> Result<Option<String>> {
+    if units.get(&cairn_hosts::agent::unit_of(units)?)?.is_none() {
+        eprintln!("warning: systemd does not know the agent, so there is no console");
+        return Ok(None);
+    }
+    let start = || {
+        let mut placed = context.with_local(async |local| service::read(local).await)?;
+        placed.retain(|it| it.service == Kind::Console);
+        let own = context.host()?.to_string();
+        if !placed.iter().any(|it| it.state == State::Running) {
+            let options = placed.into_iter().find(|it| it.host_id == own).map_or(Options::default(), |it| it.options);
+            service::check(&service::add(context, Kind::Console, &[own], &options)?, |it| it == State::Running)?;
+        }
+        service::login_link(context)
+    };
+    Ok(start().inspect_err(|error| eprintln!("warning: {error:#}; see `cairn service list`")).ok())
 }
 
 /// The servers judge by their clocks whether a token has expired. The event of an invitation has the leader's.
@@ -136,41 +183,17 @@ fn invite(context: &Context, count: usize, seconds: u64) -> Result<()> {
 
 /// Gives this host its cluster files, unless it is a member already.
 fn authenticate(context: &Context, token: &Token) -> Result<()> {
-    let (name, cluster_files) = (&token.cluster_name, context.files()?);
-    let (dir, addrs) = (cluster_files.dir(), token.servers.iter().map(|(addr, _)| *addr).collect::<Vec<SocketAddr>>());
-    let context = &context.with_bootstrap(&addrs.iter().map(ToString::to_string).collect::<Vec<_>>())?;
-    if cluster_files.key_path().exists() {
-        let known = Trust::of(&context.key()?)?.roster().cluster.clone();
-        match context.block_on(async |client| Ok(client.cluster())) {
-            Ok(cluster) if cluster == Some(token.cluster) => return context.keep_bootstrap(),
-            Err(_) if known == token.cluster.to_string() => {}
-            _ => bail!(
-                "this host has the key of another cluster called {name}; if that is gone, remove {}",
-                dir.display()
-            ),
-        }
+    let addrs: Vec<String> = token.servers.iter().map(|(addr, _)| addr.to_string()).collect();
+    let context = &context.with_bootstrap(&addrs)?;
+    if membership::has_joined(context, token)? {
+        return context.keep_bootstrap();
     }
-    let trust = token.trust();
-    let config = context.client_config_with_key(trust.cluster_key().clone(), SessionKind::Admin, "node join")?;
-    let config = ClientConfig { cluster: Some(token.cluster), mds: addrs, keep_servers: None, ..config };
-    let node = roster::node_of(&config);
-    std::fs::create_dir_all(dir).with_context(|| format!("create {}", dir.display()))?;
-    let joined = block_on_config(config, async |client| {
-        // The leader may have joined after the token was created.
-        let (current, _) = roster::read_stored(&client).await?;
-        trust.learn(&Roster { tls: true, ..current.clone() });
-        let host_key = files::usable_key(dir, &current);
-        files::write_key(dir, &host_key).context("save the key of this host")?;
-        let (cluster_key, roster) = token.redeem(&client, host_key.fingerprint(), &node).await?;
-        context.keep_bootstrap()?;
-        files::write_roster(dir, &roster).context("save the keys of the other hosts")?;
-        Ok(cluster_files.write_key(&cluster_key)?)
-    });
+    let joined = membership::redeem(context, token);
     let is_spent = |error: &anyhow::Error| {
         exit::code_of(error) == exit::REFUSED || matches!(error.downcast_ref(), Some(cairn_admin::Error::Forbidden(_)))
     };
     if joined.as_ref().is_err_and(is_spent) {
         return Err(exit::Ended { reason: invitations::spent().to_string(), code: exit::REFUSED }.into());
     }
-    joined.inspect(|()| eprintln!("this host has joined cluster {name}"))
+    joined.inspect(|()| eprintln!("this host has joined cluster {}", token.cluster_name))
 }

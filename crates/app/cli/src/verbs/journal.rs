@@ -1,12 +1,10 @@
 //! The journal options of `make-cs` and `replace-cs`, and `configure-cs`.
 
-use crate::exit::usage;
 use anyhow::Result;
-use cairn_cs::journal::NewJournal;
 use cairn_hosts::server_changes;
 use cairn_types::format_size;
 use clap::{Args, ValueEnum};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 /// The kind of device that holds a journal.
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -32,17 +30,12 @@ pub struct JournalArgs {
 }
 
 impl JournalArgs {
-    /// Creates the journal, if one was asked for.
-    pub(super) fn create(&self, repository: &Path) -> Result<Option<NewJournal>> {
+    /// The directory and the size of the journal, if one was asked for.
+    pub(super) fn wanted(&self) -> Option<(PathBuf, u64)> {
         if self.no_checksums {
             eprintln!("note: -S has no effect; checksums are always on");
         }
-        let (Some(dir), Some(size)) = (&self.journal, self.journal_size) else { return Ok(None) };
-        if std::path::absolute(dir)?.starts_with(std::path::absolute(repository)?) {
-            return Err(usage("-j: the journal belongs on another device, outside the directory of the server"));
-        }
-        cairn_hosts::mounts::check_mounted(dir)?;
-        Ok(Some(NewJournal::create(dir, size)?))
+        self.journal.clone().zip(self.journal_size)
     }
 }
 

@@ -17,8 +17,6 @@ pub mod discover;
 pub mod doctor;
 pub mod drives;
 mod events;
-#[cfg(test)]
-mod fixtures;
 pub mod ha;
 pub mod hosts;
 pub mod inspect;
@@ -42,7 +40,6 @@ pub mod nvme;
 pub mod placement;
 pub mod policy;
 mod policy_schedule;
-mod preflight;
 pub mod recover;
 pub mod removal;
 pub mod s3;
@@ -53,7 +50,9 @@ pub mod template;
 pub mod upgrade;
 pub mod vhost;
 pub mod volume;
-mod waits;
+
+#[cfg(test)]
+use cairn_hosts::fixtures;
 
 /// Parses an id as a number, or in the form that messages print it, such as `CS#1025`.
 fn id<T: std::str::FromStr>(text: &str, prefix: &str, of: &str) -> Result<T, String> {

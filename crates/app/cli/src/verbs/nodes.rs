@@ -1,7 +1,7 @@
 //! `cairn node list`, `tls`, `password` and `expel`, and the key of this host.
 
 use crate::confirm;
-use crate::context::{Context, block_on_config};
+use crate::context::Context;
 use crate::password::Password;
 use crate::table::print_table;
 use crate::units::format_time;
@@ -9,7 +9,6 @@ use anyhow::{Context as _, Result, bail};
 use cairn_admin::nodes::{self, LinkSecurity};
 use cairn_client::cluster::{self, ClusterFiles};
 use cairn_client::{ClientConfig, OnNoSpace, PATIENCE_MAX, roster};
-use cairn_env_real::trust::files;
 use cairn_types::HostId;
 use cairn_wire::auth::ClusterKey;
 use cairn_wire::mds::SessionKind;
@@ -109,17 +108,6 @@ fn show(state: &LinkSecurity) {
         [node.name.clone(), format!("{:.16}", node.key), node.host_id.clone(), format!("{word} {time}{this}")]
     });
     print_table(["NAME", "KEY", "HOST ID", "STATE"], rows);
-}
-
-/// Registers this host, which has just stored the `key` of the current password. An expelled host gets a new key.
-pub(super) fn register(context: &Context, key: &ClusterKey) -> Result<()> {
-    let config = context.client_config_with_key(key.clone(), SessionKind::Admin, "register")?;
-    let current = block_on_config(config, async |client| Ok(roster::read(&client).await?))?;
-    let dir = context.files()?.dir().to_owned();
-    files::write_key(&dir, &files::usable_key(&dir, &current))
-        .and_then(|()| files::write_roster(&dir, &current))
-        .with_context(|| format!("write the key of this host to {}", dir.display()))?;
-    context.block_on(async |_| Ok(()))
 }
 
 /// Keeps a server's view of the cluster's hosts current. `known` gives metadata servers beyond the cluster files.

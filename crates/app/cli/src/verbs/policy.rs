@@ -169,7 +169,7 @@ fn run_now(context: &Context, name: &str) -> Result<()> {
 }
 
 fn print(context: &Context, all: &[PolicyInfo]) -> Result<()> {
-    let row = |PolicyInfo { policy, status, .. }: &PolicyInfo| {
+    let row = |PolicyInfo { policy, status, next_run_ns, .. }: &PolicyInfo| {
         let mut chosen = selectors(policy);
         chosen.extend(policy.default.then(|| "default".to_owned()));
         let copy = policy.copy.as_ref().map(|copy| {
@@ -183,9 +183,13 @@ fn print(context: &Context, all: &[PolicyInfo]) -> Result<()> {
             or_dash(copy),
             or_dash(status.as_ref().map(|it| it.volumes)),
             or_dash(status.as_ref().map(|it| format_time(it.run_ns))),
+            format_time(*next_run_ns),
         ]
     };
-    print_table(["NAME", "EVERY", "KEEP", "APPLIES TO", "COPY", "VOLUMES", "LAST RUN"], all.iter().map(row));
+    print_table(
+        ["NAME", "EVERY", "KEEP", "APPLIES TO", "COPY", "VOLUMES", "LAST RUN", "NEXT RUN"],
+        all.iter().map(row),
+    );
     for (name, error) in all.iter().filter_map(|it| Some((&it.policy.name, it.status.as_ref()?.error.as_ref()?))) {
         eprintln!("policy {name}: {error}");
     }

@@ -8,9 +8,9 @@ use crate::context::Context;
 use crate::exit::{self, usage};
 use crate::password::Password;
 use crate::quote;
-use crate::verbs::mds::{FreshDir, own_address};
 use anyhow::{Context as _, Result, bail};
-use cairn_command::metadata_server::fresh_instance;
+use cairn_command::metadata_server::{FreshDir, fresh_instance};
+use cairn_hosts::procedures::listen::own_address;
 use cairn_mds::repository::Identity;
 use cairn_mds::{
     backup_file,
@@ -113,7 +113,7 @@ pub fn run(context: &Context, args: &RecoverArgs) -> Result<i32> {
         false => context.key()?,
     };
     refuse_if_alive(context, &args.sources)?;
-    let addr = own_address(&args.addr)?;
+    let addr = own_address(context, &args.addr)?;
     let mut fresh = None;
     if !args.dry_run {
         fresh = Some(FreshDir::prepare(&args.repository)?);

@@ -5,19 +5,10 @@ use crate::exit;
 use crate::quote::escape;
 use anyhow::Result;
 use cairn_admin::servers::Removal;
-use cairn_client::LocalClient;
+use cairn_hosts::procedures::stores::examine;
+pub use cairn_hosts::procedures::stores::{check_drain, check_drop as check};
+pub use cairn_hosts::procedures::waits::against_drain;
 use cairn_types::CsId;
-
-fn examine(context: &Context, cs: CsId) -> Result<Removal> {
-    context.block_on(async |client| Ok(Removal::examine(&client, cs).await?))
-}
-
-/// Refuses to drop a server with data that is nowhere else in reach, with the list of it.
-pub fn check(context: &Context, cs: CsId) -> Result<()> {
-    let removal = examine(context, cs)?;
-    removal.lost.iter().for_each(|lost| eprintln!("{lost}"));
-    Ok(removal.check_drop()?)
-}
 
 /// Drops a server at once, and lists the data that is at stake.
 pub(super) fn drop_server(context: &Context, cs: CsId, lose_data: bool) -> Result<()> {
@@ -31,11 +22,6 @@ pub(super) fn drop_server(context: &Context, cs: CsId, lose_data: bool) -> Resul
     })
 }
 
-/// Why a server cannot be emptied as things stand, if so.
-pub async fn against_drain(client: &LocalClient, cs: CsId) -> Result<Option<String>> {
-    Ok(Removal::examine(client, cs).await?.obstacle())
-}
-
 /// Lists what is lost with a server that is dropped whatever it holds: nobody can ask for that afterwards.
 pub fn tell_given_up(context: &Context, cs: CsId) -> Result<()> {
     examine(context, cs).map(|removal| print_declared_lost(&removal, cs))
@@ -46,14 +32,6 @@ fn print_declared_lost(removal: &Removal, cs: CsId) {
         eprintln!("declared lost with {cs}; the lost data of these is unreadable until it is deleted:");
         removal.declared_lost().iter().for_each(|lost| eprintln!("{lost}"));
     }
-}
-
-/// Refuses to empty a server whose data have nowhere to go: that would never end.
-pub fn check_drain(context: &Context, cs: CsId) -> Result<()> {
-    let removal = examine(context, cs)?;
-    removal.check_drain()?;
-    removal.waits_for().iter().for_each(|line| eprintln!("{line}"));
-    Ok(())
 }
 
 /// Shows what a removal would mean; the exit code is that of the real one.

@@ -86,6 +86,7 @@ impl Job<'_> {
                 record.follow(sequence.start(local)).await
             }
             Operation::Upgrade => self.upgrade(order).await,
+            Operation::Address => refuse("a change of address is a task of the helper for disks"),
         }
     }
 
@@ -124,22 +125,27 @@ impl Job<'_> {
         if let Err(error) = self.inbox.answer(store, request, Ok(reply)).await {
             return self.record.end(Err(error)).await;
         }
-        let is_read = async || Ok::<_, Error>(crate::tasks::revision(store, request).await?.is_none().then_some(()));
-        // The run goes on whether or not its caller is still there.
-        let _ = poll(READ_SECONDS_MAX, is_read).await;
-        tokio::time::sleep(RESPONSE_TIME).await;
+        await_delivery(store, request).await;
         Ok(())
     }
 }
 
+/// Returns once the answer to a request has reached its caller, so that the management service may be stopped.
+pub(crate) async fn await_delivery(store: &Store, request: &str) {
+    let is_read = async || Ok::<_, Error>(crate::tasks::revision(store, request).await?.is_none().then_some(()));
+    // The run goes on whether or not its caller is still there.
+    let _ = poll(READ_SECONDS_MAX, is_read).await;
+    tokio::time::sleep(RESPONSE_TIME).await;
+}
+
 /// The record of a run.
-struct RunRecord<'a> {
+pub(crate) struct RunRecord<'a> {
     store: &'a Store,
     run: RefCell<Run>,
 }
 
 impl<'a> RunRecord<'a> {
-    fn new(store: &'a Store, operation: Operation) -> Self {
+    pub fn new(store: &'a Store, operation: Operation) -> Self {
         let (id, host) = (cairn_admin::access::new_id(), cairn_client::cluster::host_name());
         let state = State::Running;
         let run = Run { id, operation, state, host, started_ns: 0, ended_ns: None, log: Vec::new(), error: None };
@@ -150,7 +156,7 @@ impl<'a> RunRecord<'a> {
         self.run.borrow().started_ns > 0
     }
 
-    fn log(&self, line: &str) {
+    pub fn log(&self, line: &str) {
         let log = &mut self.run.borrow_mut().log;
         if log.len() == LINES_MAX {
             log.remove(0);
@@ -159,14 +165,16 @@ impl<'a> RunRecord<'a> {
     }
 
     /// It fails when another run has begun, or when the caller has stopped waiting and was told of a failure.
-    async fn begin(&self, request: &str) -> Result<Run> {
+    pub async fn begin(&self, request: &str) -> Result<Run> {
         let Some(revision) = crate::tasks::revision(self.store, request).await? else {
             return refuse("the request was withdrawn");
         };
         let run = Run { started_ns: wall_ns(), ..self.run.borrow().clone() };
         let batch = Batch::new().expect(request, revision).expect(RUNNING, 0).put(run.operation.key(), &run);
         match self.store.commit(batch.put_ephemeral(RUNNING, &Running { id: run.id.clone() })).await {
-            Err(cairn_service::Error::Conflict { .. }) => return refuse("another stop, start or upgrade has begun"),
+            Err(cairn_service::Error::Conflict { .. }) => {
+                return refuse("another stop, start, upgrade or change of address has begun");
+            }
             committed => committed?,
         };
         self.run.borrow_mut().started_ns = run.started_ns;
@@ -174,7 +182,7 @@ impl<'a> RunRecord<'a> {
     }
 
     /// Stores the progress of `work`, and then its outcome.
-    async fn follow<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
+    pub async fn follow<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
         let outcome = tokio::select! {
             outcome = work => outcome,
             never = self.store_progress() => match never {},

@@ -36,7 +36,8 @@ const PUBLIC_FIELDS: &str = "all bandwidth_limit chunk_size duration_seconds ena
     at time_zone admin_groups client_id end_sessions groups_claim issuer name_claim operator_groups viewer_groups \
     gid mode parents path quota_bytes quota_files uid \
     confirm fingerprint per_minute_seconds per_second_seconds recursive replaces reset source space_bytes target \
-    directory little_space memory_bytes port rack room row scrub_days site timeout_seconds";
+    directory little_space memory_bytes port rack room row scrub_days site timeout_seconds \
+    address spare";
 
 static DENIALS: Mutex<Denials> = Mutex::new(Denials(BTreeMap::new()));
 

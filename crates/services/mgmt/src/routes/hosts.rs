@@ -1,7 +1,7 @@
-//! What the agents do for their hosts: new disks, and the removal of a host.
+//! What the agents do for their hosts: new disks, a new address, and the removal of a host.
 
 use crate::prelude::*;
-use cairn_hosts::disk_tasks::{self, DiskPlan, NewDisk};
+use cairn_hosts::disk_tasks::{self, DiskPlan, HaNodeOptions, HostSteps, NewDisk};
 use cairn_hosts::drives::UnusedDrive;
 use cairn_hosts::inventory::Inventory;
 use cairn_hosts::removal;
@@ -13,6 +13,9 @@ pub fn routes() -> OpenApiRouter<App> {
         .routes(routes!(list_unused_drives))
         .routes(routes!(plan_disk))
         .routes(routes!(add_disk))
+        .routes(routes!(plan_host_address))
+        .routes(routes!(set_host_address))
+        .routes(routes!(set_ha_node))
 }
 
 #[derive(Deserialize, IntoParams)]
@@ -50,6 +53,17 @@ struct PlanQuery {
 struct RemoveQuery {
     /// Goes on even if a disk that is down has the only replica of some data, which is then declared lost.
     lose_data: Option<bool>,
+}
+
+/// The new address of a host.
+#[derive(Deserialize, ToSchema, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+struct HostAddress {
+    /// An IP address that the host has already.
+    #[schema(example = "10.0.0.23")]
+    #[param(example = "10.0.0.23")]
+    address: String,
 }
 
 /// A removal that has not ended.
@@ -107,6 +121,44 @@ async fn add_disk(
     Json(new): Json<NewDisk>,
 ) -> ApiResult<Json<DiskPlan>> {
     app.run(async move |local| disk_tasks::add(&local, &host, new, false).await).await.map(Json)
+}
+
+/// Asks a host what moving its servers and services to a new address would do. It changes nothing.
+#[utoipa::path(get, path = "/hosts/{host}/address-plan", tag = "cluster", params(HostPath, HostAddress),
+    responses((status = 200, body = HostSteps)))]
+async fn plan_host_address(
+    _: Admin,
+    app: App,
+    Path(HostPath { host }): Path<HostPath>,
+    Query(HostAddress { address }): Query<HostAddress>,
+) -> ApiResult<Json<HostSteps>> {
+    app.run(async move |local| disk_tasks::set_address(&local, &host, &address, true).await).await.map(Json)
+}
+
+/// Has a host move its servers and services to a new address. It answers 202 with the plan before anything restarts,
+/// and `GET /maintenance` has the outcome. It answers 200 if nothing is left to do.
+#[utoipa::path(put, path = "/hosts/{host}/address", tag = "cluster", params(HostPath), request_body = HostAddress,
+    responses((status = 200, body = HostSteps), (status = 202, body = HostSteps)))]
+async fn set_host_address(
+    _: Admin,
+    app: App,
+    Path(HostPath { host }): Path<HostPath>,
+    Json(HostAddress { address }): Json<HostAddress>,
+) -> ApiResult<(StatusCode, Json<HostSteps>)> {
+    let plan = app.run(async move |local| disk_tasks::set_address(&local, &host, &address, false).await).await?;
+    Ok((if plan.steps.is_empty() { StatusCode::OK } else { StatusCode::ACCEPTED }, Json(plan)))
+}
+
+/// Makes a host an HA node, or replaces its options. The node offers what `cairn ha join` has allowed on that host.
+#[utoipa::path(put, path = "/hosts/{host}/ha-node", tag = "ha", params(HostPath), request_body = HaNodeOptions,
+    responses((status = 200, body = HostSteps)))]
+async fn set_ha_node(
+    _: Admin,
+    app: App,
+    Path(HostPath { host }): Path<HostPath>,
+    Json(options): Json<HaNodeOptions>,
+) -> ApiResult<Json<HostSteps>> {
+    app.run(async move |local| disk_tasks::join_ha(&local, &host, options).await).await.map(Json)
 }
 
 /// Removes a host with its servers and services. While it answers 202, its data or resources are moving; repeat it.

@@ -122,7 +122,7 @@ async fn plan_rolling_upgrade(
     Ok(Json(RollingUpgradePlan { hosts }))
 }
 
-/// Shows the progress and the outcome of the last stop, start and rolling upgrade.
+/// Shows the progress and the outcome of the last stop, start, rolling upgrade and change of address.
 #[utoipa::path(get, path = "/maintenance", tag = "cluster", responses((status = 200, body = Maintenance)))]
 async fn get_maintenance(_: Viewer, app: App) -> ApiResult<Json<Maintenance>> {
     let read = async |local: cairn_admin::Local| {

@@ -16,7 +16,7 @@ use cairn_client::{LocalClient, PATIENCE_MAX};
 use cairn_command::audit::REQUESTER_VARIABLE;
 use cairn_mgmt::MemberApi;
 use cairn_objects::catalog::Catalog;
-use cairn_service::{Batch, Handle};
+use cairn_service::Handle;
 use cairn_wire::mds::jobs::BRIDGE_PURPOSE;
 use cairn_wire::mds::{MdsError, SessionKind};
 use clap::Args;
@@ -196,10 +196,7 @@ fn runner(cluster: String, local: Local) -> Runner {
                     Outcome::Denied(format!("was refused: {why}")),
                     format!("cli:bridge for {requester}: cairn {line}"),
                 );
-                Handle::attach(&local.client, &local.cluster)
-                    .store()
-                    .commit(denied.add_to(Batch::new(), &request))
-                    .await?;
+                denied.record(&Handle::attach(&local.client, &local.cluster).store(), &request).await?;
             }
             allowed?;
             let output = command.output().await.map_err(cairn_export::Error::Io)?;

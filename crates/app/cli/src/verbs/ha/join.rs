@@ -7,8 +7,8 @@ use crate::verbs::nbd::group_id;
 use anyhow::{Context as _, Result, anyhow, bail};
 use cairn_client::cluster::host_name;
 use cairn_ha::host::{Settings, trusted_program};
-use cairn_ha::model::Member;
 use cairn_ha::operations;
+use cairn_hosts::procedures::membership;
 use clap::Args;
 use std::os::unix::fs::FileTypeExt;
 use std::path::PathBuf;
@@ -51,17 +51,6 @@ pub struct JoinArgs {
     watchdog_command: Option<PathBuf>,
 }
 
-impl JoinArgs {
-    fn watchdog_kind(&self) -> &'static str {
-        match (&self.watchdog_device, &self.watchdog_command) {
-            (Some(_), _) => "device",
-            (_, Some(_)) => "command",
-            _ if self.watchdog => "software",
-            _ => "none",
-        }
-    }
-}
-
 pub fn join(context: &Context, args: &JoinArgs) -> Result<()> {
     let host = host(context)?;
     if host.is_quickstart() && (args.watchdog || !args.interfaces.is_empty()) {
@@ -87,18 +76,7 @@ pub fn join(context: &Context, args: &JoinArgs) -> Result<()> {
         socket_group: args.socket_group.or_else(|| args.libvirt.as_ref().and_then(|_| group_id("kvm").ok())),
     };
     settings.watchdog_command.as_deref().map(trusted_program).transpose().map_err(usage)?;
-    let migration_uri = || args.migration_uri.clone().unwrap_or_else(|| format!("qemu+ssh://{}/system", host_name()));
-    let member = Member {
-        host_id: context.host()?.to_string(),
-        host_name: host_name(),
-        address: Some(context.own_ip()?),
-        interfaces: args.interfaces.clone(),
-        migration_uri: args.libvirt.is_some().then(migration_uri),
-        spare: args.spare,
-        watchdog: args.watchdog_kind().to_owned(),
-        draining: false,
-    };
-    with_store(context, async |store| Ok(operations::join(store, &settings.node, &member).await?))?;
+    let member = membership::join_ha(context, &settings, args.spare, args.migration_uri.clone())?;
     host.join(&settings).with_context(|| format!("write {}", host.path("node.json").display()))?;
     eprintln!("joined as {}; `cairn agent` runs its resources", settings.node);
     eprintln!("with systemd, enable cairn-ha-agent@{} in place of cairn-agent@", context.name()?);

@@ -1,15 +1,16 @@
 //! `cairn disk`: lists, adds, replaces and removes disks.
 
-use super::plan::{DryRun, Plan};
-use super::site::{self, Site, StoreOptions};
-use super::{inventory, leaving};
+use super::leaving;
+use super::plan::{DryRun, runner};
 use crate::context::Context;
 use crate::exit::usage;
 use crate::verbs::{cs, diagnose::print_table};
-use anyhow::{Result, bail};
+use anyhow::Result;
 use cairn_admin::cluster::Server;
-use cairn_hosts::inventory::Inventory;
-use cairn_hosts::planner::{View, plan_disk_removal};
+use cairn_hosts::planner::Options;
+use cairn_hosts::procedures::plan::Plan;
+use cairn_hosts::procedures::site::{self, STATE_DIR, Site};
+use cairn_hosts::procedures::{inventory, inventory_of_member};
 use cairn_types::format_size;
 use cairn_wire::mds::CsInfo;
 use clap::{Args, Subcommand};
@@ -59,6 +60,41 @@ pub enum DiskCommand {
     Serve,
 }
 
+/// Options for the disks of a host.
+#[derive(Args, Debug)]
+pub struct StoreOptions {
+    /// Space to use on each disk. Default: as for `make-cs`.
+    #[arg(long, value_parser = crate::size)]
+    size: Option<u64>,
+    /// Port of the first chunk server; the others follow it. Default: after the host's fixed ports, or any free ones.
+    #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
+    first_port: Option<u16>,
+    /// Directory for the metadata server, and for the files of chunk servers on block devices.
+    #[arg(long, value_name = "DIR", default_value = STATE_DIR)]
+    state_dir: PathBuf,
+    /// Erases a disk that holds a file system, a partition table or another store.
+    #[arg(long)]
+    force: bool,
+    /// Keeps the store on a block device whose directory was lost, instead of rebuilding it. Only for a server that had
+    /// no journal.
+    #[arg(long, conflicts_with = "force")]
+    keep_data: bool,
+    /// Does not enable or start systemd units.
+    #[arg(long)]
+    no_units: bool,
+    /// Does not ask for confirmation.
+    #[arg(short, long)]
+    pub yes: bool,
+}
+
+impl StoreOptions {
+    /// The same for the planner.
+    pub fn with_ip(&self, ip: Option<IpAddr>) -> Options {
+        let Self { size, first_port, ref state_dir, force, keep_data, no_units, yes: _ } = *self;
+        Options { ip, size, first_port, state_dir: state_dir.clone(), force, keep_data, has_units: !no_units }
+    }
+}
+
 /// Options for a new disk.
 #[derive(Args, Debug)]
 pub struct NewArgs {
@@ -76,37 +112,26 @@ pub fn run(context: &Context, command: &DiskCommand) -> Result<()> {
         DiskCommand::List => show(context),
         DiskCommand::Serve => super::requested::serve(context),
         DiskCommand::Add { disks, tier, new } => {
-            let mut site = Site::new(context, &new.store, new.ip)?;
+            let mut site = Site::new(context, new.store.with_ip(new.ip))?;
             let (disks, mut plan) = (site.planner.examine(disks)?, Plan::default());
             site.plan_disks(&mut plan, disks, *tier, (&inventory_of_member(context)?, &[]))?;
-            plan.run(context, new.plan.dry_run, new.store.yes)
+            runner(context, new.plan.dry_run, new.store.yes)(plan)
         }
         DiskCommand::Replace { old, disk, lose_data, new } => {
             let path = match disk {
                 None if cs::server_id(old).is_ok() => return Err(usage("name the new disk after the id")),
                 disk => disk.clone().unwrap_or_else(|| old.into()),
             };
-            let mut site = Site::new(context, &new.store, new.ip)?;
+            let mut site = Site::new(context, new.store.with_ip(new.ip))?;
             let (disk, mut plan) = (site.planner.examine(&[path])?.remove(0), Plan::default());
-            site.plan_replacement(&mut plan, (old, disk), *lose_data, new.plan.dry_run)?;
-            plan.run(context, new.plan.dry_run, new.store.yes)
+            site.plan_replacement(&mut plan, ((old, cs::server_id(old).ok()), disk), *lose_data, new.plan.dry_run)?;
+            runner(context, new.plan.dry_run, new.store.yes)(plan)
         }
         DiskCommand::Remove { old, how } => {
-            let (old, mut plan) = ((old.as_str(), cs::server_id(old).ok()), Plan::default());
-            let ask = async |view: &View<'_>| plan_disk_removal(view, old, how.lose_data, how.plan.dry_run).await;
-            plan.append(site::with_view(context, &inventory(context)?, ask)?, |step| site::run_removal(context, step));
-            plan.run(context, how.plan.dry_run, how.yes)
+            let plan = site::plan_removal(context, (old, cs::server_id(old).ok()), how.lose_data, how.plan.dry_run)?;
+            runner(context, how.plan.dry_run, how.yes)(plan)
         }
     }
-}
-
-/// Refuses a host that was removed, whose agent would disable a new server.
-pub(super) fn inventory_of_member(context: &Context) -> Result<Inventory> {
-    let inventory = inventory(context)?;
-    if inventory.get(&context.host()?.to_string()).is_some_and(|host| host.is_removed) {
-        bail!("this host was removed from the cluster; `cairn node join --disk DEV|DIR` brings it back");
-    }
-    Ok(inventory)
 }
 
 fn show(context: &Context) -> Result<()> {

@@ -1,20 +1,10 @@
-//! `cairn node remove`, and the waiting for the steps of a removal.
+//! `cairn node remove`.
 
-use super::plan::{Consent, DryRun, Plan};
-use super::{poll, say};
+use super::plan::{DryRun, runner};
 use crate::context::Context;
-use crate::verbs::waits;
-use anyhow::{Context as _, Result, bail};
-use cairn_hosts::inventory::{Host, Inventory};
-use cairn_hosts::removal::{self as host_removal, HostRemoval, Step};
-use cairn_hosts::store;
-use cairn_hosts::units::Units;
+use anyhow::Result;
+use cairn_hosts::procedures::leaving;
 use clap::Args;
-
-/// How long an agent may take to stop units.
-const STOP_SECONDS_MAX: u64 = 180;
-/// How long HA resources may take to move.
-const EVACUATION_SECONDS_MAX: u64 = 3600;
 
 /// Options of a removal.
 #[derive(Args, Debug)]
@@ -38,89 +28,13 @@ pub struct RemoveArgs {
     how: LeaveOptions,
 }
 
-/// Does a step, and waits until it is complete.
-pub fn run_step(context: &Context, step: &Step) -> Result<()> {
-    context.with_local(async |local| {
-        step.begin(local, &say).await?.iter().for_each(|line| say(line));
-        if let Step::LeaveHa(node) = step {
-            let is_done = async || Ok(step.pending(local).await?.is_empty().then_some(()));
-            poll(EVACUATION_SECONDS_MAX, is_done).await?.with_context(|| format!("HA resources remain on {node}"))?;
-        }
-        Ok(())
-    })?;
-    match step {
-        // This shows the progress, and fails when a drain stalls.
-        Step::Drain(all) => all.iter().try_for_each(|cs| waits::until_drained(context, *cs, false)),
-        _ => Ok(()),
-    }
-}
-
 /// Runs `node remove`.
 pub fn remove_host(context: &Context, RemoveArgs { host, how }: &RemoveArgs) -> Result<()> {
-    let inventory = context.with_local(async |local| Ok(host_removal::settled_inventory(local, host).await?))?;
-    let (host, mut plan) = (inventory.find(host)?, Plan::default());
-    let found = context.with_local(async |local| Ok(HostRemoval::examine(local, &inventory, host).await?))?;
-    let name = &host.name;
-    host_removal::check_loss(&found.lost, how.lose_data)?.into_iter().for_each(|note| plan.note(note));
-    for (text, step) in found.steps(host, how.lose_data) {
-        plan.step(text, move || run_step(context, &step));
-    }
-    plan_retirement(context, &mut plan, host)?;
-    // A reinstalled host may have the name of a removed one.
-    if !host.is_removed || inventory.members().all(|member| member.name != *name) {
-        plan.step(format!("end any alerts about the gateways of {name}"), || {
-            context.with_local(async |local| {
-                let alerts = cairn_alerts::Alerts::new(&cairn_service::Handle::attach(&local.client, &local.cluster));
-                Ok(alerts.forget_stopped(name, None).await?)
-            })
-        });
-    }
-    let left = inventory.stat.mds.len() - host.metadata_servers.len();
-    if !host.metadata_servers.is_empty() && left % 2 == 0 {
-        plan.note(format!("{left} metadata servers are left; add one with `cairn node join --mds` on a host without"));
-    }
-    for client in inventory.stat.clients.iter().filter(|it| it.host_name == *name) {
-        if ["mount", "nbd", "vhost", "device"].iter().any(|kind| client.purpose.starts_with(kind)) {
-            plan.note(format!("`{}` on {name} is left running", client.purpose));
-        }
-    }
-    plan.note(match host.is_removed {
-        true => format!("{name} is removed already"),
-        false => format!("the key of {name} stays valid; `cairn node expel` locks it out"),
-    });
-    if !host.is_removed {
-        plan.ask(Consent::Needed);
-    }
-    plan.run(context, how.plan.dry_run, how.yes)
-}
-
-fn plan_retirement<'a>(context: &'a Context, plan: &mut Plan<'a>, host: &'a Host) -> Result<()> {
-    let name = &host.name;
-    let is_own = context.host()?.to_string() == host.id;
-    if host.agents.iter().any(|agent| agent.has_units) {
-        plan.step(format!("wait until the agent of {name} has stopped and disabled the units there"), move || {
-            let is_done = context.with_local(async |local| {
-                let store = store(local);
-                let look = async || {
-                    let is_gone = Inventory::read(local).await?.get(&host.id).is_none_or(|it| it.agents.is_empty());
-                    Ok(is_gone.then_some(host_removal::is_retired(&store, &host.id).await?))
-                };
-                poll(STOP_SECONDS_MAX, look).await
-            })?;
-            match is_done {
-                Some(true) => {}
-                Some(false) => eprintln!("  the agent has gone; it disables the units when it runs again"),
-                None => bail!("the agent of {name} does not end; see `journalctl -u 'cairn-*agent@*'` there"),
-            }
-            Ok(())
-        });
-    } else if let Some(units) = Units::find(context.name()?).filter(|_| is_own) {
-        if units.list()?.iter().any(|unit| unit.role != cairn_hosts::units::Role::Attachment) {
-            let text = "stop and disable the units of this host";
-            plan.step(text, move || Ok(units.disable(&host_removal::retire(&units)?)?));
-        }
-    } else if !host.is_removed {
-        plan.note(format!("no agent with units runs on {name}; if one starts there, it disables the host's units"));
-    }
-    Ok(())
+    let forget = |name: &str| {
+        context.with_local(async |local| {
+            let alerts = cairn_alerts::Alerts::new(&cairn_service::Handle::attach(&local.client, &local.cluster));
+            Ok(alerts.forget_stopped(name, None).await?)
+        })
+    };
+    leaving::remove_host(context, host, how.lose_data, &forget, &runner(context, how.plan.dry_run, how.yes))
 }

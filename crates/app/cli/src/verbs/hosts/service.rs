@@ -1,6 +1,5 @@
 //! `cairn service`: which services run on which hosts.
 
-use super::{list, poll};
 use crate::context::Context;
 use crate::verbs::diagnose::print_table;
 use anyhow::{Context as _, Result, bail};
@@ -9,6 +8,8 @@ use cairn_admin::access::Role;
 use cairn_admin::access::tokens::{self, NewToken};
 use cairn_command::operations::with_store;
 use cairn_hosts::inventory::Inventory;
+use cairn_hosts::poll;
+use cairn_hosts::procedures::list;
 use cairn_hosts::services::{self, Kind, Options, Placed, State};
 use clap::{Args, Subcommand};
 
@@ -106,7 +107,7 @@ pub fn add(context: &Context, kind: Kind, hosts: &[String], options: &Options) -
             let look = async || {
                 placed = read(local).await?;
                 placed.retain(|it| it.service == kind && ids.contains(&it.host_id));
-                Ok(placed.iter().all(|it| it.state != awaited).then_some(()))
+                anyhow::Ok(placed.iter().all(|it| it.state != awaited).then_some(()))
             };
             poll(seconds, look).await?;
         }
@@ -128,7 +129,7 @@ fn remove(context: &Context, kind: Kind, hosts: &[String]) -> Result<()> {
         let look = async || {
             left = read(local).await?;
             left.retain(|it| it.service == kind && removed.iter().any(|other| other.host_id == it.host_id));
-            Ok(left.is_empty().then_some(()))
+            anyhow::Ok(left.is_empty().then_some(()))
         };
         poll(START_SECONDS_MAX, look).await?;
         Ok((removed, left))

@@ -1,35 +1,24 @@
-//! `cairn node new-id`: a clone becomes a host of its own.
+//! A clone becomes a host of its own.
 
-use super::plan::{Consent, DryRun, Plan};
-use super::{answers, inventory};
-use crate::context::Context;
+use super::plan::Plan;
+use super::{HostContext, answers, inventory};
+use crate::inventory::Inventory;
+use crate::network;
+use crate::planner::Consent;
+use crate::units::{self, Role, Unit, Units};
 use anyhow::{Context as _, Result};
 use cairn_client::cluster::{config_dir, host_name};
-use cairn_client::roster;
-use cairn_env_real::trust::{Node, NodeKey, Roster, files};
-use cairn_hosts::inventory::Inventory;
-use cairn_hosts::network;
-use cairn_hosts::units::{self, Role, Unit, Units};
+use cairn_env_real::trust::{Node, NodeKey, files};
 use cairn_types::HostId;
-use clap::Args;
 use std::net::IpAddr;
 
 /// Exists in the cluster's directory until the units have restarted with the new id.
 const PENDING: &str = "new-id.pending";
 
-/// Options of `node new-id`.
-#[derive(Args, Debug)]
-pub struct NewIdArgs {
-    /// Does not ask for confirmation when the original is down.
-    #[arg(short, long)]
-    yes: bool,
-    #[command(flatten)]
-    plan: DryRun,
-}
-
-pub fn run(context: &Context, args: &NewIdArgs) -> Result<()> {
+/// The plan that gives this host an id and a key of its own.
+pub fn plan(context: &dyn HostContext) -> Result<Plan<'_>> {
     let (inventory, mut plan) = (inventory(context)?, Plan::default());
-    let lost = Units::find(context.name()?).as_ref().map(cairn_hosts::agent::lost_address).transpose()?.flatten();
+    let lost = Units::find(context.name()?).as_ref().map(crate::agent::lost_address).transpose()?.flatten();
     let own = context.host()?.to_string();
     let mut twin = original(&inventory, &own);
     let has_had = |ip: &IpAddr| inventory.get(&own).is_some_and(|host| host.addresses.contains(ip));
@@ -41,16 +30,20 @@ pub fn run(context: &Context, args: &NewIdArgs) -> Result<()> {
     if !plan_steps(context, &mut plan, &inventory, twin)? {
         plan.note("this host is not a clone of a running machine; run the command on the clone");
     }
-    plan.run(context, args.plan.dry_run, args.yes)
+    Ok(plan)
 }
 
 /// Returns false if this host is no clone of a running machine.
-pub fn plan_new_id<'a>(context: &'a Context, plan: &mut Plan<'a>, inventory: &Inventory) -> Result<bool> {
+pub(super) fn plan_new_id<'a>(
+    context: &'a dyn HostContext,
+    plan: &mut Plan<'a>,
+    inventory: &Inventory,
+) -> Result<bool> {
     plan_steps(context, plan, inventory, original(inventory, &context.host()?.to_string()))
 }
 
 fn plan_steps<'a>(
-    context: &'a Context,
+    context: &'a dyn HostContext,
     plan: &mut Plan<'a>,
     inventory: &Inventory,
     twin: Option<(String, IpAddr)>,
@@ -109,27 +102,12 @@ fn is_copy(unit: &Unit, inventory: &Inventory) -> bool {
 }
 
 /// The id is written last: until then this host is still found to be a clone.
-fn replace_identity(context: &Context) -> Result<()> {
+fn replace_identity(context: &dyn HostContext) -> Result<()> {
     let (id, dir) = (HostId(cairn_env_real::random_bytes()), context.files()?.dir().to_owned());
     let (fresh, name) = (NodeKey::generate(), host_name().chars().take(64).collect());
     let node = Node { name, host: id.to_string(), joined_ns: 0, expelled_ns: None };
     context.block_on(async |client| {
-        let (trust, mut is_shared) = (client.trust(), true);
-        let own = trust.host_key().unwrap_or_default();
-        let change = |roster: &mut Roster| {
-            // A clone that joined by itself has a key of its own already.
-            let first = roster.nodes.get(own).and_then(|own| {
-                let same_id = roster.nodes.iter().filter(|(_, it)| it.host == own.host && it.expelled_ns.is_none());
-                same_id.min_by_key(|(_, it)| it.joined_ns).map(|(key, _)| key.clone())
-            });
-            is_shared = first.is_none_or(|first| first == own);
-            if is_shared {
-                return Ok::<_, cairn_admin::Error>(roster::register(roster, fresh.fingerprint(), &node));
-            }
-            roster.nodes.get_mut(own).into_iter().for_each(|it| it.host.clone_from(&node.host));
-            Ok(None)
-        };
-        roster::update(&client, change).await?;
+        let is_shared = cairn_admin::nodes::separate_clone(&client, fresh.fingerprint(), &node).await?;
         if is_shared {
             files::write_key(&dir, &fresh).context("save the key of this host")?;
         }

@@ -1,5 +1,6 @@
 //! Whether the blocks of a store would lie across those of its disk.
 
+use crate::procedures::HostContext;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::Path;
 
@@ -11,9 +12,9 @@ const SECTOR: u64 = 512;
 const LAYERS_MAX: u32 = 8;
 
 /// Warns when blocks of 4 KiB would lie across those of the disk: each write would be two, with a read before.
-pub fn warn_about_alignment(path: &Path) {
+pub fn warn_about_alignment(context: &dyn HostContext, path: &Path) {
     for line in misalignments(path, Path::new("/sys/dev/block")) {
-        eprintln!("warning: {line}");
+        say!(context, "warning: {line}");
     }
 }
 

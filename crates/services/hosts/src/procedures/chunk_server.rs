@@ -53,7 +53,7 @@ impl CsOptions {
         parse().with_context(|| format!("{} is damaged; {RECREATE}", path.display()))
     }
 
-    fn to_text(&self) -> Result<String> {
+    pub(super) fn to_text(&self) -> Result<String> {
         Ok(serde_json::to_string_pretty(self)? + "\n")
     }
 

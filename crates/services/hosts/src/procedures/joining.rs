@@ -1,22 +1,22 @@
 //! The plans of `node init` and `node join`: the servers, the agent and the console of this host.
 
-use crate::address::advertised;
-use crate::context::{Context, topology};
-use crate::exit::usage;
-use crate::verbs::hosts::plan::{Consent, Plan};
-use crate::verbs::hosts::site::{Site, StoreOptions};
-use crate::verbs::hosts::{answers, identity, inventory, leaving, service};
-use crate::verbs::mds::{self, MakeMdsArgs};
+use super::listen::{advertised, check_address};
+use super::metadata_server::{self, NewServer};
+use super::plan::{Plan, Runner};
+use super::site::Site;
+use super::{HostContext, answers, identity, inventory, leaving, usage};
+use crate::disk_tasks::{DiskAnswer, HostSteps, NewMetadataServer};
+use crate::disks::Disk;
+use crate::inventory::{self, Inventory};
+use crate::planner::{Consent, Options};
+use crate::units::{Units, mds_identity};
+use crate::{mounts, network, removal, store};
 use anyhow::{Context as _, Result, bail};
+use cairn_admin::cluster::topology;
 use cairn_client::cluster::{MDS_PORT_DEFAULT, host_name};
-use cairn_hosts::disk_tasks::{DiskAnswer, HostSteps, NewMetadataServer};
-use cairn_hosts::disks::Disk;
-use cairn_hosts::inventory::{self, Inventory};
-use cairn_hosts::services::{Kind, Options, State};
-use cairn_hosts::units::{Units, mds_identity};
-use cairn_hosts::{mounts, network, removal, store};
+use cairn_types::text::shell_quote;
+use cairn_wire::auth::ClusterKey;
 use cairn_wire::mds::MdsInfo;
-use clap::Args;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -24,26 +24,28 @@ use std::process::{Child, Command, Stdio};
 /// A joining host gets a metadata server until the cluster has this many.
 const MDS_WANTED: usize = 3;
 
-/// Options for the servers of a host.
-#[derive(Args, Debug)]
-pub struct HostArgs {
-    /// A block device, whose content is lost, or the mount point of a disk. Each gets a chunk server. May be repeated.
-    #[arg(long, value_name = "DEV|DIR")]
-    disk: Vec<PathBuf>,
-    /// Tier of the chunk servers, 0 to 3.
-    #[arg(short = 't', default_value_t = 0, value_parser = clap::value_parser!(u8).range(0..=3))]
-    tier: u8,
-    /// Accepts less than 10 GB of free space for the metadata server, for tests and small clusters.
-    #[arg(long)]
-    little_space: bool,
-    #[command(flatten)]
-    store: StoreOptions,
+/// The servers that a host is to have.
+#[derive(Clone, Debug)]
+pub struct Servers {
+    /// The block devices and mount points that get a chunk server.
+    pub disks: Vec<PathBuf>,
+    /// The tier of those.
+    pub tier: u8,
+    /// Accepts less than 10 GB of free space for the metadata server.
+    pub little_space: bool,
+    /// How the disks are used. The address is given separately.
+    pub options: Options,
 }
 
+/// Asks for the password of a new cluster, and gives its key.
+pub type NewKey<'a> = &'a dyn Fn() -> Result<ClusterKey>;
+/// Starts the console, and gives the link to it.
+pub type StartConsole<'a> = &'a dyn Fn(&Units) -> Result<Option<String>>;
+
 /// A host whose options were checked.
-pub(super) struct Host<'a> {
+pub struct Host<'a> {
     site: Site<'a>,
-    args: &'a HostArgs,
+    args: Servers,
     addr: Option<SocketAddr>,
     mds_dir: PathBuf,
     disks: Vec<Disk>,
@@ -64,35 +66,40 @@ fn is_only_here(ip: IpAddr) -> bool {
 }
 
 /// Does for the API the part of `node join --mds` that is about the metadata server.
-pub fn add_metadata_server(
-    context: &Context,
+pub(super) fn add_metadata_server(
+    context: &dyn HostContext,
     found: &Inventory,
     new: &NewMetadataServer,
-    has_units: bool,
+    options: Options,
 ) -> Result<DiskAnswer> {
-    let store = StoreOptions::requested(None, false, has_units);
-    let args = HostArgs { disk: Vec::new(), tier: 0, little_space: new.little_space, store };
-    let mut host = Host::check(context, &args, None)?;
+    let args = Servers { disks: Vec::new(), tier: 0, little_space: new.little_space, options };
+    let mut host = Host::check(context, args, None)?;
     host.addr = Some(SocketAddr::new(host.site.ip()?, new.port.unwrap_or(MDS_PORT_DEFAULT)));
     let mut plan = Plan::default();
     host.plan_mds(&mut plan, found, &[], Some(true))?;
     let (steps, notes) = plan.texts();
-    Ok(match plan.run_aside() {
+    Ok(match plan.run_aside(context) {
         Ok(()) => DiskAnswer::Steps(HostSteps { steps, notes }),
-        Err(error) => DiskAnswer::Interrupted(crate::exit::in_words(&error)),
+        Err(error) => DiskAnswer::Interrupted(context.in_words(&error)),
     })
 }
 
 impl<'a> Host<'a> {
     /// Checks what can be checked before anything is changed.
-    pub(super) fn check(context: &'a Context, args: &'a HostArgs, addr: Option<&String>) -> Result<Self> {
+    pub fn check(context: &'a dyn HostContext, args: Servers, addr: Option<&String>) -> Result<Self> {
         let addr = addr.map(|text| advertised(text, MDS_PORT_DEFAULT)).transpose()?;
-        let mut site = Site::new(context, &args.store, addr.map(|addr| addr.ip()))?;
-        let disks = site.planner.examine(&args.disk)?;
+        let mut site = Site::new(context, Options { ip: addr.map(|addr| addr.ip()), ..args.options.clone() })?;
+        let disks = site.planner.examine(&args.disks)?;
         Ok(Self { mds_dir: site.planner.state_dir.join("mds"), site, args, addr, disks })
     }
 
-    pub(super) fn create_cluster(&self, password_file: Option<&Path>, with_console: bool) -> Result<()> {
+    /// Creates the cluster, or what this host lacks of it.
+    pub fn create_cluster(
+        &self,
+        new_key: NewKey<'_>,
+        console: Option<StartConsole<'_>>,
+        run: Runner<'_>,
+    ) -> Result<()> {
         let (context, temporary) = (self.site.context, std::cell::OnceCell::new());
         // `make-cs` asks the cluster.
         let run_for_now = || {
@@ -112,11 +119,11 @@ impl<'a> Host<'a> {
                 )
             }
             Some(found) => {
-                eprintln!("cluster {} exists; adding what this host lacks", found.cluster_name);
+                say!(context, "cluster {} exists; adding what this host lacks", found.cluster_name);
                 if !context.files()?.dir().join("nodes.json").exists() {
-                    cairn_command::metadata_server::begin_cluster(&context.files()?, found.cluster)?;
+                    metadata_server::begin_cluster(&context.files()?, found.cluster)?;
                 }
-                context.add_to_bs_list(&[found.addr])?;
+                context.files()?.add_servers(&[found.addr])?;
                 self.start_mds().and_then(|()| run_for_now())?;
                 if !self.disks.is_empty() {
                     self.site.plan_disks(&mut plan, self.disks.clone(), self.args.tier, (&inventory(context)?, &[]))?;
@@ -125,7 +132,7 @@ impl<'a> Host<'a> {
             None => {
                 let addr = self.addr()?;
                 let text = format!("create cluster {} with a metadata server at {addr}", context.name()?);
-                plan.step(text, move || self.make_mds(addr, Some(password_file)).and_then(|()| run_for_now()));
+                plan.step(text, move || self.make_mds(addr, Some(new_key)).and_then(|()| run_for_now()));
                 self.plan_mds_start(&mut plan);
                 for disk in self.disks.clone() {
                     self.site.append(&mut plan, self.site.planner.plan_first_disk(disk, self.args.tier)?);
@@ -133,19 +140,19 @@ impl<'a> Host<'a> {
             }
         }
         self.plan_agent(&mut plan)?;
-        if let Some(units) = self.site.planner.units.as_ref().filter(|_| with_console) {
-            plan.step_with_result("start the console", "console", || self.start_console(units));
+        if let Some((units, start)) = self.site.planner.units.as_ref().zip(console) {
+            plan.step_with_result("start the console", "console", move || start(units));
         }
-        plan.run(context, false, self.args.store.yes)
+        run(plan)
     }
 
-    /// `wants_mds` is what the options say, if anything.
-    pub(super) fn join(&self, wants_mds: Option<bool>, replaces: Option<&str>) -> Result<()> {
+    /// Adds the servers of a host that has its key. `wants_mds` is what the options say, if anything.
+    pub fn join(&self, wants_mds: Option<bool>, replaces: Option<&str>, run: Runner<'_>) -> Result<()> {
         let context = self.site.context;
         let (mut found, mut first) = (inventory(context)?, Plan::default());
         if identity::plan_new_id(context, &mut first, &found)? {
-            eprintln!("this host is a clone of another one, so it first gets an identity of its own");
-            first.run_aside()?;
+            say!(context, "this host is a clone of another one, so it first gets an identity of its own");
+            first.run_aside(context)?;
             found = inventory(context)?;
         }
         let (own, ip) = (context.host()?.to_string(), self.addr()?.ip());
@@ -166,13 +173,13 @@ impl<'a> Host<'a> {
             plan.step(format!("take the place and the services of the earlier installation of {}", old.name), || {
                 if let Some(node) = &old.ha_node {
                     leaving::run_step(context, &removal::Step::LeaveHa(node.clone()))?;
-                    eprintln!("  the HA node {node} was removed; run `cairn ha join` here to have it back");
+                    say!(context, "  the HA node {node} was removed; run `cairn ha join` here to have it back");
                 }
                 context.with_local(async |local| Ok(removal::record(&store(local), old, Some(&own)).await?))
             });
         }
         self.plan_agent(&mut plan)?;
-        plan.run(context, false, self.args.store.yes)
+        run(plan)
     }
 
     /// The hosts of the cluster that this machine was before it was installed again.
@@ -258,7 +265,9 @@ impl<'a> Host<'a> {
         // Its directory may be on a disk that is only unmounted.
         lost.iter().try_for_each(|mds| mounts::check_mounted(Path::new(&mds.repository)))?;
         for &&MdsInfo { mds: id, addr, .. } in &lost {
-            plan.step(format!("remove {id} at {addr}, whose directory is gone"), move || mds::remove_id(context, id));
+            plan.step(format!("remove {id} at {addr}, whose directory is gone"), move || {
+                metadata_server::remove(context, id)
+            });
         }
         if !wanted.unwrap_or(!lost.is_empty() || all.len() < MDS_WANTED) {
             return Ok(());
@@ -280,36 +289,31 @@ impl<'a> Host<'a> {
         self.mds_dir.join("image.redb").exists()
     }
 
-    /// With `password`, it creates the cluster.
-    fn make_mds(&self, addr: SocketAddr, password: Option<Option<&Path>>) -> Result<()> {
-        let dir = &self.mds_dir;
-        mds::check_address(addr)?;
+    /// With `new_key`, it creates the cluster.
+    fn make_mds(&self, addr: SocketAddr, new_key: Option<NewKey<'_>>) -> Result<()> {
+        let (context, dir) = (self.site.context, &self.mds_dir);
+        check_address(addr)?;
         // Nothing is deleted: what looks like an interrupted attempt may be the log of a server that lost its image.
         let is_taken = self.has_run() || ["mds.json", "log"].iter().any(|name| dir.join(name).exists());
-        if is_taken && (password.is_none() || (!self.has_run() && self.site.context.key().is_err())) {
+        if is_taken && (new_key.is_none() || (!self.has_run() && context.key().is_err())) {
             let name = Units::of_directory("mdsd", dir);
             self.site.planner.units.iter().try_for_each(|units| units.disable(&[&name]))?;
             let aside = dir.with_extension(format!("old-{:.8}", cairn_admin::access::new_id()));
             std::fs::rename(dir, &aside).with_context(|| format!("rename {}", dir.display()))?;
-            eprintln!("  the files of an earlier metadata server were moved to {}", aside.display());
+            say!(context, "  the files of an earlier metadata server were moved to {}", aside.display());
         }
-        let args = MakeMdsArgs {
-            init: password.is_some(),
-            addr: addr.to_string(),
-            repository: dir.clone(),
-            little_space: self.args.little_space,
-            password: false,
-            password_file: password.flatten().map(Path::to_owned),
-            bootstrap: Vec::new(),
-        };
-        mds::create(self.site.context, &args).map(drop)
+        let is_first = new_key.is_some();
+        let addr = metadata_server::check_new(context, &addr.to_string(), is_first)?;
+        let key = new_key.map_or_else(|| context.key(), |ask| ask())?;
+        let new = NewServer { addr, dir, is_first, little_space: self.args.little_space };
+        metadata_server::create(context, &key, &new).map(drop)
     }
 
     fn plan_mds_start<'p>(&'p self, plan: &mut Plan<'p>) {
         let name = Units::of_directory("mdsd", &self.mds_dir);
         match &self.site.planner.units {
             Some(_) => plan.step(format!("enable and start {name}, and wait until it votes"), || self.start_mds()),
-            None => plan.note(format!("run the server with: cairn mds run -r {}", crate::quote::shell(&self.mds_dir))),
+            None => plan.note(format!("run the server with: cairn mds run -r {}", shell_quote(&self.mds_dir))),
         }
     }
 
@@ -324,30 +328,9 @@ impl<'a> Host<'a> {
 
     fn plan_agent<'p>(&'p self, plan: &mut Plan<'p>) -> Result<()> {
         if let Some(units) = &self.site.planner.units {
-            let names = [cairn_hosts::agent::unit_of(units)?, format!("cairn-send-diskinfo@{}.timer", units.cluster())];
+            let names = [crate::agent::unit_of(units)?, format!("cairn-send-diskinfo@{}.timer", units.cluster())];
             plan.step(format!("enable and start {}", names.join(" ")), move || Ok(units.enable(&names)?));
         }
         Ok(())
-    }
-
-    /// Returns the link. The cluster works without a console, so its failure is only a warning.
-    fn start_console(&self, units: &Units) -> Result<Option<String>> {
-        let context = self.site.context;
-        if units.get(&cairn_hosts::agent::unit_of(units)?)?.is_none() {
-            eprintln!("warning: systemd does not know the agent, so there is no console");
-            return Ok(None);
-        }
-        let start = || {
-            let mut placed = context.with_local(async |local| service::read(local).await)?;
-            placed.retain(|it| it.service == Kind::Console);
-            let own = context.host()?.to_string();
-            if !placed.iter().any(|it| it.state == State::Running) {
-                let options =
-                    placed.into_iter().find(|it| it.host_id == own).map_or(Options::default(), |it| it.options);
-                service::check(&service::add(context, Kind::Console, &[own], &options)?, |it| it == State::Running)?;
-            }
-            service::login_link(context)
-        };
-        Ok(start().inspect_err(|error| eprintln!("warning: {error:#}; see `cairn service list`")).ok())
     }
 }

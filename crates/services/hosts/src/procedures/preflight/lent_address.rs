@@ -1,5 +1,6 @@
 //! Whether the address of a server is this machine's for good.
 
+use crate::procedures::HostContext;
 use serde_json::Value;
 use std::net::IpAddr;
 use std::process::Command;
@@ -9,12 +10,13 @@ const FOREVER_S: u64 = u32::MAX as u64;
 
 /// Warns when this machine has an address for a limited time only: a metadata server has to keep its own. Says nothing
 /// where that cannot be found out.
-pub fn warn_about_lent_address(ip: IpAddr) {
+pub fn warn_about_lent_address(context: &dyn HostContext, ip: IpAddr) {
     // The second is for those who have no directory of root on their path.
     let show = |tool: &str| Command::new(tool).args(["-json", "addr", "show"]).output().ok();
     let Some(listed) = ["ip", "/sbin/ip"].into_iter().find_map(show) else { return };
     if let Some(seconds) = lent_for_s(&listed.stdout, ip) {
-        eprintln!(
+        say!(
+            context,
             "warning: {ip} looks like a DHCP address (its lease ends in {seconds} s), but a metadata server needs a \
              fixed one: reserve the address on the DHCP server, or make it static; if it ever changes, see `cairn \
              configure-mds`"

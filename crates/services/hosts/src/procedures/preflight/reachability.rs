@@ -1,9 +1,10 @@
 //! Whether a new chunk server and the others reach each other.
 
-use crate::context::{Context, stat, unexpected};
+use crate::procedures::HostContext;
+use crate::reachability::{Named, unreachable};
 use anyhow::Result;
+use cairn_admin::cluster::stat;
 use cairn_client::{ClientConfig, LocalClient};
-use cairn_command::reachability::{Named, unreachable};
 use cairn_env_real::{Identity, Reactor, ReactorConfig, ReactorOptions};
 use cairn_types::{ClusterId, CsId, NodeId};
 use cairn_wire::mds::{MdsReply, MdsRequest, SessionKind};
@@ -16,13 +17,18 @@ const ANSWER_PATIENCE: Duration = Duration::from_secs(5);
 
 /// Warns where this machine and the servers of the cluster do not reach each other. The new server will listen at
 /// `addr`; the one that it `replaces` need not be reached. Says nothing when the cluster does not tell who they are.
-pub fn warn_about_reachability(context: &Context, cluster: ClusterId, addr: SocketAddr, replaces: Option<CsId>) {
+pub fn warn_about_reachability(
+    context: &dyn HostContext,
+    cluster: ClusterId,
+    addr: SocketAddr,
+    replaces: Option<CsId>,
+) {
     let told = context.block_on(async |client| {
         let stat = stat(&client).await?;
         let servers = (stat.mds, stat.cs, stat.mds_silent);
         match client.call(MdsRequest::Levels).await? {
             MdsReply::Levels { cluster: level, .. } => Ok((servers, level)),
-            other => Err(unexpected(&other)),
+            other => Err(crate::Error::unexpected(&other).into()),
         }
     });
     let Ok(((mut mds, cs, silent), level)) = told else { return };
@@ -31,7 +37,7 @@ pub fn warn_about_reachability(context: &Context, cluster: ClusterId, addr: Sock
     let mds: Vec<Named> = mds.iter().filter(|info| info.voter).map(|info| (info.mds.to_string(), info.addr)).collect();
     let others = cs.iter().filter(|info| info.state.serves() && Some(info.cs) != replaces);
     let cs = others.map(|info| (info.cs.to_string(), info.addr));
-    warn_about_unreachable(&mds.iter().cloned().chain(cs).collect::<Vec<_>>());
+    warn_about_unreachable(context, &mds.iter().cloned().chain(cs).collect::<Vec<_>>());
     // Metadata servers of the release before do not know the question.
     if (MdsRequest::Probe { addr }).level() <= level {
         warn_about_closed_port(context, cluster, addr, &mds);
@@ -39,15 +45,15 @@ pub fn warn_about_reachability(context: &Context, cluster: ClusterId, addr: Sock
 }
 
 /// Warns of servers this machine cannot connect to: it would get no copies from them, and they none from it.
-fn warn_about_unreachable(servers: &[Named]) {
+fn warn_about_unreachable(context: &dyn HostContext, servers: &[Named]) {
     for line in unreachable(servers) {
-        eprintln!("warning: {line}; the two cannot replicate to each other until that changes");
+        say!(context, "warning: {line}; the two cannot replicate to each other until that changes");
     }
 }
 
 /// Warns of metadata servers that cannot connect to `addr`: what keeps them out keeps out chunk servers and clients,
 /// too.
-fn warn_about_closed_port(context: &Context, cluster: ClusterId, addr: SocketAddr, mds: &[Named]) {
+fn warn_about_closed_port(context: &dyn HostContext, cluster: ClusterId, addr: SocketAddr, mds: &[Named]) {
     let advice = match addr.port() {
         0 => "give the new server a port with -a IP:PORT, and open it in the firewalls of both machines",
         _ => "open that port in the firewalls of both machines",
@@ -56,7 +62,7 @@ fn warn_about_closed_port(context: &Context, cluster: ClusterId, addr: SocketAdd
     for line in shut_out(context, cluster, addr, mds).unwrap_or_default() {
         let has_no_route = addr.ip().is_loopback() || line.contains("Network is unreachable");
         let advice = if has_no_route { "give -a an address that the other hosts have a route to" } else { advice };
-        eprintln!("warning: {line}; {advice}, or clients and chunk servers there cannot use the new server");
+        say!(context, "warning: {line}; {advice}, or clients and chunk servers there cannot use the new server");
     }
 }
 
@@ -72,14 +78,14 @@ impl Process for Door {
 ///
 /// # Errors
 /// When something listens there already, as the server that is replaced may.
-fn shut_out(context: &Context, cluster: ClusterId, addr: SocketAddr, mds: &[Named]) -> Result<Vec<String>> {
+fn shut_out(context: &dyn HostContext, cluster: ClusterId, addr: SocketAddr, mds: &[Named]) -> Result<Vec<String>> {
     let listener = TcpListener::bind(addr)?;
     let mut addr = listener.local_addr()?;
     if addr.ip().is_unspecified() {
         // The server will tell the others the same.
         addr.set_ip(context.own_ip()?);
     }
-    let config = context.client_config(SessionKind::Admin, "make-cs")?;
+    let config = context.session_config(None, SessionKind::Admin, "make-cs")?;
     let (key, cluster_name) = (config.key.clone(), config.cluster_name.clone());
     let identity = Identity { key, cluster_name, cluster: Some(cluster), node: NodeId::Cs(CsId(0)) };
     // Of strangers who knock in this moment nobody needs to hear.

@@ -1,4 +1,4 @@
-//! Servers and clusters for the tests of verbs.
+//! Servers and clusters for the unit tests of this crate and of the commands.
 
 use cairn_types::{ClusterId, CsId, HostId};
 use cairn_wire::mds::{ChunkCounts, ClusterHealth, ClusterStat, CsInfo, CsState, CsStats, Location, MdsInfo};

@@ -1,72 +1,50 @@
-//! The options for the disks of this host, and the execution of the planner's steps.
+//! Carries out the planner's steps on the disks of this host.
 
+use super::chunk_server::CsOptions;
 use super::plan::Plan;
-use super::{leaving, poll, say};
-use crate::context::{Context, topology};
-use crate::verbs::cs::{self, CsOptions, Role, StoreArgs};
+use super::stores::{self, Role, StoreSpec};
+use super::{HostContext, inventory_of_member, leaving};
+use crate::disks::{self, Disk};
+use crate::inventory::Inventory;
+use crate::planner::{NewStore, Options, Planner, REPLACED, Step, Steps, View, plan_disk_removal};
+use crate::units::Units;
+use crate::{drives, poll, removal};
 use anyhow::{Context as _, Result, bail};
-use cairn_hosts::disks::{self, Disk};
-use cairn_hosts::inventory::Inventory;
-use cairn_hosts::planner::{NewStore, Options, Planner, REPLACED, Step, Steps, View};
-use cairn_hosts::units::Units;
-use cairn_hosts::{drives, removal};
+use cairn_admin::cluster::topology;
 use cairn_wire::mds::CsInfo;
-use clap::Args;
 use std::net::{IpAddr, SocketAddr};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 /// How long a new server may take to be in service.
 const START_SECONDS_MAX: u64 = 120;
-const STATE_DIR: &str = "/var/lib/cairn";
-
-/// Options for the disks of a host.
-#[derive(Args, Debug)]
-pub struct StoreOptions {
-    /// Space to use on each disk. Default: as for `make-cs`.
-    #[arg(long, value_parser = crate::size)]
-    size: Option<u64>,
-    /// Port of the first chunk server; the others follow it. Default: after the host's fixed ports, or any free ones.
-    #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
-    first_port: Option<u16>,
-    /// Directory for the metadata server, and for the files of chunk servers on block devices.
-    #[arg(long, value_name = "DIR", default_value = STATE_DIR)]
-    state_dir: PathBuf,
-    /// Erases a disk that holds a file system, a partition table or another store.
-    #[arg(long)]
-    force: bool,
-    /// Keeps the store on a block device whose directory was lost, instead of rebuilding it. Only for a server that had
-    /// no journal.
-    #[arg(long, conflicts_with = "force")]
-    keep_data: bool,
-    /// Does not enable or start systemd units.
-    #[arg(long)]
-    no_units: bool,
-    /// Does not ask for confirmation.
-    #[arg(short, long)]
-    pub yes: bool,
-}
-
-impl StoreOptions {
-    /// Those of a request through the API. A host with a configuration directory of its own keeps its state there too.
-    pub fn requested(size: Option<u64>, force: bool, has_units: bool) -> Self {
-        let config_dir = cairn_client::cluster::config_dir();
-        let state_dir = if config_dir == Path::new("/etc/cairn") { STATE_DIR.into() } else { config_dir.join("state") };
-        Self { size, first_port: None, state_dir, force, keep_data: false, no_units: !has_units, yes: true }
-    }
-}
+/// Where a host keeps its metadata server, and the files of chunk servers on block devices.
+pub const STATE_DIR: &str = "/var/lib/cairn";
 
 /// Asks the planner something that needs the cluster.
-pub fn with_view<T>(
-    context: &Context,
+fn with_view<T>(
+    context: &dyn HostContext,
     inventory: &Inventory,
-    ask: impl AsyncFnOnce(&View<'_>) -> cairn_hosts::Result<T>,
+    ask: impl AsyncFnOnce(&View<'_>) -> crate::Result<T>,
 ) -> Result<T> {
     let host = context.host()?;
-    context.with_local(async |local| Ok(ask(&View { local, inventory, host, say: &say }).await?))
+    context.with_local(async |local| Ok(ask(&View { local, inventory, host, say: context.say() }).await?))
+}
+
+/// See [`plan_disk_removal`].
+pub fn plan_removal<'a>(
+    context: &'a dyn HostContext,
+    old: (&str, Option<u32>),
+    lose_data: bool,
+    dry_run: bool,
+) -> Result<Plan<'a>> {
+    let (inventory, mut plan) = (super::inventory(context)?, Plan::default());
+    let ask = async |view: &View<'_>| plan_disk_removal(view, old, lose_data, dry_run).await;
+    plan.append(context, with_view(context, &inventory, ask)?, move |step| run_removal(context, step));
+    Ok(plan)
 }
 
 /// Carries out a step that takes a server away.
-pub fn run_removal(context: &Context, step: Step) -> Result<()> {
+fn run_removal(context: &dyn HostContext, step: Step) -> Result<()> {
     match step {
         Step::Disable(units, dir, Some(cs)) => Ok(disks::disable_unit(&units, cs.0, &dir).map(drop)?),
         Step::Disable(units, dir, None) => Ok(units.disable(&[Units::of_directory("csd", &dir)])?),
@@ -77,7 +55,8 @@ pub fn run_removal(context: &Context, step: Step) -> Result<()> {
 
 /// This host, with options that were checked.
 pub struct Site<'a> {
-    pub context: &'a Context,
+    pub(super) context: &'a dyn HostContext,
+    /// What plans for it.
     pub planner: Planner,
     /// The fingerprint that the disk must still have when it is formatted.
     pub fingerprint: Option<String>,
@@ -85,11 +64,9 @@ pub struct Site<'a> {
 }
 
 impl<'a> Site<'a> {
-    pub fn new(context: &'a Context, options: &StoreOptions, ip: Option<IpAddr>) -> Result<Self> {
-        let StoreOptions { size, first_port, ref state_dir, force, keep_data, no_units, yes: _ } = *options;
-        let (state_dir, has_units) = (state_dir.clone(), !no_units);
-        let options = Options { ip, size, first_port, state_dir, force, keep_data, has_units };
-        Ok(Self { context, planner: Planner::new(context.name()?, options)?, fingerprint: None, size })
+    /// See [`Planner::new`].
+    pub fn new(context: &'a dyn HostContext, options: Options) -> Result<Self> {
+        Ok(Self { context, size: options.size, planner: Planner::new(context.name()?, options)?, fingerprint: None })
     }
 
     /// The address of this host's servers.
@@ -99,7 +76,7 @@ impl<'a> Site<'a> {
 
     /// Adds the planner's steps to a plan.
     pub fn append(&'a self, plan: &mut Plan<'a>, steps: Steps) {
-        plan.append(steps, move |step| self.run(step));
+        plan.append(self.context, steps, move |step| self.run(step));
     }
 
     /// See [`Planner::plan_disks`].
@@ -119,11 +96,11 @@ impl<'a> Site<'a> {
     pub fn plan_replacement(
         &'a self,
         plan: &mut Plan<'a>,
-        (old, disk): (&str, Disk),
+        (old, disk): ((&str, Option<u32>), Disk),
         lose_data: bool,
         dry_run: bool,
     ) -> Result<()> {
-        let (old, inventory) = ((old, cs::server_id(old).ok()), super::disk::inventory_of_member(self.context)?);
+        let inventory = inventory_of_member(self.context)?;
         let ask = async |view: &View<'_>| self.planner.plan_replacement(view, (old, disk), lose_data, dry_run).await;
         self.append(plan, with_view(self.context, &inventory, ask)?);
         Ok(())
@@ -134,7 +111,7 @@ impl<'a> Site<'a> {
         match step {
             Step::Create(new) => self.create(*new),
             Step::Adopt { disk, server, store, port } => {
-                cs::adopt(context, &disk.directory, &disk.path, (&server, store), SocketAddr::new(self.ip()?, port))
+                stores::adopt(context, &disk.directory, &disk.path, (&server, store), SocketAddr::new(self.ip()?, port))
             }
             Step::Readdress(dir) => {
                 let mut options = CsOptions::read(&dir)?;
@@ -144,7 +121,7 @@ impl<'a> Site<'a> {
             Step::Replace(cs, dir) => {
                 std::fs::write(dir.join(REPLACED), "").with_context(|| format!("write to {}", dir.display()))?;
                 leaving::run_step(context, &removal::Step::Drop { cs, lose_data: false })?;
-                cs::finish_replacement(context, cs, cairn_cs::read_identity(&dir)?.store)
+                stores::finish_replacement(context, cs, cairn_cs::read_identity(&dir)?.store)
             }
             Step::Start(dir) => {
                 let units = self.planner.units.as_ref().expect("only a host with units has this step");
@@ -172,8 +149,8 @@ impl<'a> Site<'a> {
         }
         let (addr, device) = (Some(SocketAddr::new(self.ip()?, port).to_string()), disk.is_raw.then_some(disk.path));
         let args =
-            StoreArgs { repository: directory, addr, size: self.size, device, force: erases, ..StoreArgs::default() };
-        cs::make_store(self.context, &args, model.map_or(Role::new(tier), |old| Role::like(&old, replaces)))?;
+            StoreSpec { repository: directory, addr, size: self.size, device, force: erases, ..StoreSpec::default() };
+        stores::make_store(self.context, &args, model.map_or(Role::new(tier), |old| Role::like(&old, replaces)))?;
         if has_old_directory && disk.is_raw {
             disks::erase_directory(&disk.directory)?;
         }
@@ -197,7 +174,7 @@ impl<'a> Site<'a> {
             unit => Ok(unit.is_some()),
         };
         if !check()? {
-            eprintln!("  systemd does not tell the state of {name}, so nothing is awaited");
+            say!(self.context, "  systemd does not tell the state of {name}, so nothing is awaited");
             return Ok(());
         }
         let said = self.context.block_on(async |client| {
@@ -208,7 +185,11 @@ impl<'a> Site<'a> {
             .await
         });
         let said = said.or_else(|error| check().and(Err(error)))?;
-        eprintln!("  {}", said.with_context(|| format!("{name} runs, but is not in service; see `cairn explain`"))?);
+        say!(
+            self.context,
+            "  {}",
+            said.with_context(|| format!("{name} runs, but is not in service; see `cairn explain`"))?
+        );
         Ok(())
     }
 }

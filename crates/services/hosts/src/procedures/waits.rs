@@ -1,16 +1,16 @@
 //! Waiting for what removals of chunk servers need and begin: a silent server that may return, one that is emptied,
 //! chunks that get the copies they lack.
 //!
-//! The cluster is looked at once a second. What a look means is decided by [`DrainWatch`] and [`CopyWatch`], which
+//! The cluster is looked at once a second. What a look means is decided by `DrainWatch` and `CopyWatch`, which
 //! make no calls.
 
-use crate::context::{Context, stat, topology};
-use crate::verbs::cluster::state_word;
-use crate::verbs::removal;
+use super::HostContext;
 use anyhow::{Error, Result, anyhow, bail};
+use cairn_admin::cluster::{stat, state_word, topology};
+use cairn_admin::servers::{self, Removal};
 use cairn_client::LocalClient;
 use cairn_types::CsId;
-use cairn_wire::mds::{ChunkCounts, ClusterStat, CsInfo, CsState, MdsError, MdsReply, MdsRequest};
+use cairn_wire::mds::{ChunkCounts, ClusterStat, CsInfo, CsState, MdsError};
 use std::time::Duration;
 
 const BETWEEN_LOOKS: Duration = Duration::from_secs(1);
@@ -23,15 +23,8 @@ const STUCK_LOOKS: u32 = 3;
 /// before it counts as lost: a restart takes less.
 const DRAIN_LOOKS: u32 = 15;
 
-/// Waits until it is clear whether a server that is to be replaced serves, and answers what the cluster knows of it
-/// then. One that is silent, or about to be, may only be starting anew. One that only this machine does not reach goes
-/// on serving.
-pub fn until_noticed(context: &Context, info: CsInfo) -> Result<CsInfo> {
-    context.block_on(async |client| Ok(cairn_hosts::planner::until_noticed(&client, info, &super::hosts::say).await?))
-}
-
 /// Waits until no chunk lacks a copy, after a server was dropped: until then the next one to go may have the last.
-pub fn until_copied(context: &Context, cs: CsId) -> Result<()> {
+pub fn until_copied(context: &dyn HostContext, cs: CsId) -> Result<()> {
     context.block_on(async |client| {
         let mut copies = CopyWatch::default();
         loop {
@@ -41,7 +34,9 @@ pub fn until_copied(context: &Context, cs: CsId) -> Result<()> {
                     "{cs} is removed, but {lacking} chunks lack replicas and cannot be repaired: {why}. Remove no \
                      other server until they are repaired"
                 ),
-                CopyNews::Lacking(count) => eprintln!("{cs} is removed; waiting for {count} chunks that lack replicas"),
+                CopyNews::Lacking(count) => {
+                    say!(context, "{cs} is removed; waiting for {count} chunks that lack replicas")
+                }
                 CopyNews::Same => {}
             }
             tokio::time::sleep(BETWEEN_LOOKS).await;
@@ -106,7 +101,7 @@ fn why_stuck(stat: &ClusterStat) -> Option<String> {
 
 /// Waits until a server is empty. One that is `replaced` is given up when it goes offline meanwhile: until then it may
 /// only be starting anew, with good copies.
-pub fn until_drained(context: &Context, cs: CsId, replaced: bool) -> Result<()> {
+pub fn until_drained(context: &dyn HostContext, cs: CsId, replaced: bool) -> Result<()> {
     context.block_on(async |client| {
         let (mut drain, mut refused) = (DrainWatch { replaced, seen: None, same_looks: 0 }, None::<String>);
         loop {
@@ -114,13 +109,13 @@ pub fn until_drained(context: &Context, cs: CsId, replaced: bool) -> Result<()> 
             match drain.look(servers.iter().find(|info| info.cs == cs)) {
                 DrainNews::Done => return Ok(()),
                 DrainNews::Cancelled => bail!("the removal of {cs} was cancelled"),
-                DrainNews::Changed(info) => tell_drain(info),
+                DrainNews::Changed(info) => tell_drain(context, info),
                 DrainNews::Same => {}
                 DrainNews::StandsStill(info) => check_drain_moves(&client, info).await?,
                 DrainNews::IsLost => {
-                    let Some(why) = give_up(&client, cs).await? else { return Ok(()) };
+                    let Some(why) = give_up(context, &client, cs).await? else { return Ok(()) };
                     if refused.as_ref() != Some(&why) {
-                        eprintln!("waiting for {cs}: {why}");
+                        say!(context, "waiting for {cs}: {why}");
                         refused = Some(why);
                     }
                 }
@@ -178,32 +173,33 @@ impl DrainWatch {
 }
 
 /// Drops a silent server, or says why that cannot be done yet.
-async fn give_up(client: &LocalClient, cs: CsId) -> Result<Option<String>> {
-    let refused = refusal(client.call(MdsRequest::CsRemove { cs, force: true, cancel: false }).await)?;
+async fn give_up(context: &dyn HostContext, client: &LocalClient, cs: CsId) -> Result<Option<String>> {
+    let refused = refusal(servers::drop_unreachable(client, cs).await)?;
     if refused.is_none() {
-        eprintln!("{cs} did not come back: its replicas are declared lost");
+        say!(context, "{cs} did not come back: its replicas are declared lost");
     }
     Ok(refused)
 }
 
 /// Why something cannot be done yet, if the cluster says so: that may change, other errors do not.
-fn refusal(answer: Result<MdsReply, MdsError>) -> Result<Option<String>, MdsError> {
+fn refusal(answer: Result<(), MdsError>) -> Result<Option<String>, MdsError> {
     match answer {
-        Ok(_) => Ok(None),
+        Ok(()) => Ok(None),
         Err(MdsError::Refused(why)) => Ok(Some(why)),
         Err(error) => Err(error),
     }
 }
 
 /// Says how far a drain is, or what it waits for.
-fn tell_drain(info: &CsInfo) {
+fn tell_drain(context: &dyn HostContext, info: &CsInfo) {
     let cs = info.cs;
     if info.state == CsState::Draining {
-        eprintln!("{} chunks left", info.stats.chunks);
+        say!(context, "{} chunks left", info.stats.chunks);
         return;
     }
     let state = state_word(info.state);
-    eprintln!(
+    say!(
+        context,
         "{cs} is {state}: chunks with other replicas are rebuilt from those, the rest wait for it; if it is lost, \
          `cairn rm-cs -f {}` drops it",
         cs.0
@@ -215,9 +211,14 @@ async fn check_drain_moves(client: &LocalClient, info: &CsInfo) -> Result<()> {
     let why = match copy_activity(&stat(client).await?) {
         CopyActivity::GoesOn => None,
         CopyActivity::IsHeld(why) => Some(why),
-        CopyActivity::Rests => removal::against_drain(client, info.cs).await?,
+        CopyActivity::Rests => against_drain(client, info.cs).await?,
     };
     why.map_or(Ok(()), |why| Err(cannot_go_on(info, &why)))
+}
+
+/// Why a server cannot be emptied as things stand, if so.
+pub async fn against_drain(client: &LocalClient, cs: CsId) -> Result<Option<String>> {
+    Ok(Removal::examine(client, cs).await?.obstacle())
 }
 
 /// Whether copies are made anywhere.
@@ -250,7 +251,7 @@ fn cannot_go_on(info: &CsInfo, why: &str) -> Error {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::verbs::fixtures::{cluster, cs};
+    use crate::fixtures::{cluster, cs};
     use cairn_types::HostId;
 
     /// A server that is being emptied, in some state, with so many chunks by its last word.
@@ -311,7 +312,7 @@ mod tests {
 
     #[test]
     fn who_cannot_be_given_up_yet_is_waited_for() {
-        assert_eq!(refusal(Ok(MdsReply::Done)), Ok(None));
+        assert_eq!(refusal(Ok(())), Ok(None));
         assert_eq!(refusal(Err(MdsError::Refused("only copies".into()))), Ok(Some("only copies".into())));
         let gone = || MdsError::NotFound("CS#1025".into());
         assert_eq!(refusal(Err(gone())), Err(gone()));

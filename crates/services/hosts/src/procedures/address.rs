@@ -1,16 +1,14 @@
-//! `cairn node address`: this host follows a change of its own address, or of all hosts' addresses.
+//! This host follows a change of its own address, or of all hosts' addresses.
 
-use super::plan::{DryRun, Plan};
-use super::{answers, inventory, list, poll};
-use crate::context::Context;
-use crate::exit::{self, usage};
-use crate::verbs::cs::CsOptions;
+use super::chunk_server::CsOptions;
+use super::plan::Plan;
+use super::{HostContext, answers, inventory, list, usage};
+use crate::inventory::Inventory;
+use crate::network::{self, Moves, Network};
+use crate::poll;
+use crate::units::{self, Role, Unit, Units};
 use anyhow::{Context as _, Result, bail};
-use cairn_hosts::inventory::Inventory;
-use cairn_hosts::network::{self, Moves, Network};
-use cairn_hosts::units::{self, Role, Unit, Units};
 use cairn_mds::repository::Repository;
-use clap::Args;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -19,20 +17,6 @@ use std::path::{Path, PathBuf};
 const PENDING: &str = "address.pending";
 /// How long the cluster may take to list the servers at their new address.
 const ARRIVAL_SECONDS_MAX: u64 = 60;
-
-/// Options of `node address`.
-#[derive(Args, Debug)]
-pub struct AddressArgs {
-    /// The new IP address of this host. Or OLD=NEW for each address or network that changes, such as
-    /// 10.0.0.0/24=10.1.0.0/24; run the same command on every host then.
-    #[arg(required = true, value_name = "NEW|OLD=NEW", value_delimiter = ',')]
-    words: Vec<String>,
-    /// The directory of a stopped server that has no unit; may be repeated.
-    #[arg(short = 'r', value_name = "DIR")]
-    directories: Vec<PathBuf>,
-    #[command(flatten)]
-    plan: DryRun,
-}
 
 /// A server of this host.
 struct Server {
@@ -114,7 +98,7 @@ fn rewrite(path: &Path, moves: &Moves) -> Result<()> {
 }
 
 /// The move that one new address stands for.
-fn own_move(context: &Context, word: &str, servers: &[Server], is_pending: bool) -> Result<Moves> {
+fn own_move(context: &dyn HostContext, word: &str, servers: &[Server], is_pending: bool) -> Result<Moves> {
     let new = word.parse::<Network>()?.single().filter(|ip| !ip.is_unspecified());
     let new = new.ok_or_else(|| usage(format!("`{word}` is not the address of one host")))?;
     if !network::is_own(new) {
@@ -136,54 +120,8 @@ fn own_move(context: &Context, word: &str, servers: &[Server], is_pending: bool)
     Ok(Moves::single(old, new))
 }
 
-pub fn run(context: &Context, args: &AddressArgs) -> Result<()> {
-    context.key()?;
-    #[expect(clippy::needless_late_init, reason = "it must outlive the plan, whose steps borrow it")]
-    let change: Change;
-    let (units, files, mut plan) = (Units::find(context.name()?), context.files()?, Plan::default());
-    let listed = units.as_ref().map(Units::list).transpose()?.unwrap_or_default();
-    let mut servers = args.directories.iter().cloned().map(Server::read).collect::<Result<Vec<_>>>()?;
-    for unit in listed.iter().filter(|unit| unit.is_server()) {
-        match Server::read(unit.directory()) {
-            Ok(server) => servers.push(server),
-            Err(error) => plan.note(format!("{} is left as it is: {error}", unit.name)),
-        }
-    }
-    if units.is_none() && servers.is_empty() {
-        plan.note("this host has no systemd units of Cairn; name the directory of each server with -r");
-    }
-    let pending = files.dir().join(PENDING);
-    let moves = match &args.words[..] {
-        [word] if !word.contains('=') => own_move(context, word, &servers, pending.exists())?,
-        words => Moves::parse(words)?,
-    };
-    servers.iter().try_for_each(|server| server.check(&moves))?;
-    let lists = [files.bs_list_path(), files.dir().join("mds.list")];
-    let mut texts: Vec<PathBuf> = lists.into_iter().chain(listed.iter().filter_map(Unit::settings_file)).collect();
-    texts.retain(|path| rewritten(path, &moves).is_some());
-    let is_affected = |it: &Server| moves.of(it.addr).is_some() || !it.moved_peers(&moves).is_empty();
-    if texts.is_empty() && !servers.iter().any(is_affected) && !pending.exists() {
-        plan.note("no server and no file of this host has an old address");
-        return plan.run(context, args.plan.dry_run, true);
-    }
-    change = Change { units, listed, servers, texts, moves, pending };
-    change.plan(&mut plan);
-    let mds = context.mds()?;
-    let is_renumbering =
-        args.words[0].contains('=') && mds.iter().any(|it| !network::is_own(change.moves.of(*it).unwrap_or(*it).ip()));
-    if change.servers.iter().any(|it| it.peers.as_ref().is_some_and(|all| all.len() == 1))
-        && !args.words[0].contains('=')
-    {
-        plan.note("this host has the only metadata server, so each other host needs `cairn node address OLD=NEW`");
-    }
-    if change.units.is_some() {
-        plan.step("wait until the cluster has the new address", || change.wait(context, is_renumbering));
-    }
-    plan.run(context, args.plan.dry_run, true)
-}
-
 /// What changes on this host.
-struct Change {
+pub struct Change {
     units: Option<Units>,
     listed: Vec<Unit>,
     servers: Vec<Server>,
@@ -191,16 +129,98 @@ struct Change {
     texts: Vec<PathBuf>,
     moves: Moves,
     pending: PathBuf,
+    notes: Vec<String>,
+    /// The moves were given as `OLD=NEW`.
+    has_pairs: bool,
 }
 
 impl Change {
+    /// Applies the guards, and changes nothing. `words` are one new address, or `OLD=NEW` for each that changes.
+    /// `directories` are those of servers without a unit.
+    pub fn examine(context: &dyn HostContext, words: &[String], directories: &[PathBuf]) -> Result<Self> {
+        context.key()?;
+        let (units, files, mut notes) = (Units::find(context.name()?), context.files()?, Vec::new());
+        let listed = units.as_ref().map(Units::list).transpose()?.unwrap_or_default();
+        let mut servers = directories.iter().cloned().map(Server::read).collect::<Result<Vec<_>>>()?;
+        for unit in listed.iter().filter(|unit| unit.is_server()) {
+            match Server::read(unit.directory()) {
+                Ok(server) => servers.push(server),
+                Err(error) => notes.push(format!("{} is left as it is: {error}", unit.name)),
+            }
+        }
+        if units.is_none() && servers.is_empty() {
+            notes.push("this host has no systemd units of Cairn; name the directory of each server with -r".into());
+        }
+        let pending = files.dir().join(PENDING);
+        let (moves, has_pairs) = match words {
+            [word] if !word.contains('=') => (own_move(context, word, &servers, pending.exists())?, false),
+            words => (Moves::parse(words)?, true),
+        };
+        servers.iter().try_for_each(|server| server.check(&moves))?;
+        let lists = [files.bs_list_path(), files.dir().join("mds.list")];
+        let mut texts: Vec<PathBuf> = lists.into_iter().chain(listed.iter().filter_map(Unit::settings_file)).collect();
+        texts.retain(|path| rewritten(path, &moves).is_some());
+        Ok(Self { units, listed, servers, texts, moves, pending, notes, has_pairs })
+    }
+
+    /// The steps, of which a host that has moved already has none.
+    pub fn plan<'a>(&'a self, context: &'a dyn HostContext) -> Result<Plan<'a>> {
+        let (mut plan, moves) = (Plan::default(), &self.moves);
+        self.notes.iter().for_each(|note| plan.note(note));
+        if !self.is_needed() {
+            plan.note("no server and no file of this host has an old address");
+            return Ok(plan);
+        }
+        self.plan_steps(&mut plan);
+        let mds = context.mds()?;
+        let is_renumbering = self.has_pairs && mds.iter().any(|it| !network::is_own(moves.of(*it).unwrap_or(*it).ip()));
+        if self.servers.iter().any(|it| it.peers.as_ref().is_some_and(|all| all.len() == 1)) && !self.has_pairs {
+            plan.note("this host has the only metadata server, so each other host needs `cairn node address OLD=NEW`");
+        }
+        if self.units.is_some() {
+            plan.step("wait until the cluster has the new address", move || self.wait(context, is_renumbering));
+        }
+        Ok(plan)
+    }
+
+    pub(super) fn is_needed(&self) -> bool {
+        let is_affected = |it: &Server| self.moves.of(it.addr).is_some() || !it.moved_peers(&self.moves).is_empty();
+        !self.texts.is_empty() || self.servers.iter().any(is_affected) || self.pending.exists()
+    }
+
+    /// The names of the servers that are stopped for the change.
+    pub(super) fn server_names(&self) -> Vec<&str> {
+        self.servers.iter().map(|it| it.name.as_str()).collect()
+    }
+
+    /// Refuses a server that runs and has no unit through which it could be stopped.
+    pub(super) fn check_stoppable(&self) -> Result<()> {
+        for server in self.servers.iter().filter(|it| !self.has_unit(it)) {
+            let advice = || format!("{} has no unit; stop it first", server.name);
+            match server.peers {
+                Some(_) => drop(Repository::open(&server.dir).with_context(advice)?),
+                None => drop(cairn_cs::repository::lock(&server.dir).with_context(advice)?),
+            }
+        }
+        Ok(())
+    }
+
+    /// Starts the servers that have units.
+    pub(super) fn start_servers(&self) -> Result<()> {
+        self.systemctl(&["start"], &units::names(self.listed.iter().filter(|unit| unit.is_server())))
+    }
+
+    fn has_unit(&self, server: &Server) -> bool {
+        self.listed.iter().any(|unit| unit.directory() == server.dir)
+    }
+
     fn systemctl(&self, words: &[&str], names: &[String]) -> Result<()> {
         Ok(self.units.iter().try_for_each(|units| units.run(words, names))?)
     }
 
-    fn plan<'a>(&'a self, plan: &mut Plan<'a>) {
+    fn plan_steps<'a>(&'a self, plan: &mut Plan<'a>) {
         let of = |test: fn(&Unit) -> bool| units::names(self.listed.iter().filter(|unit| test(unit)));
-        let (servers, again) = (of(Unit::is_server), of(Unit::is_server));
+        let servers = of(Unit::is_server);
         let clients = of(|unit| matches!(unit.role, Role::Service | Role::Agent) && unit.is_started());
         plan.step("stop the servers of this host", move || {
             cairn_env_real::replace_file(&self.pending, b"", 0o644).context("write to the cluster's directory")?;
@@ -219,7 +239,7 @@ impl Change {
         }
         let restart = if clients.is_empty() { String::new() } else { format!(", and restart {}", clients.join(" ")) };
         plan.step(format!("start the servers that have units{restart}"), move || {
-            self.systemctl(&["start"], &again)?;
+            self.start_servers()?;
             // Without a quorum, one may take its whole time limit to stop.
             self.systemctl(&["restart", "--no-block"], &clients)?;
             std::fs::remove_file(&self.pending).with_context(|| format!("delete {}", self.pending.display()))
@@ -239,25 +259,26 @@ impl Change {
             let ip = self.moves.of(server.addr).unwrap_or(server.addr).ip();
             running.iter().any(|(name, addr)| *name == server.name && (addr.ip() == ip || ip.is_unspecified()))
         };
-        let has_unit = |server: &&Server| self.listed.iter().any(|unit| unit.directory() == server.dir);
-        self.servers.iter().filter(has_unit).filter(|it| !has_arrived(it)).map(|it| it.name.as_str()).collect()
+        self.servers.iter().filter(|it| self.has_unit(it) && !has_arrived(it)).map(|it| it.name.as_str()).collect()
     }
 
-    fn wait(&self, context: &Context, is_renumbering: bool) -> Result<()> {
-        let (context, mut missing) = (if is_renumbering { context.clone() } else { context.patient() }, Vec::new());
+    fn wait(&self, context: &dyn HostContext, is_renumbering: bool) -> Result<()> {
+        let (patient, mut missing) = (context.patient(), Vec::new());
+        let context = if is_renumbering { context } else { &*patient };
         let waited = context.with_local(async |local| {
             let look = async || {
                 missing = self.missing(&Inventory::read(local).await?);
-                Ok(missing.is_empty().then_some(()))
+                anyhow::Ok(missing.is_empty().then_some(()))
             };
             poll(ARRIVAL_SECONDS_MAX, look).await
         });
         match waited {
             Ok(Some(())) => Ok(()),
             Ok(None) => bail!("the cluster does not have {} in service; see `cairn explain`", missing.join(", ")),
-            Err(error) if exit::code_of(&error) != exit::UNREACHABLE => Err(error),
+            Err(error) if !context.is_unreachable(&error) => Err(error),
             Err(_) if is_renumbering => {
-                eprintln!(
+                say!(
+                    context,
                     "  this host is ready, and the cluster has no quorum yet; run the same command on the others"
                 );
                 Ok(())

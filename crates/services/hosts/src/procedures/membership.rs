@@ -1,0 +1,92 @@
+//! Makes this host known to its cluster: by its key, and as a node of high availability.
+
+use super::HostContext;
+use anyhow::{Context as _, Result, bail};
+use cairn_admin::invitations::Token;
+use cairn_client::cluster::host_name;
+use cairn_client::{ClientConfig, roster};
+use cairn_env_real::trust::{Roster, Trust, files};
+use cairn_ha::host::Settings;
+use cairn_ha::model::Member;
+use cairn_wire::auth::ClusterKey;
+use cairn_wire::mds::SessionKind;
+
+/// Registers this host, which has just stored the `key` of the current password. An expelled host gets a new key.
+pub fn register(context: &dyn HostContext, key: &ClusterKey) -> Result<()> {
+    let config = context.session_config(Some(key.clone()), SessionKind::Admin, "register")?;
+    let current = context.block_on_config(config, async |client| Ok(roster::read(&client).await?))?;
+    let dir = context.files()?.dir().to_owned();
+    files::write_key(&dir, &files::usable_key(&dir, &current))
+        .and_then(|()| files::write_roster(&dir, &current))
+        .with_context(|| format!("write the key of this host to {}", dir.display()))?;
+    context.block_on(async |_| Ok(()))
+}
+
+/// True when this host is a member of the token's cluster. It refuses one that has the key of another of that name.
+pub fn has_joined(context: &dyn HostContext, token: &Token) -> Result<bool> {
+    let (name, cluster_files) = (&token.cluster_name, context.files()?);
+    if !cluster_files.key_path().exists() {
+        return Ok(false);
+    }
+    let known = Trust::of(&context.key()?)?.roster().cluster.clone();
+    match context.block_on(async |client| Ok(client.cluster())) {
+        Ok(cluster) if cluster == Some(token.cluster) => Ok(true),
+        Err(_) if known == token.cluster.to_string() => Ok(false),
+        _ => bail!(
+            "this host has the key of another cluster called {name}; if that is gone, remove {}",
+            cluster_files.dir().display()
+        ),
+    }
+}
+
+/// Uses a token up, and gives this host its cluster files.
+pub fn redeem(context: &dyn HostContext, token: &Token) -> Result<()> {
+    let cluster_files = context.files()?;
+    let (dir, addrs) = (cluster_files.dir(), token.servers.iter().map(|(addr, _)| *addr).collect());
+    let trust = token.trust();
+    let config = context.session_config(Some(trust.cluster_key().clone()), SessionKind::Admin, "node join")?;
+    let config = ClientConfig { cluster: Some(token.cluster), mds: addrs, keep_servers: None, ..config };
+    let node = roster::node_of(&config);
+    std::fs::create_dir_all(dir).with_context(|| format!("create {}", dir.display()))?;
+    context.block_on_config(config, async |client| {
+        // The leader may have joined after the token was created.
+        let (current, _) = roster::read_stored(&client).await?;
+        trust.learn(&Roster { tls: true, ..current.clone() });
+        let host_key = files::usable_key(dir, &current);
+        files::write_key(dir, &host_key).context("save the key of this host")?;
+        let (cluster_key, roster) = token.redeem(&client, host_key.fingerprint(), &node).await?;
+        context.keep_bootstrap()?;
+        files::write_roster(dir, &roster).context("save the keys of the other hosts")?;
+        Ok(cluster_files.write_key(&cluster_key)?)
+    })
+}
+
+/// Lists this host as an HA node that offers what its `settings` allow.
+pub fn join_ha(
+    context: &dyn HostContext,
+    settings: &Settings,
+    spare: bool,
+    migration_uri: Option<String>,
+) -> Result<Member> {
+    let watchdog = match (&settings.watchdog_device, &settings.watchdog_command) {
+        (Some(_), _) => "device",
+        (_, Some(_)) => "command",
+        _ if settings.watchdog => "software",
+        _ => "none",
+    };
+    let migration_uri = migration_uri.unwrap_or_else(|| format!("qemu+ssh://{}/system", host_name()));
+    let member = Member {
+        host_id: context.host()?.to_string(),
+        host_name: host_name(),
+        address: Some(context.own_ip()?),
+        interfaces: settings.interfaces.clone(),
+        migration_uri: settings.libvirt_uri.is_some().then_some(migration_uri),
+        spare,
+        watchdog: watchdog.to_owned(),
+        draining: false,
+    };
+    context.with_local(async |local| {
+        Ok(cairn_ha::operations::join(&crate::store(local), &settings.node, &member).await?)
+    })?;
+    Ok(member)
+}
