@@ -1,6 +1,6 @@
 //! A new address for one host through the API.
 
-use super::{Site, done};
+use super::Site;
 use crate::by_hand::{Node, free_addrs};
 use crate::joining::install;
 use crate::needs;
@@ -53,7 +53,9 @@ impl Managed {
     }
 
     fn outcome(&self) -> Value {
-        let run = || Some(self.api.get("/maintenance").expect(200)["runs"][0].clone());
+        // The host that is stopped may have had the leader.
+        let read = || Some(self.api.get("/maintenance")).filter(|reply| reply.status != 503);
+        let run = || Some(read()?.expect(200)["runs"][0].clone());
         let run = poll("the run ends", HANGS, || run().filter(|run| run["state"] != "running"));
         assert_eq!(run["operation"], "address");
         run
@@ -89,8 +91,10 @@ fn the_api_moves_stopped_servers_to_a_new_address_and_keeps_its_quorum() {
     assert_eq!(it.api.get("/maintenance").expect(200)["runs"], json!([]));
 
     it.site.nodes[1].start("mds2", &["mds", "run", "-r", "var2/hand/mds"]);
+    let follows = |server: &Value| server["state"] != "silent" && server["state"] != "stopped";
+    it.site.nodes[0].wait_for("the second is back", |stat| follows(&stat["mds"][1]));
     it.site.stop(3);
-    done(&it.site.nodes[0], "volume list");
+    it.site.nodes[0].wait_for("the others have a leader", |stat| !follows(&stat["mds"][2]));
     let steps = it.begin("127.0.38.9")["steps"].to_string();
     assert!(steps.contains("move MDS#3 from 127.0.38.3 to 127.0.38.9") && steps.contains("move CS#1027"), "{steps}");
     assert_eq!(it.outcome()["state"], "succeeded");
