@@ -4,7 +4,7 @@ use super::things::{Place, Thing};
 use crate::exit::usage;
 use crate::quote::escape;
 use crate::table;
-use crate::units::format_time;
+use crate::units::{format_seconds, format_time};
 use anyhow::{Result, bail};
 use cairn_types::format_size;
 use serde_json::{Value, json};
@@ -19,6 +19,9 @@ const SIZES: [&str; 3] = ["capacity", "size", "used"];
 /// The titles of fields whose names are not the words that the other commands use.
 const TITLES: [(&str, &str); 4] =
     [("addr", "address"), ("capacity", "size"), ("flags", "faults"), ("repository", "directory")];
+
+/// The ends of names that give a unit, which the text has beside the value instead.
+const UNITS: [&str; 6] = ["_bytes_per_s", "_bytes", "_ns", "_per_s", "_seconds", "_us"];
 
 /// What is wanted of the output of a command.
 #[derive(Debug)]
@@ -69,7 +72,19 @@ impl View {
 
 fn title(path: &str) -> String {
     let path = TITLES.iter().find(|(name, _)| *name == path).map_or(path, |(_, title)| title);
-    path.trim_end_matches("_ns").trim_end_matches("_bytes").replace('_', " ")
+    UNITS.iter().find_map(|unit| path.strip_suffix(unit)).unwrap_or(path).replace(['_', '.'], " ")
+}
+
+/// A rate or a duration with its unit. Any other number stays as it is.
+fn measure(path: &str, number: &serde_json::Number) -> String {
+    let value = number.as_f64().unwrap_or_default();
+    match UNITS.into_iter().find(|unit| path.ends_with(unit)) {
+        Some("_bytes_per_s") => format!("{}/s", format_size(value as u64)),
+        Some("_per_s") => format!("{value}/s"),
+        Some("_seconds") => number.as_u64().map_or_else(|| format!("{value} s"), format_seconds),
+        Some("_us") => format!("{:.3} ms", value / 1000.0),
+        _ => number.to_string(),
+    }
 }
 
 fn items(value: Value, place: Place) -> Vec<Value> {
@@ -129,7 +144,7 @@ fn cell(path: &str, value: &Value) -> String {
         (Value::String(text), _) if path == "state" && text == "silent" => "unreachable".to_owned(),
         (Value::String(text), _) => text.clone(),
         (Value::Array(all), _) => all.iter().map(|it| cell(path, it)).collect::<Vec<_>>().join(", "),
-        (Value::Number(number), _) => number.to_string(),
+        (Value::Number(number), _) => measure(path, number),
     };
     if text.is_empty() { "-".to_owned() } else { text }
 }
@@ -147,8 +162,17 @@ mod tests {
             "tags": ["x", "y"], "user": null, "voter": true,
         });
         let expected = "name     a\\nb\ncreated  1970-01-02T00:00:00Z\nexpires  1970-01-02T00:00:00Z\n\
-                        io.read  1.00 KiB\ntags     x, y\nuser     -\nvoter    yes";
+                        io read  1.00 KiB\ntags     x, y\nuser     -\nvoter    yes";
         assert_eq!(view.text(&item), expected);
+    }
+
+    #[test]
+    fn rates_and_durations_have_their_unit_beside_the_value() {
+        let line = |path: &str, value: Value| format!("{}: {}", title(path), cell(path, &value));
+        assert_eq!(line("io.read_bytes_per_s", json!(2048.0)), "io read: 2.00 KiB/s");
+        assert_eq!(line("io.errors_per_s", json!(0.5)), "io errors: 0.5/s");
+        assert_eq!(line("io.latency_max_us", json!(16_260)), "io latency max: 16.260 ms");
+        assert_eq!(line("scrub.period_seconds", json!(2_592_000)), "scrub period: 30 d");
     }
 
     #[test]
