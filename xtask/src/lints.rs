@@ -33,7 +33,9 @@ pub fn beside(lints: impl FnOnce() -> Outcome + Send, tests: impl FnOnce() -> Ou
             lower_priority();
             lints()
         });
-        steps::all([tests(), lints.join().expect("the lints do not panic")])
+        // The failed tests come last, because CI shows only the end of the output.
+        let tested = tests();
+        steps::all([lints.join().expect("the lints do not panic"), tested])
     })
 }
 

@@ -2,6 +2,7 @@
 
 mod check;
 mod ci;
+mod failures;
 mod fuzz;
 mod image;
 mod integrations;

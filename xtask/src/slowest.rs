@@ -16,7 +16,7 @@ pub fn print(report: &Path) {
 /// Seconds and name of each test, slowest first.
 fn by_time(report: &str) -> Vec<(f64, String)> {
     let test = |tag: &str| {
-        let attribute = |name: &str| tag.split_once(&format!(" {name}=\""))?.1.split('"').next();
+        let attribute = |name: &str| crate::failures::attribute(tag, name);
         Some((attribute("time")?.parse().ok()?, format!("{} {}", attribute("classname")?, attribute("name")?)))
     };
     let mut tests: Vec<(f64, String)> = report.split("<testcase").skip(1).filter_map(test).collect();

@@ -70,10 +70,12 @@ pub fn all(outcomes: impl IntoIterator<Item = Outcome>) -> Outcome {
 
 /// Runs a command, which must succeed.
 pub fn run(command: &mut Command) -> Outcome {
+    let words = std::iter::once(command.get_program()).chain(command.get_args());
+    let line = words.map(|word| word.to_string_lossy()).collect::<Vec<_>>().join(" ");
     match command.status() {
         Ok(status) if status.success() => Ok(()),
-        Ok(status) => Err(format!("{command:?} ended with {status}")),
-        Err(error) => Err(format!("{command:?} could not start: {error}")),
+        Ok(status) => Err(format!("`{line}` ended with {status}")),
+        Err(error) => Err(format!("`{line}` could not start: {error}")),
     }
 }
 
@@ -132,7 +134,8 @@ pub fn nextest(root: &Path, profile: &str) -> Command {
     command
 }
 
-/// Runs a [`nextest`] command, then lists the slowest tests and those that could not run on this machine.
+/// Runs a [`nextest`] command, then lists the slowest tests and those that could not run on this machine. The
+/// error names the tests that failed.
 pub fn run_tests(nextest: &mut Command, profile: &str) -> Outcome {
     let log = built("skipped");
     let _ = std::fs::remove_file(&log);
@@ -142,6 +145,7 @@ pub fn run_tests(nextest: &mut Command, profile: &str) -> Outcome {
     crate::slowest::print(&report);
     std::fs::read_to_string(&log).unwrap_or_default().lines().for_each(|line| println!("skipped: {line}"));
     outcome
+        .map_err(|why| crate::failures::describe(&std::fs::read_to_string(&report).unwrap_or_default()).unwrap_or(why))
 }
 
 /// Runs tests at gate size with fixed seeds. `arguments` go to nextest.
