@@ -5,7 +5,8 @@ use crate::virtual_machine;
 use cairn_tests::cluster::Cluster;
 use cairn_tests::process::{self, HANGS};
 use serde_json::{Value, json};
-use std::io::{BufRead, BufReader, Write};
+use std::fs::File;
+use std::io::{BufRead, BufReader, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -14,6 +15,11 @@ const VOLUME: &str = "roaming";
 /// In bytes per second. The first keeps a migration from ending.
 const SLOW: u64 = 1 << 10;
 const FAST: u64 = 100 << 20;
+const PAGE_SIZE: usize = 4096;
+/// In bytes, and no multiple of 64 pages. For such a multiple, QEMU before 9.0 clears the dirty bits of an emulated
+/// guest without resetting its TLB, and so misses later writes of the processor. QEMU's commit "physmem: Fix migration
+/// dirty bitmap coherency with TCG memory access" fixes that.
+const MEMORY_SIZE: usize = (256 << 20) + 2 * PAGE_SIZE;
 
 /// Starts machines from the files of `tests/guest`. That script cannot do it, because 9p prevents a migration.
 struct Hypervisor {
@@ -36,12 +42,13 @@ impl Hypervisor {
 
     fn start(&mut self, disk: &Path, options: &[&str]) -> Machine {
         self.started_count += 1;
-        let [console, monitor, incoming] =
-            ["console", "monitor", "incoming"].map(|name| self.dir.join(format!("{name}{}", self.started_count)));
+        let [console, monitor, incoming, memory] = ["console", "monitor", "incoming", "memory"]
+            .map(|name| self.dir.join(format!("{name}{}", self.started_count)));
         let mut command = Command::new("qemu-system-x86_64");
         // With a thread for each processor, an emulated kernel sometimes crashes while it patches its own code.
-        command.args("-nodefaults -display none -no-reboot -accel tcg,thread=single -smp 2 -m 256".split(' '));
-        command.args("-object memory-backend-memfd,id=ram,size=256M,share=on -machine memory-backend=ram".split(' '));
+        command.args("-nodefaults -display none -no-reboot -accel tcg,thread=single -smp 2".split(' '));
+        let backend = format!("memory-backend-file,id=ram,size={MEMORY_SIZE},share=on,mem-path={}", memory.display());
+        command.args(["-m", &format!("{MEMORY_SIZE}B"), "-object", &backend, "-machine", "memory-backend=ram"]);
         command.current_dir(&self.cache).args(["-kernel", "kernel", "-initrd"]).arg(self.dir.join("initramfs"));
         command.args(["-append", "console=ttyS0 quiet mitigations=off init_on_alloc=0 rdinit=/verify.sh"]);
         command.args(["-drive", "file=root.img,format=raw,if=virtio,readonly=on"]);
@@ -57,7 +64,7 @@ impl Hypervisor {
         });
         monitor.set_read_timeout(Some(HANGS)).expect("set a timeout");
         let uri = format!("unix:{}", incoming.display());
-        let mut machine = Machine { child, console, uri, monitor: BufReader::new(monitor) };
+        let mut machine = Machine { child, console, memory, uri, monitor: BufReader::new(monitor) };
         machine.call("qmp_capabilities", json!({}));
         machine
     }
@@ -76,6 +83,8 @@ impl Hypervisor {
 struct Machine {
     child: Child,
     console: PathBuf,
+    /// The file that holds the guest's memory.
+    memory: PathBuf,
     /// Where it can receive a guest.
     uri: String,
     monitor: BufReader<UnixStream>,
@@ -115,6 +124,21 @@ impl Machine {
         process::poll("the guest verifies its disk", HANGS, has_gone_on);
     }
 
+    /// Waits for the end of a migration. Both guests are paused then, so every page must be the same.
+    fn await_arrival(&mut self, destination: &mut Self) {
+        self.await_migration("completed");
+        destination.await_migration("completed");
+        let mut files = [&self.memory, &destination.memory].map(|path| File::open(path).expect("open the memory"));
+        let differs = |_: &usize| {
+            let mut pages = [[0; PAGE_SIZE]; 2];
+            files.iter_mut().zip(&mut pages).for_each(|(file, page)| file.read_exact(page).expect("read the memory"));
+            pages[0] != pages[1]
+        };
+        let stale: Vec<usize> = (0..MEMORY_SIZE).step_by(PAGE_SIZE).filter(differs).collect();
+        let first = &stale[..stale.len().min(20)];
+        assert!(stale.is_empty(), "{} pages differ after the migration, first those at {first:x?}", stale.len());
+    }
+
     fn resume(&mut self) {
         self.call("cont", json!({}));
         self.await_rounds();
@@ -125,6 +149,7 @@ impl Drop for Machine {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
+        let _ = std::fs::remove_file(&self.memory);
     }
 }
 
@@ -149,8 +174,8 @@ fn linux_verifies_its_vhost_user_disk_through_migrations_that_succeed_fail_and_a
     machine.await_rounds();
 
     // The destination dies after the source has stopped and given up the volume.
-    let destination = hypervisor.migrate(&mut machine, &disks[1], FAST);
-    machine.await_migration("completed");
+    let mut destination = hypervisor.migrate(&mut machine, &disks[1], FAST);
+    machine.await_arrival(&mut destination);
     assert_eq!(holder(&cluster, VOLUME), None);
     drop(destination);
     machine.resume();
@@ -158,8 +183,7 @@ fn linux_verifies_its_vhost_user_disk_through_migrations_that_succeed_fail_and_a
     for disk in [&disks[1], &disks[0], &disks[1], &disks[0]] {
         let before = holder(&cluster, VOLUME).expect("the source has the volume");
         let mut destination = hypervisor.migrate(&mut machine, disk, FAST);
-        machine.await_migration("completed");
-        destination.await_migration("completed");
+        machine.await_arrival(&mut destination);
         destination.resume();
         assert_ne!(holder(&cluster, VOLUME).expect("the destination has the volume"), before);
         machine = destination;
@@ -171,7 +195,7 @@ fn linux_verifies_its_vhost_user_disk_through_migrations_that_succeed_fail_and_a
 
     machine.call("stop", json!({}));
     let mut destination = hypervisor.migrate(&mut machine, &disks[1], FAST);
-    destination.await_migration("completed");
+    machine.await_arrival(&mut destination);
     drop(machine);
     destination.resume();
 }
