@@ -34,7 +34,7 @@ pub use finding::{Finding, Remedy};
 pub use observer::newest_events;
 pub use operations::{AlertList, Alerts, TestOutcome};
 pub use rules::{Condition, Protection, RULES, Rule, RuleInfo, Unserved, evaluate, outage_alert};
-pub use services::{ServedCertificate, Service, announce};
+pub use services::{PortStart, ServedCertificate, Service, announce};
 pub use silence::{NewSilence, Silence};
 pub use timeline::Timeline;
 pub use view::{FailingChannel, Figures, Latency, Shortfall, View};

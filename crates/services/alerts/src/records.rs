@@ -139,6 +139,9 @@ mod tests {
         check::<Instance>(INSTANCES);
         check::<Deferred>("alerts/deferred/");
         check::<crate::Service>("alerts/services/known/");
+        check::<crate::services::Registration>("alerts/services/known/");
+        check::<crate::services::Registration>("alerts/services/known/nfs");
+        check::<crate::services::Forgotten>("alerts/services/forgotten/nvme");
         check::<crate::services::Forgotten>("alerts/services/forgotten/");
     }
 }

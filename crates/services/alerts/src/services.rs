@@ -1,14 +1,19 @@
 //! The gateways and TLS listeners that a cluster has had, and which of them run. Format: `docs/formats/alerts.md`.
 //!
-//! iSCSI and NVMe/TCP gateways are known by their ports. Every other service calls [`announce`].
+//! iSCSI and NVMe/TCP gateways are known by their ports, and use [`PortStart`]. Every other service calls [`announce`].
+
+mod port_start;
+mod successor;
+
+pub use port_start::PortStart;
 
 use crate::records::{Presence, by_name};
 use cairn_admin::nodes::records::{self as hosts, KnownHost, Renames};
 use cairn_service::{Batch, Changes, Error, Record, Store};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
+use successor::{Known, Successor};
 
 const KNOWN: &str = "alerts/services/known/";
 const UP: &str = "alerts/services/up/";
@@ -46,9 +51,39 @@ pub struct Service {
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Forgotten {
     revision: u64,
+    /// The gateway has left this address. The port stays forgotten while it has it, also if its host is renamed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    address: Option<SocketAddr>,
+}
+
+/// A service as it is stored.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Registration {
+    #[serde(flatten)]
+    service: Service,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    host_id: Option<String>,
+}
+
+/// What [`cairn_target::Port`] leaves out of a port's record.
+#[derive(Serialize, Deserialize)]
+struct PortOwner {
+    id: u16,
+    host_id: String,
+}
+
+/// A port. The key is that of its [`Forgotten`] mark, and the revision that of its own record.
+struct KnownPort {
+    known: Known,
+    /// It counts as forgotten when it is down.
+    is_marked: bool,
+    /// Zero if it never had a mark.
+    mark_revision: u64,
 }
 
 impl Record for Service {}
+impl Record for Registration {}
+impl Record for PortOwner {}
 impl Record for Forgotten {}
 
 impl Service {
@@ -75,7 +110,7 @@ impl Service {
     pub(crate) async fn list(store: &Store) -> Result<Vec<Self>, Error> {
         let (mut all, up) = tokio::try_join!(by_name::<Self>(store, KNOWN), by_name::<Presence>(store, UP))?;
         all.iter_mut().for_each(|(name, service)| service.is_up = up.contains_key(name));
-        for (_, _, service) in ports(store).await? {
+        for Known { service, .. } in ports(store).await? {
             let is_up = service.is_up;
             if is_up || !all.contains_key(&service.name()) {
                 all.insert(service.name(), service);
@@ -87,8 +122,9 @@ impl Service {
     /// Forgets a service until it starts again. A port keeps its record, which initiators' path states depend on.
     pub(crate) async fn forget(&self, store: &Store, batch: Batch) -> Result<(), Error> {
         let name = self.name();
-        let own = ports(store).await?.into_iter().filter(|(.., service)| service.name() == name);
-        let batch = own.fold(batch, |batch, (key, revision, _)| batch.put(key, &Forgotten { revision }));
+        let own = ports(store).await?.into_iter().filter(|port| port.service.name() == name);
+        let batch =
+            own.fold(batch, |batch, port| batch.put(port.key, &Forgotten { revision: port.revision, address: None }));
         store.commit(batch.expect(format!("{UP}{name}"), 0).delete(format!("{KNOWN}{name}"))).await.map(drop)
     }
 }
@@ -108,27 +144,31 @@ async fn with_present_names(store: &Store, mut services: Vec<Service>) -> Result
     Ok(services)
 }
 
-/// Each port that is not forgotten, with the key and the revision that would mark it so.
-async fn ports(store: &Store) -> Result<Vec<(String, u64, Service)>, Error> {
-    let (forgotten, mut all) = (by_name::<Forgotten>(store, FORGOTTEN).await?, Vec::new());
+/// Each port that is not forgotten.
+async fn ports(store: &Store) -> Result<Vec<Known>, Error> {
+    let mut all = Vec::new();
     for kind in PORT_PROTOCOLS {
-        let records = store.list::<Presence>(&format!("ports/{kind}/known/")).await?;
-        let id_of = |key: &str| key.rsplit('/').next()?.parse::<u16>().ok();
-        let revisions: BTreeMap<_, _> = records.iter().map(|it| (id_of(&it.key), it.revision)).collect();
-        for port in cairn_target::ports(store, kind).await? {
-            let (name, revision) = (format!("{kind}/{}", port.id), revisions.get(&Some(port.id)).copied().unwrap_or(0));
-            let is_forgotten = !port.is_up && forgotten.get(&name).is_some_and(|it| it.revision == revision);
-            if let Some(&address) = port.portals.first().filter(|_| !is_forgotten) {
-                let (kind, host, is_up) = (kind.to_owned(), port.host, port.is_up);
-                all.push((
-                    format!("{FORGOTTEN}{name}"),
-                    revision,
-                    Service { kind, host, address, certificate: None, is_up },
-                ));
-            }
-        }
+        let ports = ports_of(store, kind).await?.into_iter();
+        all.extend(ports.filter(|port| port.known.service.is_up || !port.is_marked).map(|port| port.known));
     }
     Ok(all)
+}
+
+async fn ports_of(store: &Store, kind: &str) -> Result<Vec<KnownPort>, Error> {
+    let marks = store.list::<Forgotten>(&format!("{FORGOTTEN}{kind}/")).await?;
+    let records = store.list::<PortOwner>(&format!("ports/{kind}/known/")).await?;
+    let describe = |port: cairn_target::Port| {
+        let (key, address) = (format!("{FORGOTTEN}{kind}/{}", port.id), *port.portals.first()?);
+        let (record, mark) = (records.iter().find(|it| it.value.id == port.id), marks.iter().find(|it| it.key == key));
+        let (revision, host_id) = (record.map_or(0, |it| it.revision), record.map(|it| it.value.host_id.clone()));
+        let service = Service { kind: kind.to_owned(), host: port.host, address, certificate: None, is_up: port.is_up };
+        Some(KnownPort {
+            is_marked: mark.is_some_and(|it| it.value.revision == revision || it.value.address == Some(address)),
+            mark_revision: mark.map_or(0, |it| it.revision),
+            known: Known { key, revision, host_id, service },
+        })
+    };
+    Ok(cairn_target::ports(store, kind).await?.into_iter().filter_map(describe).collect())
 }
 
 /// Tells the cluster that this process serves `kind` at `address`, and with which certificate, until it is dropped or
@@ -140,27 +180,40 @@ pub async fn announce(store: Store, kind: &str, address: SocketAddr) {
         let certificate =
             earliest.map(|it| ServedCertificate { path: it.path.display().to_string(), expires: it.expires });
         let service = Service { kind: kind.to_owned(), host: host.clone(), address, certificate, is_up: true };
-        match register(&store, &service, announced.as_ref() == Some(&service)).await {
+        match register(&store, &service, announced.as_ref()).await {
             Ok(()) => announced = Some(service),
             Err(Error::Stopped) => return,
+            Err(Error::Conflict { .. }) => continue,
             Err(error) => tracing::debug!("register this service for alerts: {error}"),
         }
         tokio::time::sleep(PERIOD).await;
     }
 }
 
-/// A service with a new name replaces a stopped one of its kind on its host: that one has changed its address.
-async fn register(store: &Store, service: &Service, is_unchanged: bool) -> Result<(), Error> {
+/// The first registration of a process deletes the records of its predecessor. If that runs after all, as on the
+/// original of a cloned host, it misses them and registers again.
+async fn register(store: &Store, service: &Service, announced: Option<&Service>) -> Result<(), Error> {
     let name = service.name();
-    if is_unchanged && store.get::<Presence>(&format!("{UP}{name}")).await?.is_some() {
+    if announced == Some(service) && store.get::<Presence>(&format!("{UP}{name}")).await?.is_some() {
         return Ok(());
     }
-    let (known, up) = tokio::try_join!(by_name::<Service>(store, KNOWN), by_name::<Presence>(store, UP))?;
-    let mut batch =
-        Batch::new().put(format!("{KNOWN}{name}"), service).put_ephemeral(format!("{UP}{name}"), &Presence {});
-    let mut stopped = known.iter().filter(|(other, _)| !known.contains_key(&name) && !up.contains_key(*other));
-    if let Some((other, _)) = stopped.find(|(_, it)| (&it.kind, &it.host) == (&service.kind, &service.host)) {
-        batch = batch.delete(format!("{KNOWN}{other}"));
+    let host_id = cairn_client::cluster::host_id().ok().map(|id| id.to_string());
+    let own = Registration { service: service.clone(), host_id };
+    let mut batch = Batch::new().put(format!("{KNOWN}{name}"), &own).put_ephemeral(format!("{UP}{name}"), &Presence {});
+    if announced.is_none() {
+        let known = registered(store).await?;
+        if let Some(old) = (Successor { service, host_id: own.host_id.as_deref() }).predecessor(&known) {
+            batch = batch.expect(&old.key, old.revision).delete(&old.key).delete(old.key.replacen(KNOWN, UP, 1));
+        }
     }
     store.commit(batch).await.map(drop)
+}
+
+async fn registered(store: &Store) -> Result<Vec<Known>, Error> {
+    let (all, up) = tokio::try_join!(store.list::<Registration>(KNOWN), by_name::<Presence>(store, UP))?;
+    let known = all.into_iter().map(|it| {
+        let service = Service { is_up: up.contains_key(&it.key[KNOWN.len()..]), ..it.value.service };
+        Known { key: it.key, revision: it.revision, host_id: it.value.host_id, service }
+    });
+    Ok(known.collect())
 }

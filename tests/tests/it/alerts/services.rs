@@ -60,6 +60,61 @@ fn a_dead_gateway_among_several_raises_an_alert_until_it_returns_or_is_forgotten
     wait_for_alert(&api, &id(gateways[0]));
 }
 
+fn wait_until_running(cluster: &Cluster, name: &str) {
+    let subject = format!("service:{name}");
+    poll(&subject, HANGS, || cluster.cairn(&["explain", &subject]).stdout.contains("is running").then_some(()));
+}
+
+/// Each gateway is killed, so its session outlasts it as after a power cut.
+#[test]
+fn a_gateway_that_returns_at_a_new_address_or_under_a_new_host_name_leaves_no_alert() {
+    needs!("unshare", "hostname");
+    if !process::is_root() {
+        return process::skip("another host name needs root");
+    }
+    let mut cluster = Cluster::start(HANGS);
+    let (api, host) = (Api::of(&cluster), cairn_client::cluster::host_name());
+    watch_only(&api, &["gateway-down"]);
+    let dying = ["iscsi", "nvme", "s3", "nfs"].map(|kind| (kind, reserve_port()));
+    let before = [
+        ("iscsi", "former", "127.0.0.2"),
+        ("nvme", &host, "127.0.0.2"),
+        ("s3", &host, "127.0.0.2"),
+        ("nfs", "former", "127.0.0.1"),
+    ]
+    .map(|(kind, host, ip)| (kind, host, ip, reserve_port()));
+    let serve_all = |cluster: &mut Cluster, label: &str, gateways: [(&str, u16); 4]| {
+        for (kind, port) in gateways {
+            cluster.run_by_hand(&format!("{kind}-{label}"), &[kind, "serve", "--listen", &format!("127.0.0.1:{port}")]);
+        }
+        for (kind, port) in gateways {
+            wait_until_running(cluster, &format!("{kind}.{host}.127.0.0.1-{port}"));
+        }
+    };
+    let mut children = before.map(|(kind, host, ip, port)| {
+        let mut command = cluster.command("unshare");
+        command.args(["--uts", "sh", "-c", "hostname \"$0\" && exec \"$@\"", host]).arg(process::binary());
+        process::die_with_test(&mut command, libc::SIGKILL);
+        command.args([kind, "serve", "--listen", &format!("{ip}:{port}")]).spawn().expect("start the gateway")
+    });
+    serve_all(&mut cluster, "dying", dying);
+    before
+        .iter()
+        .for_each(|(kind, host, ip, port)| wait_until_running(&cluster, &format!("{kind}.{host}.{ip}-{port}")));
+    for child in &mut children {
+        child.kill().and_then(|()| child.wait()).expect("kill the gateway");
+    }
+    serve_all(&mut cluster, "returned", before.map(|(kind, .., port)| (kind, port)));
+
+    // These sessions end last, so every false alert comes no later than theirs.
+    dying.iter().for_each(|(kind, _)| cluster.kill(&format!("{kind}-dying")));
+    let ids = dying.map(|(kind, port)| id_of("gateway-down", kind, port));
+    ids.iter().for_each(|id| drop(wait_for_alert(&api, id)));
+    for alert in api.list("/alerts").iter().filter(|alert| ids.iter().all(|id| alert["id"] != *id)) {
+        wait_for_end(&api, alert["id"].as_str().expect("an id"));
+    }
+}
+
 /// True when a handshake at this port presents a certificate for `name`. TLS 1.2 sends it in the clear.
 fn presents(port: u16, is_nbd: bool, name: &str) -> bool {
     let attempt = || {

@@ -265,10 +265,15 @@ async fn serve(client: LocalClient, config: &ClientConfig, addresses: &[SocketAd
         listeners.push(listener);
     }
     let local = Local { cluster: cairn_export::attach(&client), client };
+    let handle = Handle::attach(&local.client, &local.cluster);
+    let (start, first) =
+        (cairn_alerts::PortStart::prepare(handle.store(), "nvme", config.host).await?, portals.first().copied());
     let options = GatewayOptions { protocol: "nvme", portals, link_ip: own_ip };
     let gateway = cairn_target::Gateway::start(&local, config, options).await?;
+    if let Some(address) = first {
+        tokio::task::spawn_local(start.announce(address));
+    }
     let server = Server::new(ServerConfig { port: gateway.port(), ..ServerConfig::default() });
-    let handle = Handle::attach(&local.client, &local.cluster);
     let follower = Follower::start(server.clone(), gateway.clone(), &handle).await?;
     for listener in listeners {
         eprintln!("serving NVMe/TCP on {}", listener.local_addr()?);

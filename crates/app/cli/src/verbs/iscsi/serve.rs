@@ -29,7 +29,14 @@ pub(super) fn run(context: &Context, listen: &[String]) -> Result<()> {
             listeners.push(listener);
         }
         let local = Local { client: client.clone(), cluster: cairn_export::attach(&client) };
-        let on_ready = || bound.iter().for_each(|address| eprintln!("serving iSCSI on {address}"));
+        let store = cairn_service::Handle::attach(&local.client, &local.cluster).store();
+        let start = cairn_alerts::PortStart::prepare(store, "iscsi", config.host).await?;
+        let on_ready = || {
+            bound.iter().for_each(|address| eprintln!("serving iSCSI on {address}"));
+            if let Some(&address) = bound.first() {
+                tokio::task::spawn_local(start.announce(address));
+            }
+        };
         let stop = async {
             tokio::select! {
                 _ = signal => {}
