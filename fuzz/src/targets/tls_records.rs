@@ -5,7 +5,7 @@ use crate::script::{pieces, script};
 use crate::{Bound, Seeds, Shape, Target, seed, unsealed};
 use cairn_env_real::workers::Workers;
 use cairn_env_real::{Opener, TrafficKey};
-use std::rc::Rc;
+use std::sync::Arc;
 use std::sync::LazyLock;
 
 pub const TARGET: Target = Target {
@@ -70,7 +70,7 @@ fn run(bytes: &[u8]) {
         }
     }
     let [alone, shared] = [Workers::default(), *WORKERS].map(|workers| {
-        let mut opener = Opener::new(TrafficKey::new(&SECRET), 0, true, Rc::default(), workers);
+        let mut opener = Opener::new(TrafficKey::new(&SECRET), 0, true, Arc::default(), workers);
         let mut area = peer.wire.clone();
         let opened = measured(area.len(), || opener.open(&mut area));
         assert!(peer.data.starts_with(&area[..opened.data_size]), "data came out that was not sent");

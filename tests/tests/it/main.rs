@@ -42,6 +42,7 @@ mod iscsi;
 mod joining;
 mod journal;
 mod lifecycle;
+mod link_threads;
 mod memory;
 mod metrics;
 mod mount_helper;

@@ -1,5 +1,6 @@
 //! `cairn vhost serve`, with libblkio as the front end and with Linux in QEMU.
 
+mod batch;
 mod front_end;
 mod migration;
 mod qemu;

@@ -34,6 +34,7 @@ pub mod simulated;
 mod socket;
 mod sys;
 mod task;
+mod tcp;
 mod timer;
 mod tls;
 pub mod trust;

@@ -4,10 +4,15 @@
 //! or the link has had its time, does a second task write the rest. A link has one entry in [`Links`] from its
 //! [`Connect`](cairn_wire::NetEffect) (or, if accepted, from its `Up`) until it ends, and whoever removes the entry
 //! ends its tasks: so nothing happens on a link after its `Down`, and nothing at all after a `Close`. Until the turn
-//! that carries a `Close` out, [`Closing`] keeps from the process what still comes.
+//! that carries a `Close` out, [`Closing`] keeps from the process what still comes. A busy client lets other
+//! threads drive its sockets ([`offload`]).
 
 mod admission;
 mod local;
+mod offload;
+mod receive;
+
+pub(crate) use offload::{offloaded_frames, offloaded_links};
 
 use crate::clock;
 use crate::cutter::Cutter;
@@ -22,15 +27,15 @@ use cairn_wire::auth::{AuthError, Challenge, Initiator, Peer, Responder, Verdict
 use cairn_wire::frame::{Frame, FrameKind, write_frame, write_frame_head};
 use cairn_wire::{Event, LinkError, LinkId, NetEffect, NetEvent, Now, Process};
 use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
 use std::future::poll_fn;
 use std::io::{self, IoSlice};
 use std::net::SocketAddr;
 use std::ops::ControlFlow;
-use std::pin::Pin;
 use std::rc::Rc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
-use tokio::io::{AsyncRead, AsyncReadExt, ReadBuf};
+use tokio::io::AsyncReadExt;
 use tokio::task::AbortHandle;
 
 /// Bytes one link may read before the others have their turn.
@@ -48,6 +53,7 @@ const SLICES_MAX: usize = 64;
 /// Pieces of a payload up to this size are copied: a slice of their own would cost more.
 const COPIED_MAX: usize = 2 << 10;
 
+#[derive(Default)]
 struct Link {
     /// None while connecting.
     socket: Option<Rc<WriteHalf>>,
@@ -58,12 +64,28 @@ struct Link {
     reader: Option<AbortHandle>,
     /// Writes what a turn has left; while it does the turn leaves the link alone.
     writer: Option<AbortHandle>,
+    traffic: offload::Traffic,
+    /// Set while a link thread drives the socket. It then has the output, and there is no writer.
+    offloaded: Option<offload::Offloaded>,
 }
 
 impl Link {
     fn end(&mut self) {
         self.reader.take().inspect(AbortHandle::abort);
         self.writer.take().inspect(AbortHandle::abort);
+    }
+
+    fn unsent_size(&self) -> usize {
+        self.offloaded.as_ref().map_or(self.output.len(), offload::Offloaded::unsent_size)
+    }
+
+    /// Writes until the socket is full, or `size_max` bytes are left at most. A failure shows again in the next write.
+    fn flush_to(&mut self, size_max: usize) {
+        match (&self.socket, &self.offloaded) {
+            (Some(socket), Some(offloaded)) => offloaded.flush_to(socket, size_max),
+            (Some(socket), None) => drop(flush(socket, &mut self.output, |left| left.len() <= size_max)),
+            (None, _) => {}
+        }
     }
 }
 
@@ -74,6 +96,8 @@ pub(crate) struct Links {
     dirty: Vec<LinkId>,
     accepted: u64,
     ring_quota: local::RingQuota,
+    /// None for a reactor without link threads.
+    offload: Option<offload::Offload>,
     pub(crate) poller: Poller,
 }
 
@@ -119,17 +143,34 @@ fn flush(socket: &WriteHalf, output: &mut Output, mut pauses: impl FnMut(&Output
     }
 }
 
+/// Waits until it is worth going on with a flush that has `stopped`.
+async fn wait_to_write(socket: &WriteHalf, stopped: &Flush) {
+    if *stopped == Flush::Paused {
+        tokio::task::yield_now().await;
+    } else if socket.writable().await.is_err() {
+        // An error of the link shows itself in the write that follows; a descriptor that is missing comes back.
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+}
+
 impl Links {
     /// Queues a frame; false when the link is not up.
     pub(crate) fn send(&mut self, link: LinkId, kind: FrameKind, id: u64, prefix: &[u8], payload: Vec<Buf>) -> bool {
         let Some(entry) = self.table.get_mut(&link).filter(|entry| entry.socket.is_some()) else { return false };
         let payload_len = payload.iter().map(|buf| buf.len()).sum();
-        entry.output.gather(|bytes| write_frame_head(bytes, kind, id, prefix, payload_len));
-        payload.into_iter().for_each(|buf| entry.output.put_buf(buf, COPIED_MAX));
+        let write = |output: &mut Output| {
+            output.gather(|bytes| write_frame_head(bytes, kind, id, prefix, payload_len));
+            payload.into_iter().for_each(|buf| output.put_buf(buf, COPIED_MAX));
+        };
+        match &entry.offloaded {
+            Some(offloaded) => offloaded.append(write),
+            None => write(&mut entry.output),
+        }
         if !std::mem::replace(&mut entry.is_dirty, true) {
             self.dirty.push(link);
         }
         self.count_frame(link, kind);
+        self.count_load(link, kind);
         true
     }
 
@@ -137,9 +178,7 @@ impl Links {
     pub(crate) fn close(&mut self, link: LinkId) {
         if let Some(mut entry) = self.table.remove(&link) {
             entry.end();
-            if let Some(socket) = &entry.socket {
-                let _ = flush(socket, &mut entry.output, |_| false);
-            }
+            entry.flush_to(0);
         }
     }
 
@@ -155,7 +194,7 @@ impl Links {
     }
 
     fn insert(&mut self, link: LinkId, socket: Option<Rc<WriteHalf>>, reader: Option<AbortHandle>) {
-        let entry = Link { socket, admission: None, output: Output::default(), is_dirty: false, reader, writer: None };
+        let entry = Link { socket, reader, ..Link::default() };
         let before = self.table.insert(link, entry);
         assert!(before.is_none(), "{link:?} was used twice");
     }
@@ -437,17 +476,7 @@ impl<P: Process + 'static> Inner<P> {
         let (read, write) = state.links.ring_quota.prepare((read, write), peer.level);
         let inner = Rc::clone(self);
         let reader = crate::spawn_local(async move {
-            let (mut read, mut cutter) = (read, cutter);
-            let reason = match inner.step_kept(link, &mut cutter) {
-                Ok(()) => loop {
-                    match poll_fn(|cx| inner.poll_link(cx, link, &mut read, &mut cutter)).await {
-                        Some(reason) => break reason,
-                        // A task that only wakes itself runs dozens of times before timers and sockets are looked at.
-                        None => tokio::task::yield_now().await,
-                    }
-                },
-                Err(reason) => reason,
-            };
+            let Err(reason) = inner.read_link(link, read, cutter).await;
             inner.link_down(link, reason);
         });
         entry.socket = Some(Rc::new(write));
@@ -467,73 +496,51 @@ impl<P: Process + 'static> Inner<P> {
         }
     }
 
+    /// Steps the frames of a link until it fails.
+    async fn read_link(&self, link: LinkId, mut read: ReadHalf, mut cutter: Cutter) -> Result<Infallible, LinkError> {
+        self.step_kept(link, &mut cutter)?;
+        loop {
+            poll_fn(|cx| self.poll_link(cx, link, &mut read, &mut cutter)).await?;
+            if self.state().links.wants_thread(link) {
+                read = self.offload(link, read, &mut cutter).await?;
+            } else {
+                // A task that only wakes itself runs dozens of times before timers and sockets are looked at.
+                tokio::task::yield_now().await;
+            }
+        }
+    }
+
     /// Steps the frames that came right behind the handshake.
     fn step_kept(&self, link: LinkId, cutter: &mut Cutter) -> Result<(), LinkError> {
         let mut kept = [0u8; HANDSHAKE_BUFFER];
         let held = cutter.restore(&mut kept);
         self.schedule_turn();
-        cut_and_step(&mut self.state(), clock::now(), link, cutter, &kept[..held])
+        let (state, now) = (&mut *self.state(), clock::now());
+        receive::cut(cutter, &kept[..held], |frame| step_frame(state, now, link, frame))
     }
 
     /// Reads what the socket holds and steps the process with each frame. Ready with a reason when the link has ended,
-    /// and without one when it has used up its budget.
+    /// and without one when it has used up its budget or is to move to a thread.
     fn poll_link(
         &self,
         cx: &mut Context<'_>,
         link: LinkId,
         read: &mut ReadHalf,
         cutter: &mut Cutter,
-    ) -> Poll<Option<LinkError>> {
+    ) -> Poll<Result<(), LinkError>> {
         let state = &mut *self.state();
         let mut now = None;
-        let mut budget = READ_BUDGET;
-        loop {
-            let direct = cutter.direct();
-            let is_direct = direct.is_some();
-            let (buffer, held) = match direct {
-                Some(rest) => (rest, 0),
-                None => {
-                    let max = cutter.scratch_max().min(state.scratch.len());
-                    let held = cutter.restore(&mut state.scratch);
-                    (&mut state.scratch[held..max], held)
-                }
-            };
-            let mut buffer = ReadBuf::new(buffer);
-            let polled = Pin::new(&mut *read).poll_read(cx, &mut buffer);
-            let count = buffer.filled().len();
-            match polled {
-                Poll::Ready(Ok(())) if count == 0 => return Poll::Ready(Some("the peer closed the link".into())),
-                Poll::Ready(Ok(())) => {}
-                Poll::Ready(Err(error)) => return Poll::Ready(Some(format!("receive: {error}").into())),
-                Poll::Pending => {
-                    if !is_direct {
-                        cutter.keep(&state.scratch[..held]);
-                    }
-                    return Poll::Pending;
-                }
-            }
-            let now = *now.get_or_insert_with(clock::now);
-            if is_direct {
-                if let Some(frame) = cutter.direct_filled(count)
-                    && let Err(reason) = step_frame(state, now, link, frame)
-                {
-                    return Poll::Ready(Some(reason));
-                }
-            } else {
-                // Taken out so that the process can be stepped while its frames are cut.
-                let scratch = std::mem::take(&mut state.scratch);
-                let outcome = cut_and_step(state, now, link, cutter, &scratch[..held + count]);
-                state.scratch = scratch;
-                if let Err(reason) = outcome {
-                    return Poll::Ready(Some(reason));
-                }
-            }
+        let mut budget = if state.links.wants_thread(link) { 0 } else { READ_BUDGET };
+        while budget > 0 {
+            // Taken out so that the process can be stepped while its frames are cut.
+            let mut scratch = std::mem::take(&mut state.scratch);
+            let step = |frame| step_frame(state, *now.get_or_insert_with(clock::now), link, frame);
+            let received = receive::poll_frames(cx, read, cutter, &mut scratch, step);
+            state.scratch = scratch;
+            budget = budget.saturating_sub(ready!(received)?);
             self.schedule_turn();
-            budget = budget.saturating_sub(count);
-            if budget == 0 {
-                return Poll::Ready(None);
-            }
         }
+        Poll::Ready(Ok(()))
     }
 
     /// Writes every link that has output.
@@ -543,7 +550,9 @@ impl<P: Process + 'static> Inner<P> {
             local::offer_rings(state, link);
             if let Some(entry) = state.links.table.get_mut(&link) {
                 entry.is_dirty = false;
-                if entry.writer.is_none() {
+                if let Some(offloaded) = &entry.offloaded {
+                    offloaded.wake();
+                } else if entry.writer.is_none() {
                     self.flush_link(state, link);
                 }
                 self.check_output(state, link);
@@ -568,12 +577,7 @@ impl<P: Process + 'static> Inner<P> {
 
     async fn write_rest(self: Rc<Self>, link: LinkId, socket: Rc<WriteHalf>, mut stopped: Flush) {
         loop {
-            if stopped == Flush::Paused {
-                tokio::task::yield_now().await;
-            } else if socket.writable().await.is_err() {
-                // An error of the link shows itself in the write that follows; a descriptor that is missing comes back.
-                tokio::time::sleep(std::time::Duration::from_millis(10)).await;
-            }
+            wait_to_write(&socket, &stopped).await;
             let state = &mut *self.state();
             let Some(entry) = state.links.table.get_mut(&link) else { return };
             match flush_briefly(&socket, &mut entry.output) {
@@ -594,12 +598,10 @@ impl<P: Process + 'static> Inner<P> {
     fn check_output(&self, state: &mut State<P>, link: LinkId) {
         let max = state.options.output_max;
         // The peer is not to blame for what a pause has left. The link's writer meets a failure again.
-        if let Some(Link { socket: Some(socket), output, .. }) = state.links.table.get_mut(&link)
-            && output.len() > max
-        {
-            let _ = flush(socket, output, |output| output.len() <= max);
-        }
-        if let Some(size) = state.links.table.get(&link).map(|entry| entry.output.len()).filter(|size| *size > max) {
+        let Some(entry) = state.links.table.get_mut(&link).filter(|entry| entry.unsent_size() > max) else { return };
+        entry.flush_to(max);
+        let size = entry.unsent_size();
+        if size > max {
             self.fail_link(
                 state,
                 link,
@@ -624,21 +626,6 @@ impl<P: Process + 'static> Inner<P> {
     }
 }
 
-fn cut_and_step<P: Process>(
-    state: &mut State<P>,
-    now: Now,
-    link: LinkId,
-    cutter: &mut Cutter,
-    mut bytes: &[u8],
-) -> Result<(), LinkError> {
-    while let Some(frame) = cutter.next(&mut bytes).map_err(|error| error.to_string())? {
-        if step_frame(state, now, link, frame)?.is_break() {
-            break;
-        }
-    }
-    Ok(())
-}
-
 /// Steps one frame, unless it is the link's own affair. Breaks if the bytes that were read behind it are no frames.
 fn step_frame<P: Process>(
     state: &mut State<P>,
@@ -650,6 +637,7 @@ fn step_frame<P: Process>(
         return local::negotiate(state, link, &frame.prefix);
     }
     state.links.count_frame(link, frame.kind);
+    state.links.count_load(link, frame.kind);
     state.stats.frames_in += 1;
     state.step(now, Event::Net(NetEvent::Frame { link, frame }));
     Ok(ControlFlow::Continue(()))

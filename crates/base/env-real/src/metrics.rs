@@ -48,6 +48,8 @@ impl Reporter {
             (gauge::MEMORY_BYTES, resident_bytes().unwrap_or(0)),
             (gauge::RUN, self.run),
             (gauge::RING_LINKS, crate::shared_memory::stream::ring_links()),
+            (gauge::OFFLOADED_LINKS, crate::link::offloaded_links()),
+            (gauge::OFFLOADED_FRAMES, crate::link::offloaded_frames()),
         ];
         Report {
             build: env!("CARGO_PKG_VERSION").to_owned(),

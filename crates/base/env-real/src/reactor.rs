@@ -38,7 +38,7 @@ use tokio::task::AbortHandle;
 /// All links receive into one buffer of this size, one after the other.
 const SCRATCH_SIZE: usize = 256 << 10;
 /// A turn takes tens of microseconds; the usual slice is milliseconds.
-const SLICE: Duration = Duration::from_micros(200);
+pub(crate) const SLICE: Duration = Duration::from_micros(200);
 
 /// Who this node is to its peers.
 #[derive(Clone, Debug)]
@@ -286,6 +286,7 @@ impl<P: Process + 'static> Reactor<P> {
         reactor.0.spawn(Rc::clone(&reactor.0).enforce_roster());
         reactor.0.spawn(Rc::clone(&reactor.0).run_turns());
         reactor.0.spawn(Rc::clone(&reactor.0).run_timer(timer));
+        reactor.0.start_offload();
         crate::polling::start(&reactor);
         reactor.0.state().step(clock::now(), Event::Start);
         reactor.0.schedule_turn();

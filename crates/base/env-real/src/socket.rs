@@ -12,11 +12,12 @@
 
 use crate::shared_memory::stream::LocalStream;
 use crate::sys;
+use crate::tcp::{self, TcpRead, TcpWrite};
 use crate::tls::{TlsRead, TlsWrite};
 use std::ffi::OsString;
 use std::io::{self, IoSlice, Read, Write};
 use std::net::{Shutdown, SocketAddr};
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, AsRawFd};
 use std::os::unix::ffi::OsStringExt;
 use std::os::unix::net as std_unix;
 use std::pin::Pin;
@@ -24,8 +25,8 @@ use std::rc::Rc;
 use std::sync::LazyLock;
 use std::task::{Context, Poll, ready};
 use tokio::io::unix::AsyncFd;
-use tokio::io::{AsyncRead, AsyncWriteExt, Interest, ReadBuf};
-use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream, tcp};
+use tokio::io::{AsyncRead, Interest, ReadBuf};
+use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 
 /// Room for the largest request: with the 200 KiB that are usual a megabyte takes five or more rounds of waking.
 const UNIX_SEND_BUFFER: usize = 1 << 20;
@@ -49,7 +50,7 @@ pub enum Socket {
 /// The receiving half.
 pub enum ReadHalf {
     /// To anywhere.
-    Tcp(tcp::OwnedReadHalf),
+    Tcp(TcpRead),
     /// To anywhere, encrypted.
     Tls(TlsRead),
     /// On this host; watched for bytes to read.
@@ -61,13 +62,21 @@ pub enum ReadHalf {
 /// The sending half.
 pub enum WriteHalf {
     /// To anywhere.
-    Tcp(tcp::OwnedWriteHalf),
+    Tcp(TcpWrite),
     /// To anywhere, encrypted.
     Tls(TlsWrite),
     /// On this host; watched for bytes to read.
     Unix(Rc<AsyncFd<std_unix::UnixStream>>),
     /// On this host, after the handshake with a peer that knows rings.
     Local(Rc<LocalStream>),
+}
+
+/// Both halves of a TCP socket on their way to another thread.
+pub enum TcpHalves {
+    /// Not encrypted.
+    Plain(TcpRead, TcpWrite),
+    /// Encrypted.
+    Tls(TlsRead, TlsWrite),
 }
 
 /// Where links are accepted.
@@ -106,7 +115,7 @@ impl Socket {
             Self::Tcp(stream) => {
                 stream.set_nodelay(true)?;
                 sys::set_keepalive(stream.as_fd())?;
-                let (read, write) = stream.into_split();
+                let (read, write) = tcp::split(stream)?;
                 Ok((ReadHalf::Tcp(read), WriteHalf::Tcp(write)))
             }
             Self::Unix(stream) => {
@@ -146,31 +155,65 @@ impl Listener {
     }
 }
 
+impl TcpHalves {
+    /// Takes `read` from the runtime of this thread, and shares `write`. Gives `read` back unless it is TCP.
+    pub fn leave_runtime(read: ReadHalf, write: &WriteHalf) -> Result<Self, ReadHalf> {
+        match (read, write) {
+            (ReadHalf::Tcp(mut read), WriteHalf::Tcp(write)) => {
+                read.leave_runtime();
+                Ok(Self::Plain(read, write.clone()))
+            }
+            (ReadHalf::Tls(mut read), WriteHalf::Tls(write)) => {
+                read.socket.leave_runtime();
+                Ok(Self::Tls(read, write.clone()))
+            }
+            (read, _) => Err(read),
+        }
+    }
+
+    /// The halves for the thread at which they have arrived.
+    pub fn into_halves(self) -> (ReadHalf, WriteHalf) {
+        match self {
+            Self::Plain(read, write) => (ReadHalf::Tcp(read), WriteHalf::Tcp(write)),
+            Self::Tls(read, write) => (ReadHalf::Tls(read), WriteHalf::Tls(write)),
+        }
+    }
+}
+
 impl AsyncRead for ReadHalf {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let stream = match self.get_mut() {
-            Self::Tcp(half) => return Pin::new(half).poll_read(cx, buffer),
-            Self::Tls(half) => return half.poll_read(cx, buffer),
-            Self::Local(stream) => return stream.poll_read(cx, buffer),
-            Self::Unix(stream) => stream,
-        };
-        loop {
-            let mut guard = ready!(stream.poll_read_ready(cx))?;
-            let room = buffer.initialize_unfilled();
-            let size = room.len();
-            match (&mut stream.get_ref()).read(room) {
-                Ok(count) => {
-                    // Less than asked for: the socket is empty, which need not be asked again.
-                    if 0 < count && count < size {
-                        guard.clear_ready();
-                    }
-                    buffer.advance(count);
-                    return Poll::Ready(Ok(()));
+        match self.get_mut() {
+            Self::Tcp(half) => half.poll_read(cx, buffer),
+            Self::Tls(half) => half.poll_read(cx, buffer),
+            Self::Local(stream) => stream.poll_read(cx, buffer),
+            Self::Unix(stream) => poll_watched(stream, stream.get_ref(), cx, buffer),
+        }
+    }
+}
+
+/// Reads from `stream` when its `watch` says that there is something.
+pub fn poll_watched(
+    watch: &AsyncFd<impl AsRawFd>,
+    mut stream: impl Read,
+    cx: &mut Context<'_>,
+    buffer: &mut ReadBuf<'_>,
+) -> Poll<io::Result<()>> {
+    loop {
+        let mut guard = ready!(watch.poll_read_ready(cx))?;
+        let room = buffer.initialize_unfilled();
+        let size = room.len();
+        match stream.read(room) {
+            Ok(count) => {
+                // Less than asked for: the socket is empty, which need not be asked again.
+                if 0 < count && count < size {
+                    guard.clear_ready();
                 }
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => guard.clear_ready(),
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(error) => return Poll::Ready(Err(error)),
+                buffer.advance(count);
+                return Poll::Ready(Ok(()));
             }
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => guard.clear_ready(),
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            Err(error) => return Poll::Ready(Err(error)),
         }
     }
 }
@@ -203,9 +246,6 @@ impl WriteHalf {
 
     /// Sends all of `bytes`.
     pub async fn write_all(&mut self, mut bytes: &[u8]) -> io::Result<()> {
-        if let Self::Tcp(half) = self {
-            return half.write_all(bytes).await;
-        }
         loop {
             let sent = match bytes {
                 [] => self.try_flush().map(|()| None),
@@ -224,8 +264,8 @@ impl WriteHalf {
     /// Says that nothing more will be sent.
     pub async fn shutdown(&mut self) -> io::Result<()> {
         match self {
-            Self::Tcp(half) => half.shutdown().await,
-            Self::Tls(half) => half.socket.shutdown().await,
+            Self::Tcp(half) => half.shutdown(),
+            Self::Tls(half) => half.socket.shutdown(),
             Self::Unix(stream) => stream.get_ref().shutdown(Shutdown::Write),
             Self::Local(stream) => stream.shutdown(),
         }

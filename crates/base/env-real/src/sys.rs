@@ -5,11 +5,12 @@ use cairn_types::Instant;
 use std::ffi::CString;
 use std::fs::File;
 use std::io;
+use std::net::TcpStream;
 use std::os::fd::{AsRawFd, BorrowedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
-use std::sync::Once;
+use std::sync::{Arc, Once};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
@@ -40,9 +41,18 @@ pub fn monotonic() -> Instant {
 
 /// CPU time that all threads of this process have used, in nanoseconds.
 pub fn cpu_ns() -> u64 {
+    cpu_clock_ns(libc::CLOCK_PROCESS_CPUTIME_ID)
+}
+
+/// The same for the calling thread.
+pub fn thread_cpu_ns() -> u64 {
+    cpu_clock_ns(libc::CLOCK_THREAD_CPUTIME_ID)
+}
+
+fn cpu_clock_ns(clock: libc::clockid_t) -> u64 {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: `time` is a valid timespec for the kernel to fill. It stays zero if the call fails.
-    unsafe { libc::clock_gettime(libc::CLOCK_PROCESS_CPUTIME_ID, &raw mut time) };
+    unsafe { libc::clock_gettime(clock, &raw mut time) };
     time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64
 }
 
@@ -161,6 +171,12 @@ fn raise_limit(resource: libc::c_int) {
 /// Lets the runtime watch a socket. Must be called inside one.
 pub fn watch(stream: UnixStream, interest: Interest) -> io::Result<AsyncFd<UnixStream>> {
     // SAFETY: a `UnixStream` owns its descriptor, always the same one, until the `AsyncFd` drops it.
+    Ok(unsafe { AsyncFd::register_with_interest(stream, interest) }?)
+}
+
+/// The same for a TCP socket.
+pub fn watch_tcp(stream: Arc<TcpStream>, interest: Interest) -> io::Result<AsyncFd<Arc<TcpStream>>> {
+    // SAFETY: a `TcpStream` owns its descriptor, always the same one, and lives until the `AsyncFd` drops its share.
     Ok(unsafe { AsyncFd::register_with_interest(stream, interest) }?)
 }
 

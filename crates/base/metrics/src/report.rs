@@ -24,6 +24,10 @@ pub mod gauge {
     pub const RUN: &str = "run";
     /// Links of the process that use rings in shared memory.
     pub const RING_LINKS: &str = "ring_links";
+    /// Links of the process that link threads drive.
+    pub const OFFLOADED_LINKS: &str = "offloaded_links";
+    /// Frames that the process has received through link threads.
+    pub const OFFLOADED_FRAMES: &str = "offloaded_frames";
     /// 1 when a chunk server uses direct I/O.
     pub const DIRECT_IO: &str = "direct_io";
     /// Bytes in a chunk server's journal that are not on its main disk yet; absent without a journal.

@@ -30,7 +30,6 @@ use rustls::Connection;
 use sealer::Sealer;
 use std::io;
 use std::net::SocketAddr;
-use std::rc::Rc;
 use std::sync::Arc;
 use tokio::io::AsyncReadExt;
 
@@ -90,10 +89,10 @@ fn take_over(connection: Connection, secrets: &Secrets, workers: Workers) -> io:
         key: TrafficKey::new(ours),
         sequence: counters.tx.0,
         records_max: suite.common.confidentiality_limit,
-        is_update_due: Rc::default(),
+        is_update_due: Arc::default(),
         workers,
     };
-    let is_update_due = Rc::clone(&sealer.is_update_due);
+    let is_update_due = Arc::clone(&sealer.is_update_due);
     Ok((Opener::new(TrafficKey::new(theirs), counters.rx.0, is_client, is_update_due, workers), sealer))
 }
 

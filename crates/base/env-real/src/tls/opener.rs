@@ -10,8 +10,8 @@ use super::record::{
 };
 use crate::workers::Workers;
 use rustls::AlertDescription;
-use std::cell::Cell;
-use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 /// Records for one receive. They stay in the CPU's cache until they are decrypted.
 const BATCH_RECORDS_MAX: usize = 16;
@@ -34,7 +34,7 @@ pub struct Opener {
     idle_records: usize,
     failure: Option<RecordError>,
     /// Tells the sealer that the peer has asked for a key update.
-    is_update_due: Rc<Cell<bool>>,
+    is_update_due: Arc<AtomicBool>,
     workers: Workers,
 }
 
@@ -49,7 +49,7 @@ pub struct Opened {
 
 impl Opener {
     /// Expects the record `sequence` next, and sets `due` when the peer asks for a key update.
-    pub fn new(key: TrafficKey, sequence: u64, is_client: bool, due: Rc<Cell<bool>>, workers: Workers) -> Self {
+    pub fn new(key: TrafficKey, sequence: u64, is_client: bool, due: Arc<AtomicBool>, workers: Workers) -> Self {
         let (message, idle_records, failure) = Default::default();
         Self { key, sequence, is_client, message, idle_records, failure, is_update_due: due, workers }
     }
@@ -124,7 +124,7 @@ impl Opener {
         loop {
             match self.message[..] {
                 [KEY_UPDATE, 0, 0, 1, request @ (0 | 1)] => {
-                    self.is_update_due.set(self.is_update_due.get() || request == 1);
+                    self.is_update_due.fetch_or(request == 1, Ordering::Relaxed);
                     (self.key, self.sequence) = (self.key.updated(), 0);
                     self.message.clear();
                 }

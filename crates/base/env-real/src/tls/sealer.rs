@@ -7,9 +7,9 @@ use super::record::{
 };
 use crate::workers::Workers;
 use cairn_env::BufMut;
-use std::cell::Cell;
 use std::io::IoSlice;
-use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 /// Records for one send. They fit a buffer of 256 KiB, which stays in the CPU's cache.
 const BATCH_RECORDS_MAX: usize = 15;
@@ -26,7 +26,7 @@ pub(super) struct Sealer {
     /// The confidentiality limit of the cipher suite: how many records one key may protect.
     pub records_max: u64,
     /// The peer has asked for a key update, which is due before the next data.
-    pub is_update_due: Rc<Cell<bool>>,
+    pub is_update_due: Arc<AtomicBool>,
     pub workers: Workers,
 }
 
@@ -40,7 +40,8 @@ impl Sealer {
         let size = slices.iter().map(|slice| slice.len()).sum::<usize>().min(records_max * CONTENT_SIZE_MAX);
         let count = size.div_ceil(CONTENT_SIZE_MAX);
         // The last record that a key may protect is its own update.
-        let updates = size > 0 && (self.is_update_due.take() || self.sequence + count as u64 >= self.records_max);
+        let updates = size > 0
+            && (self.is_update_due.swap(false, Ordering::Relaxed) || self.sequence + count as u64 >= self.records_max);
         let update_size = if updates { UPDATE_MESSAGE.len() + OVERHEAD_SIZE } else { 0 };
         let mut batch = BufMut::recycled(update_size + size + count * OVERHEAD_SIZE);
         let (update, records) = batch.split_at_mut(update_size);

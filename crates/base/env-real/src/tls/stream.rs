@@ -6,17 +6,16 @@
 use super::opener::Opener;
 use super::record::{self, RECORD_SIZE_MAX};
 use super::sealer::Sealer;
+use crate::tcp::{TcpRead, TcpWrite};
 use cairn_env::{Buf, BufMut};
-use std::cell::RefCell;
 use std::io::{self, IoSlice};
-use std::pin::Pin;
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll, ready};
-use tokio::io::{AsyncRead, ReadBuf};
-use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
+use tokio::io::ReadBuf;
 
 /// The receiving direction.
 pub struct TlsRead {
-    socket: OwnedReadHalf,
+    pub socket: TcpRead,
     opener: Box<Opener>,
     /// The beginning of a record whose end has not been received.
     partial: Vec<u8>,
@@ -24,10 +23,11 @@ pub struct TlsRead {
     surplus: Buf,
 }
 
-/// The sending direction.
+/// The sending direction. Its clones share the keys and the unsent records.
+#[derive(Clone)]
 pub struct TlsWrite {
-    pub socket: OwnedWriteHalf,
-    sending: Box<RefCell<Sending>>,
+    pub socket: TcpWrite,
+    sending: Arc<Mutex<Sending>>,
 }
 
 struct Sending {
@@ -37,7 +37,7 @@ struct Sending {
 }
 
 impl TlsRead {
-    pub(super) fn new(socket: OwnedReadHalf, opener: Opener) -> Self {
+    pub(super) fn new(socket: TcpRead, opener: Opener) -> Self {
         Self { socket, opener: Box::new(opener), partial: Vec::new(), surplus: Buf::default() }
     }
 
@@ -72,7 +72,7 @@ impl TlsRead {
             }
             let held = self.partial.len();
             let mut received = ReadBuf::new(&mut area[held..room]);
-            ready!(Pin::new(&mut self.socket).poll_read(cx, &mut received))?;
+            ready!(self.socket.poll_read(cx, &mut received))?;
             let end = held + received.filled().len();
             if end == held {
                 return Poll::Ready(Ok(0));
@@ -95,14 +95,14 @@ impl TlsRead {
 }
 
 impl TlsWrite {
-    pub(super) fn new(socket: OwnedWriteHalf, sealer: Sealer) -> Self {
-        Self { socket, sending: Box::new(RefCell::new(Sending { sealer, batch: None })) }
+    pub(super) fn new(socket: TcpWrite, sealer: Sealer) -> Self {
+        Self { socket, sending: Arc::new(Mutex::new(Sending { sealer, batch: None })) }
     }
 
     /// Sends what was encrypted before, then encrypts a batch of `slices`. [`TlsWrite::try_flush`] sends the last one.
     pub fn try_write_vectored(&self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
         self.try_flush()?;
-        let sending = &mut *self.sending.borrow_mut();
+        let sending = &mut *self.sending()?;
         let (size, records) = sending.sealer.seal(slices);
         sending.batch = Some((records, 0));
         Ok(size)
@@ -110,7 +110,7 @@ impl TlsWrite {
 
     /// Sends all that is encrypted, or fails with [`io::ErrorKind::WouldBlock`].
     pub fn try_flush(&self) -> io::Result<()> {
-        let batch = &mut self.sending.borrow_mut().batch;
+        let batch = &mut self.sending()?.batch;
         while let Some((records, sent)) = batch.as_mut().filter(|(records, sent)| *sent < records.len()) {
             match self.socket.try_write(&records[*sent..])? {
                 0 => return Err(io::ErrorKind::WriteZero.into()),
@@ -119,5 +119,10 @@ impl TlsWrite {
         }
         *batch = None;
         Ok(())
+    }
+
+    /// After a panic the number of the next record is in doubt, so the key is not used again.
+    fn sending(&self) -> io::Result<MutexGuard<'_, Sending>> {
+        self.sending.lock().map_err(|_| io::Error::other("sealing a TLS record has failed"))
     }
 }

@@ -127,7 +127,7 @@ async fn sockets() -> (TcpStream, TcpStream) {
 fn read_in_pieces(opener: Opener, wire: &[u8], piece_size_max: u64, seed: u64) -> (Vec<u8>, Result<(), String>) {
     let test = async {
         let (near, mut far) = sockets().await;
-        let (near, _sending) = near.into_split();
+        let (near, _sending) = crate::tcp::split(near).unwrap();
         let send = async move {
             let (mut rng, mut wire) = (Rng::new(seed), wire);
             while let Some(piece) = wire.split_off(..wire.len().min(1 + rng.below(piece_size_max) as usize)) {
@@ -197,7 +197,7 @@ fn a_full_socket_takes_the_rest_of_a_batch_later() {
     let Pair { sealer, mut peer, .. } = pair(true, POOLS[1]);
     let test = async {
         let (near, mut far) = sockets().await;
-        let (_receiving, near) = near.into_split();
+        let (_receiving, near) = crate::tcp::split(near).unwrap();
         let (write, piece, mut data) = (TlsWrite::new(near, sealer), random(1, 300_000), Vec::new());
         write.socket.writable().await.unwrap();
         let full = loop {
