@@ -155,8 +155,16 @@ async fn wait_to_write(socket: &WriteHalf, stopped: &Flush) {
 
 impl Links {
     /// Queues a frame; false when the link is not up.
-    pub(crate) fn send(&mut self, link: LinkId, kind: FrameKind, id: u64, prefix: &[u8], payload: Vec<Buf>) -> bool {
+    pub(crate) fn send(
+        &mut self,
+        link: LinkId,
+        kind: FrameKind,
+        id: u64,
+        prefix: &[u8],
+        mut payload: Vec<Buf>,
+    ) -> bool {
         let Some(entry) = self.table.get_mut(&link).filter(|entry| entry.socket.is_some()) else { return false };
+        entry.socket.iter().for_each(|socket| socket.claim(&mut payload));
         let payload_len = payload.iter().map(|buf| buf.len()).sum();
         let write = |output: &mut Output| {
             output.gather(|bytes| write_frame_head(bytes, kind, id, prefix, payload_len));

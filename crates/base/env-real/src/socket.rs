@@ -229,6 +229,13 @@ impl WriteHalf {
         }
     }
 
+    /// Notes the pieces of a payload that are about to be queued: TLS encrypts those in place that nobody shares.
+    pub fn claim(&self, payload: &mut [cairn_env::Buf]) {
+        if let Self::Tls(half) = self {
+            payload.iter_mut().for_each(|piece| half.claim(piece));
+        }
+    }
+
     /// Sends all that was taken, or fails with [`io::ErrorKind::WouldBlock`].
     pub fn try_flush(&self) -> io::Result<()> {
         if let Self::Tls(half) = self { half.try_flush() } else { Ok(()) }

@@ -75,14 +75,19 @@ impl TrafficKey {
     /// Turns `record` into one of `content_type`. Its content is in place, with room for the header before it and for
     /// the type and the tag behind it. No `sequence` may be used twice.
     pub fn seal(&self, sequence: u64, content_type: u8, record: &mut [u8]) {
-        let [high, low] = u16::try_from(record.len() - HEADER_SIZE).expect("a record is short").to_be_bytes();
-        let header = [APPLICATION_DATA, 3, 3, high, low];
-        record[..HEADER_SIZE].copy_from_slice(&header);
-        let (inner, tag) = record[HEADER_SIZE..].split_last_chunk_mut::<TAG_SIZE>().expect("room for the tag");
+        let (header, rest) = record.split_first_chunk_mut().expect("room for the header");
+        let (inner, tag) = rest.split_last_chunk_mut().expect("room for the tag");
         *inner.last_mut().expect("room for the type") = content_type;
+        (*header, *tag) = self.seal_inner(sequence, inner);
+    }
+
+    /// Encrypts a record's content and type. Returns its header and its tag. No `sequence` may be used twice.
+    pub(super) fn seal_inner(&self, sequence: u64, inner: &mut [u8]) -> ([u8; HEADER_SIZE], [u8; TAG_SIZE]) {
+        let [high, low] = u16::try_from(inner.len() + TAG_SIZE).expect("a record is short").to_be_bytes();
+        let header = [APPLICATION_DATA, 3, 3, high, low];
         let nonce = Nonce::assume_unique_for_key(self.nonce(sequence));
-        let sealed = self.aead.seal_in_place_separate_tag(nonce, Aad::from(header), inner);
-        tag.copy_from_slice(sealed.expect("a record is short").as_ref());
+        let tag = self.aead.seal_in_place_separate_tag(nonce, Aad::from(header), inner).expect("a record is short");
+        (header, tag.as_ref().try_into().expect("the tag of AES-GCM"))
     }
 
     /// Decrypts the record `area[start..]` to the front of `area`, in one pass. Returns its content, type and padding;

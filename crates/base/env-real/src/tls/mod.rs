@@ -7,6 +7,7 @@
 //! interface of rustls copies them. Design: `docs/design/security.md`, "Records".
 
 mod config;
+mod in_place;
 mod keys;
 mod opener;
 mod record;

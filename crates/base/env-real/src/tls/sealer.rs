@@ -17,6 +17,7 @@ const BATCH_RECORDS_MAX: usize = 15;
 const SHARED_BATCH_RECORDS_MAX: usize = 31;
 /// A key update that asks for none in return: each side counts its own records.
 const UPDATE_MESSAGE: [u8; 5] = [KEY_UPDATE, 0, 0, 1, 0];
+const UPDATE_SIZE: usize = UPDATE_MESSAGE.len() + OVERHEAD_SIZE;
 
 /// The sending keys of a session.
 pub(super) struct Sealer {
@@ -36,22 +37,14 @@ impl Sealer {
     /// ring encrypts only in place, and the slices are shared. So each record's content is gathered where the socket
     /// will take it from, right before it is encrypted there.
     pub fn seal(&mut self, slices: &[IoSlice<'_>]) -> (usize, BufMut) {
-        let records_max = if self.workers.count() > 0 { SHARED_BATCH_RECORDS_MAX } else { BATCH_RECORDS_MAX };
-        let size = slices.iter().map(|slice| slice.len()).sum::<usize>().min(records_max * CONTENT_SIZE_MAX);
+        let size =
+            slices.iter().map(|slice| slice.len()).sum::<usize>().min(self.batch_records_max() * CONTENT_SIZE_MAX);
         let count = size.div_ceil(CONTENT_SIZE_MAX);
-        // The last record that a key may protect is its own update.
-        let updates = size > 0
-            && (self.is_update_due.swap(false, Ordering::Relaxed) || self.sequence + count as u64 >= self.records_max);
-        let update_size = if updates { UPDATE_MESSAGE.len() + OVERHEAD_SIZE } else { 0 };
-        let mut batch = BufMut::recycled(update_size + size + count * OVERHEAD_SIZE);
-        let (update, records) = batch.split_at_mut(update_size);
-        if updates {
-            update[HEADER_SIZE..][..UPDATE_MESSAGE.len()].copy_from_slice(&UPDATE_MESSAGE);
-            self.key.seal(self.sequence, HANDSHAKE, update);
-            (self.key, self.sequence) = (self.key.updated(), 0);
-        }
-        let (key, first) = (&self.key, self.sequence);
-        self.sequence += count as u64;
+        let (update, first) = self.reserve(count);
+        let (key, update) = (&self.key, update.as_slice().as_flattened());
+        let mut batch = BufMut::recycled(update.len() + size + count * OVERHEAD_SIZE);
+        let (front, records) = batch.split_at_mut(update.len());
+        front.copy_from_slice(update);
         self.workers.for_each(records.chunks_mut(PIECE_RECORDS * RECORD_SIZE_MAX).enumerate(), |(index, piece)| {
             for (number, record) in (index * PIECE_RECORDS..).zip(piece.chunks_mut(RECORD_SIZE_MAX)) {
                 let content_size = record.len() - OVERHEAD_SIZE;
@@ -60,6 +53,27 @@ impl Sealer {
             }
         });
         (size, batch)
+    }
+
+    /// Most records for one send.
+    pub fn batch_records_max(&self) -> usize {
+        if self.workers.count() > 0 { SHARED_BATCH_RECORDS_MAX } else { BATCH_RECORDS_MAX }
+    }
+
+    /// Takes the numbers of `count` records. Returns the key update that must precede them, if any, and the first.
+    pub fn reserve(&mut self, count: usize) -> (Option<[u8; UPDATE_SIZE]>, u64) {
+        let is_due = || self.is_update_due.swap(false, Ordering::Relaxed);
+        // The last record that a key may protect is its own update.
+        let update = (count > 0 && (is_due() || self.sequence + count as u64 >= self.records_max)).then(|| {
+            let mut record = [0; UPDATE_SIZE];
+            record[HEADER_SIZE..][..UPDATE_MESSAGE.len()].copy_from_slice(&UPDATE_MESSAGE);
+            self.key.seal(self.sequence, HANDSHAKE, &mut record);
+            (self.key, self.sequence) = (self.key.updated(), 0);
+            record
+        });
+        let first = self.sequence;
+        self.sequence += count as u64;
+        (update, first)
     }
 }
 

@@ -3,15 +3,22 @@
 //! The socket receives into the caller's buffer, where the records are opened. Only the edges are copied: a record that
 //! has arrived in part, and one for which the caller has no room.
 
+use super::in_place::InPlace;
 use super::opener::Opener;
 use super::record::{self, RECORD_SIZE_MAX};
 use super::sealer::Sealer;
 use crate::tcp::{TcpRead, TcpWrite};
 use cairn_env::{Buf, BufMut};
+use std::collections::VecDeque;
 use std::io::{self, IoSlice};
+use std::ops::RangeInclusive;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll, ready};
 use tokio::io::ReadBuf;
+
+/// Payloads that are sealed in place. Each ends a send, which costs about as much as copying a smaller one. A larger
+/// one would keep the other links waiting.
+const IN_PLACE_SIZES: RangeInclusive<usize> = 256 << 10..=1 << 20;
 
 /// The receiving direction.
 pub struct TlsRead {
@@ -34,6 +41,11 @@ struct Sending {
     sealer: Sealer,
     /// Records, and how many of their bytes the socket has taken. An idle link holds no buffer.
     batch: Option<(BufMut, usize)>,
+    /// Payloads that only the link's output shares, in its order.
+    claimed: VecDeque<Buf>,
+    /// The payload behind `batch`. It can be changed once the caller has dropped it from the output.
+    taken: Option<Buf>,
+    in_place: Option<InPlace>,
 }
 
 impl TlsRead {
@@ -96,21 +108,51 @@ impl TlsRead {
 
 impl TlsWrite {
     pub(super) fn new(socket: TcpWrite, sealer: Sealer) -> Self {
-        Self { socket, sending: Arc::new(Mutex::new(Sending { sealer, batch: None })) }
+        let sending = Sending { sealer, batch: None, claimed: VecDeque::new(), taken: None, in_place: None };
+        Self { socket, sending: Arc::new(Mutex::new(sending)) }
+    }
+
+    /// Notes a payload that the caller is about to queue. It is sealed in place if it is large and has no other owner.
+    pub fn claim(&self, payload: &mut Buf) {
+        if IN_PLACE_SIZES.contains(&payload.len()) {
+            let owned = std::mem::take(payload).try_into_mut();
+            let is_owned = owned.is_ok();
+            *payload = owned.map_or_else(|shared| shared, BufMut::freeze);
+            if is_owned && let Ok(mut sending) = self.sending.try_lock() {
+                sending.claimed.push_back(payload.clone());
+            }
+        }
     }
 
     /// Sends what was encrypted before, then encrypts a batch of `slices`. [`TlsWrite::try_flush`] sends the last one.
+    ///
+    /// A batch ends with a [claimed](TlsWrite::claim) payload, which is taken whole and encrypted as it is sent. The
+    /// caller must drop it before the next call.
     pub fn try_write_vectored(&self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
         self.try_flush()?;
         let sending = &mut *self.sending()?;
-        let (size, records) = sending.sealer.seal(slices);
+        let found = slices.iter().enumerate().filter(|(_, slice)| IN_PLACE_SIZES.contains(&slice.len())).find_map(
+            |(index, slice)| Some((index, sending.claimed.iter().position(|buf| std::ptr::eq(&**buf, &**slice))?)),
+        );
+        let copied = &slices[..found.map_or(slices.len(), |(index, _)| index)];
+        let (size, records) = sending.sealer.seal(copied);
         sending.batch = Some((records, 0));
-        Ok(size)
+        if let Some((_, place)) = found.filter(|_| size == copied.iter().map(|slice| slice.len()).sum::<usize>()) {
+            // Any before it have left the output in another way.
+            sending.taken = sending.claimed.drain(..=place).next_back();
+        }
+        Ok(size + sending.taken.as_ref().map_or(0, |payload| payload.len()))
     }
 
     /// Sends all that is encrypted, or fails with [`io::ErrorKind::WouldBlock`].
     pub fn try_flush(&self) -> io::Result<()> {
-        let batch = &mut self.sending()?.batch;
+        let Sending { sealer, batch, taken, in_place, .. } = &mut *self.sending()?;
+        if let Some(payload) = taken.take() {
+            let payload = payload.try_into_mut().expect("the caller has dropped what was taken");
+            // A frame's head is short, and worth no send of its own.
+            let head = batch.take_if(|(records, _)| records.len() <= RECORD_SIZE_MAX);
+            *in_place = Some(InPlace::new(head.map_or(Vec::new(), |(records, _)| records.to_vec()), payload, sealer));
+        }
         while let Some((records, sent)) = batch.as_mut().filter(|(records, sent)| *sent < records.len()) {
             match self.socket.try_write(&records[*sent..])? {
                 0 => return Err(io::ErrorKind::WriteZero.into()),
@@ -118,6 +160,10 @@ impl TlsWrite {
             }
         }
         *batch = None;
+        if let Some(payload) = in_place {
+            payload.send(sealer, |slices| self.socket.try_write_vectored(slices))?;
+        }
+        *in_place = None;
         Ok(())
     }
 

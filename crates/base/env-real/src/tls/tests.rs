@@ -1,5 +1,7 @@
 //! The records of a link against a peer that is rustls alone, as in release 0.2.0.
 
+mod in_place;
+
 use super::record::{ALERT, APPLICATION_DATA, CONTENT_SIZE_MAX, HANDSHAKE, OVERHEAD_SIZE, RECORD_SIZE_MAX};
 use super::*;
 use cairn_stdx::Rng;
