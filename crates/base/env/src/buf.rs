@@ -217,14 +217,11 @@ mod tests {
 
     /// How many of 40 buffers of 1 MiB come back after they were freed together on a thread that may keep `extra` more.
     fn reused(extra: usize, is_their_source: bool) -> usize {
-        let take = || (0..40).map(|_| BufMut::recycled(1 << 20)).collect::<Vec<_>>();
-        let foreign = (!is_their_source).then(|| std::thread::spawn(take).join().unwrap());
-        let thread = std::thread::spawn(move || {
-            allow_reuse_of(extra);
-            foreign.unwrap_or_else(take).iter_mut().for_each(|buf| buf[0] = 1);
-            take().iter().filter(|buf| buf[0] == 1).count()
-        });
-        thread.join().unwrap()
+        pool::POOL.take();
+        allow_reuse_of(extra);
+        let allocate = if is_their_source { BufMut::recycled } else { BufMut::zeroed };
+        [1 << 20; 40].map(allocate).iter_mut().for_each(|buf| buf[0] = 1);
+        [1 << 20; 40].map(BufMut::recycled).iter().filter(|buf| buf[0] == 1).count()
     }
 
     #[test]
