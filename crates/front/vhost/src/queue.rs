@@ -2,8 +2,8 @@
 //!
 //! A kick wakes the task, which submits all available requests in one turn of the client. A completion fills the used
 //! ring at once. If it was the last in flight it also interrupts the guest; otherwise it leaves that to the task, so
-//! that the completions of one turn share an interrupt. While the thread polls, the task watches a busy ring and asks for
-//! no kicks.
+//! that the completions of one turn share an interrupt. While the thread polls, the task watches a busy ring
+//! and asks for no kicks.
 
 use crate::dirty_log::DirtyLog;
 use crate::disk::Disk;
