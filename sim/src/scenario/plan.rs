@@ -78,15 +78,20 @@ const SEEDS_MIXED_FROM: u64 = 1 << 48;
 
 /// The release levels of a seed: the first seed of each range, the older level and the newer one. The levels are
 /// literals, so that a seed keeps its trace when a level is added. A new level gets a new row.
-const LEVELS: [(u64, Level, Level); 3] =
-    [(0, Level(1), Level(2)), (1 << 49, Level(2), Level(3)), (1 << 50, Level(3), Level(4))];
+const LEVELS: [(u64, Level, Level); 4] = [
+    (0, Level(1), Level(2)),
+    (1 << 49, Level(2), Level(3)),
+    (1 << 50, Level(3), Level(4)),
+    (1 << 52, Level(4), Level(5)),
+];
 /// Fresh seeds start here, in the last range of [`LEVELS`].
-pub(crate) const SEEDS_FRESH_FROM: u64 = SEEDS_STORAGE_FROM;
-const _: () = assert!(SEEDS_FRESH_FROM >= LEVELS[LEVELS.len() - 1].0);
+pub(crate) const SEEDS_FRESH_FROM: u64 = LEVELS[LEVELS.len() - 1].0;
+const _: () = assert!(SEEDS_FRESH_FROM >= SEEDS_STORAGE_FROM, "fresh seeds draw everything");
 /// How many seeds a fresh one is chosen from.
 pub(crate) const SEEDS_FRESH_COUNT: u64 = 1 << 48;
 /// In the upper half of them clients share hosts with chunk servers, so that replicas are placed there and follow them.
-const SEEDS_HYPERCONVERGED_FROM: u64 = SEEDS_FRESH_FROM + SEEDS_FRESH_COUNT / 2;
+/// The bit has that meaning from [`SEEDS_STORAGE_FROM`] on.
+const SEEDS_HYPERCONVERGED_BIT: u64 = SEEDS_FRESH_COUNT / 2;
 const _: () = assert!(LEVELS[LEVELS.len() - 1].2.0 == Level::CURRENT.0, "fresh seeds must run the current level");
 
 /// From this seed on, every eleventh works with snapshots and clones, whatever its other remainders are.
@@ -401,7 +406,7 @@ impl Plan {
             journal_size: None,
             fail_when_full: false,
             mounts: false,
-            is_hyperconverged: seed >= SEEDS_HYPERCONVERGED_FROM,
+            is_hyperconverged: seed >= SEEDS_STORAGE_FROM && seed & SEEDS_HYPERCONVERGED_BIT != 0,
             level: if SEEDS_NEWEST.contains(&(seed % SEEDS_SKEW_OF)) { newer } else { older },
             older,
             newer,
@@ -716,6 +721,9 @@ mod tests {
         }
         for seed in [SEEDS_LAYERS, 729_523_032_945_988] {
             assert_eq!(levels(seed), (Level(2), Level(3)), "{seed}");
+        }
+        for seed in [1 << 50, SEEDS_STORAGE_FROM + SEEDS_FRESH_COUNT] {
+            assert_eq!(levels(seed), (Level(3), Level(4)), "{seed}");
         }
         for random in [0, 1 << 47, u64::MAX] {
             assert_eq!(levels(crate::first_fresh_seed(random)), (Level::OLDEST_PEER, Level::CURRENT), "{random}");

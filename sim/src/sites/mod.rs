@@ -168,7 +168,7 @@ impl Sites {
     fn new(seed: u64, kind: Kind) -> Self {
         let (mut world, mut rng) = (World::new(seed), Rng::new(seed).split(37));
         // A cluster that is not upgraded judges continuity by epochs.
-        let level = if kind == Kind::Reopen && rng.chance(1, 6) { Level::OLDEST_PEER } else { Level::CURRENT };
+        let level = if kind == Kind::Reopen && rng.chance(1, 6) { Level::SERVICES } else { Level::CURRENT };
         let (count, invariant) = match kind {
             Kind::Reopen => (1, Invariant::Continuity),
             Kind::Multipath => (1, Invariant::Multipath),

@@ -5,6 +5,7 @@ use crate::needs;
 use cairn_tests::api::{Api, Reply};
 use cairn_tests::cluster::{Cluster, scratch};
 use cairn_tests::process::{self, HANGS, poll};
+use cairn_types::Level;
 use serde_json::{Value, json};
 use std::fs::File;
 use std::os::unix::fs::{FileExt, PermissionsExt};
@@ -64,7 +65,7 @@ impl Site {
         };
         drives[1].write(XFS_MAGIC, 0);
         let (mut first, mut second) = (Node::new(root, "etc1"), Node::new(root, "etc2"));
-        first.level = Some(3);
+        first.level = Some(Level::OLDEST_PEER.0);
         first_mds(&mut first, &addrs[0]);
         // After an orderly stop it would count as stopped for a moment more, and no server could join.
         first.end("mds1", libc::SIGKILL);
@@ -236,7 +237,7 @@ fn an_administrator_adds_disks_finalizes_and_downloads_in_the_console() {
     process::die_with_test(&mut node, libc::SIGTERM);
     process::run(&mut node, HANGS).must_succeed("operations.js");
     assert!(!site.drives[1].has(XFS_MAGIC, 0));
-    assert_eq!(site.first.json(&["upgrade"])["level"], 4);
+    assert_eq!(site.first.json(&["upgrade"])["level"], Level::CURRENT.0);
     site.api.post("/upgrade/finalize", json!({})).expect_problem(409, "refused");
     assert_eq!(site.api.list("/metadata-servers").len(), 1);
     site.api.delete("/metadata-servers/1").expect_problem(409, "refused");

@@ -38,7 +38,7 @@ impl Level {
     /// Directories have quotas.
     pub const QUOTAS: Self = Self(4);
     /// Of this release.
-    pub const CURRENT: Self = Self(4);
+    pub const CURRENT: Self = Self(5);
     /// The oldest level of a process that this release exchanges messages with.
     pub const OLDEST_PEER: Self = Self(Self::CURRENT.0 - 1);
     /// The oldest level of stored data that this release opens. It never moves.

@@ -108,7 +108,7 @@ fn check_update_strategy(server: &ApiServer, upgrade: impl Fn()) {
     server.kubectl("create serviceaccount default", "");
     let devices = "app.kubernetes.io/instance=cairn,app.kubernetes.io/component=devices";
     for (pod, version, strategy) in
-        [("new", ",app.kubernetes.io/version=0.3.0", "RollingUpdate"), ("old", "", "OnDelete")]
+        [("new", ",app.kubernetes.io/version=0.4.0", "RollingUpdate"), ("old", "", "OnDelete")]
     {
         server.kubectl(&format!("run {pod} --image cairn:test --labels {devices}{version}"), "");
         upgrade();
