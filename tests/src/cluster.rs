@@ -15,6 +15,8 @@ use std::time::Duration;
 
 /// How the directories of tests begin.
 pub const SCRATCH_PREFIX: &str = "cairn-test";
+/// The watchdog lets a wait fail first.
+const WATCHDOG_GRACE: Duration = Duration::from_secs(40);
 
 /// A cluster in a directory of its own. Dropping it kills what runs and takes the mounts away.
 pub struct Cluster {
@@ -73,6 +75,7 @@ pub fn quickstart(dir: &Path, cs_size: &str) -> Command {
 
 /// `cairn quickstart` in `dir`. A new cluster gets ports that no other test has, even while it is stopped.
 pub fn whole_quickstart(dir: &Path, cs_size: &str) -> Command {
+    cairn_testkit::count_own_cluster();
     let first = cairn_testkit::reserve_ports(24);
     let mut command = Command::new(process::binary());
     command.args(["quickstart", "--cs-size", cs_size, "--first-port", &first.to_string(), "--dir"]).arg(dir);
@@ -117,7 +120,7 @@ impl Cluster {
 
     fn new(limit: Duration, cs_size: &'static str) -> Self {
         // Every wait of a test has an end of its own, and says for what it waited.
-        let limit = limit.max(2 * HANGS);
+        let limit = process::wait_limit(limit.max(2 * HANGS)) + WATCHDOG_GRACE;
         let scratch = scratch();
         let path = std::fs::canonicalize(scratch.path()).expect("the directory exists");
         let pids = Arc::new(Mutex::new(Vec::new()));
@@ -351,24 +354,19 @@ impl Cluster {
     pub fn wait_until_healthy(&self, limit: Duration) {
         let begun = process::now();
         let mut last = Value::Null;
-        loop {
-            if let Some(stat) = self.json(&["stat"]) {
-                let count = |list: &str, good: &dyn Fn(&Value) -> bool| {
-                    stat[list].as_array().map_or(0, |all| all.iter().filter(|one| good(one)).count())
-                };
-                let chunks = &stat["chunks"];
-                let whole = chunks["total"] == chunks["healthy"]
-                    && count("cs", &|cs| cs["state"] == "active") == self.cs_count
-                    && count("mds", &|mds| mds["voter"] == true) == 3;
-                if stat["health"] == "healthy" && whole {
-                    eprintln!("healthy again after {:.1} s", begun.elapsed().as_secs_f64());
-                    return;
-                }
-                last = stat;
-            }
-            assert!(begun.elapsed() < limit, "not healthy within {} s: {last:#}", limit.as_secs());
-            process::pause();
-        }
+        let healthy = process::try_poll(limit, || {
+            last = self.json(&["stat"])?;
+            let count = |list: &str, good: &dyn Fn(&Value) -> bool| {
+                last[list].as_array().map_or(0, |all| all.iter().filter(|one| good(one)).count())
+            };
+            let whole = last["chunks"]["total"] == last["chunks"]["healthy"]
+                && count("cs", &|cs| cs["state"] == "active") == self.cs_count
+                && count("mds", &|mds| mds["voter"] == true) == 3;
+            (last["health"] == "healthy" && whole).then_some(())
+        });
+        let seconds = begun.elapsed().as_secs_f64();
+        assert!(healthy.is_some(), "not healthy within {seconds:.0} s: {last:#}");
+        eprintln!("healthy again after {seconds:.1} s");
     }
 
     /// What the daemons wrote, for a failing test: the last lines of each log.

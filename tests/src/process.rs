@@ -2,15 +2,18 @@
 
 use std::io::{Read, Seek, Write};
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
 pub use cairn_testkit::skip;
 
 /// Whatever takes longer than this hangs. A slow machine must not fail a test, so nothing that only waits has less.
+/// The gate lowers every limit of [`poll`] and [`run`] to its own.
 pub const HANGS: Duration = Duration::from_secs(600);
-/// Time between two looks at a condition.
+/// Time between the first looks at a condition.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Time between two looks of a long wait. Many looks start a process, which takes the cores from the other tests.
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(500);
 
 /// The further word with which metadata servers are made on machines that have little space for tests.
 pub fn little_space(words: &[&str]) -> Option<&'static str> {
@@ -43,16 +46,36 @@ pub fn pause() {
     std::thread::sleep(POLL_INTERVAL);
 }
 
-/// Waits until `look` gives something; panics when it does not within `limit`.
-pub fn poll<T>(what: &str, limit: Duration, mut look: impl FnMut() -> Option<T>) -> T {
-    let begun = now();
+/// `limit`, or the gate's limit for a wait if that is lower.
+pub fn wait_limit(limit: Duration) -> Duration {
+    cairn_testkit::setting(cairn_testkit::WAIT_SECONDS).map_or(limit, |it| limit.min(Duration::from_secs(it)))
+}
+
+/// The pause after a look. A wait ends at most a quarter later than its condition came true.
+fn poll_interval(waited: Duration) -> Duration {
+    (waited / 4).clamp(POLL_INTERVAL, POLL_INTERVAL_MAX)
+}
+
+/// Waits until `look` gives something, or for `limit`. The pauses grow as the wait goes on.
+#[expect(clippy::disallowed_methods, reason = "polling other processes")]
+pub fn try_poll<T>(limit: Duration, mut look: impl FnMut() -> Option<T>) -> Option<T> {
+    let (begun, limit) = (now(), wait_limit(limit));
     loop {
-        if let Some(found) = look() {
+        let found = look();
+        if found.is_some() || begun.elapsed() >= limit {
             return found;
         }
-        assert!(begun.elapsed() < limit, "within {} s this did not happen: {what}", limit.as_secs());
-        pause();
+        std::thread::sleep(poll_interval(begun.elapsed()));
     }
+}
+
+/// Waits until `look` gives something; panics when it does not within `limit`.
+#[track_caller]
+pub fn poll<T>(what: &str, limit: Duration, look: impl FnMut() -> Option<T>) -> T {
+    let Some(found) = try_poll(limit, look) else {
+        panic!("within {} s this did not happen: {what}", wait_limit(limit).as_secs());
+    };
+    found
 }
 
 /// How a program ended and what it said.
@@ -118,18 +141,12 @@ pub fn run_with_input(command: &mut Command, input: &str, limit: Duration) -> Ou
     let duplicate = |file: &std::fs::File| Stdio::from(file.try_clone().expect("duplicate a descriptor"));
     command.stdin(Stdio::from(stdin)).stdout(duplicate(&stdout)).stderr(duplicate(&stderr));
     let mut child = command.spawn().unwrap_or_else(|error| panic!("start {command:?}: {error}"));
-    let begun = now();
-    let status = loop {
-        if let Some(status) = child.try_wait().expect("wait for a child") {
-            break Some(status);
-        }
-        if begun.elapsed() > limit {
-            // Not waited for: a process that hangs in the kernel must not hang the test, too.
-            let _ = child.kill();
-            break None;
-        }
-        pause();
-    };
+    let limit = wait_limit(limit);
+    let status = wait_for_exit(&mut child, limit);
+    if status.is_none() {
+        // Not waited for: a process that hangs in the kernel must not hang the test, too.
+        let _ = child.kill();
+    }
     let mut texts = [String::new(), String::new()];
     for (file, text) in [&mut stdout, &mut stderr].into_iter().zip(&mut texts) {
         let mut bytes = Vec::new();
@@ -142,6 +159,26 @@ pub fn run_with_input(command: &mut Command, input: &str, limit: Duration) -> Ou
     };
     let code = status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or(0));
     Outcome { code, stdout, stderr }
+}
+
+/// Returns as soon as `child` has ended, or nothing after `limit`.
+#[expect(unsafe_code, reason = "pidfd_open(2) and poll(2)")]
+fn wait_for_exit(child: &mut Child, limit: Duration) -> Option<ExitStatus> {
+    use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
+    // SAFETY: plain system call. The child has not been waited for, so the id is still its own.
+    let fd = unsafe { libc::syscall(libc::SYS_pidfd_open, child.id(), 0) };
+    assert!(fd >= 0, "pidfd_open: {}", std::io::Error::last_os_error());
+    // SAFETY: the descriptor is new, and nothing else owns it.
+    let (begun, pidfd) = (now(), unsafe { OwnedFd::from_raw_fd(fd as libc::c_int) });
+    loop {
+        if let Some(status) = child.try_wait().expect("wait for a child") {
+            return Some(status);
+        }
+        let left_ms = limit.checked_sub(begun.elapsed())?.as_millis().try_into().unwrap_or(libc::c_int::MAX);
+        let mut exit = libc::pollfd { fd: pidfd.as_raw_fd(), events: libc::POLLIN, revents: 0 };
+        // SAFETY: one valid entry, which outlives the call.
+        unsafe { libc::poll(&raw mut exit, 1, left_ms) };
+    }
 }
 
 /// Sends a signal to a process this test started.
@@ -227,6 +264,19 @@ pub fn is_root() -> bool {
 mod tests {
     use super::*;
     use std::sync::atomic::{AtomicBool, Ordering};
+
+    #[test]
+    fn a_wait_of_a_minute_takes_few_looks() {
+        let waits = std::iter::successors(Some(Duration::ZERO), |waited| Some(*waited + poll_interval(*waited)));
+        assert!(waits.take_while(|waited| waited.as_secs() < 60).count() < 140);
+        assert_eq!(poll_interval(Duration::ZERO), POLL_INTERVAL);
+    }
+
+    #[test]
+    #[should_panic(expected = "did not end within 0 s")]
+    fn a_program_that_outlasts_its_limit_fails_the_test() {
+        run(Command::new("sleep").arg("600"), Duration::from_millis(50));
+    }
 
     #[test]
     fn children_start_while_threads_take_descriptors_of_their_own() {

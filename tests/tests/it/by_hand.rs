@@ -77,6 +77,9 @@ impl Node {
 
     /// Runs something under a name.
     pub fn start(&mut self, repository: &str, words: &[&str]) {
+        if words.windows(2).any(|pair| pair == ["mds", "run"]) {
+            cairn_testkit::count_own_cluster();
+        }
         let log = File::create(self.root.join(format!("{repository}.log"))).expect("make a log");
         let mut command = self.command(words);
         command.stdin(Stdio::null()).stdout(log.try_clone().expect("duplicate")).stderr(log);

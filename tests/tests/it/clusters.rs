@@ -68,6 +68,7 @@ impl Sites {
     }
 
     fn spawn(count: u16, host: Option<&Host>) -> Self {
+        cairn_testkit::count_own_cluster();
         let (scratch, port) = (cluster::scratch(), cairn_testkit::reserve_ports(16 * count));
         let mut command = host.map_or_else(|| Command::new(process::binary()), |host| host.command(process::binary()));
         command.args(["quickstart", "--no-mount", "--no-targets", "--cs-size", "512M", "--dir"]);

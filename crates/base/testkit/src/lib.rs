@@ -13,6 +13,10 @@ pub const SOAK_SEED: &str = "CAIRN_SOAK_SEED";
 pub const SKIP_LOG: &str = "CAIRN_SKIP_LOG";
 /// Environment variable that names the directory of the quickstart cluster that tests may share.
 pub const SHARED_CLUSTER: &str = "CAIRN_SHARED_CLUSTER";
+/// Environment variable that names the file to which tests that start a cluster are appended.
+pub const CLUSTER_LOG: &str = "CAIRN_CLUSTER_LOG";
+/// Environment variable that holds the seconds after which any wait of a system test fails.
+pub const WAIT_SECONDS: &str = "CAIRN_TEST_WAIT_SECONDS";
 
 /// Below the default ports of `cairn quickstart` and below the kernel's ephemeral ports.
 const PORTS: Range<u16> = 10_000..15_000;
@@ -54,10 +58,20 @@ pub fn is_ci() -> bool {
 pub fn skip(why: &str) {
     assert!(!is_ci(), "this test cannot run, and CI=true forbids skipping it: {why}");
     eprintln!("skipped: {why}");
-    let Some(path) = std::env::var_os(SKIP_LOG) else { return };
-    let line = format!("{}: {why}\n", std::thread::current().name().unwrap_or("a test"));
+    append(SKIP_LOG, &format!("{}: {why}", std::thread::current().name().unwrap_or("a test")));
+}
+
+/// Records that the calling test starts servers of its own. The gate's budget limits the number of such tests.
+pub fn count_own_cluster() {
+    // Nextest runs each test in a process of its own, and names it on the command line.
+    append(CLUSTER_LOG, &std::env::args().collect::<Vec<_>>().join(" "));
+}
+
+/// Appends a line to the file that an environment variable names, if it is set.
+fn append(variable: &str, line: &str) {
+    let Some(path) = std::env::var_os(variable) else { return };
     let file = std::fs::File::options().create(true).append(true).open(path);
-    file.and_then(|mut file| file.write_all(line.as_bytes())).expect("append to the list of skipped tests");
+    file.and_then(|mut file| file.write_all(format!("{line}\n").as_bytes())).expect("append to a list of tests");
 }
 
 /// Reserves one loopback TCP port. See [`reserve_ports`].

@@ -13,13 +13,7 @@ pub fn run(node: &Node, line: &str) -> Value {
 
 /// Waits until the output of a command meets a condition.
 pub fn wait_for(node: &Node, line: &str, what: &str, is_met: impl Fn(&Value) -> bool) {
-    poll(&format!("{line}: {what}"), HANGS, || {
-        // Many rows wait at once, and each look starts a process.
-        is_met(&run(node, line)).then_some(()).or_else(|| {
-            (0..20).for_each(|_| cairn_tests::process::pause());
-            None
-        })
-    });
+    poll(&format!("{line}: {what}"), HANGS, || is_met(&run(node, line)).then_some(()));
 }
 
 pub struct Sites {

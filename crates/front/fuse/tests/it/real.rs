@@ -97,6 +97,7 @@ fn start_cs(directory: &Path, number: u8, cluster: ClusterId, key: ClusterKey, m
 
 impl RealCluster {
     fn start() -> Self {
+        cairn_testkit::count_own_cluster();
         let directory = tempfile::tempdir().expect("a directory");
         let cluster = ClusterId(cairn_env_real::random_bytes());
         let key = ClusterKey::derive(NAME, "a password for tests").expect("a key");
