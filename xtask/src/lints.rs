@@ -1,4 +1,4 @@
-//! The lints. Those that take seconds run first. The others run beside the tests, which often leave a core idle.
+//! The lints. Those that take seconds run first. The others run beside the build and the tests, on idle cores.
 
 use crate::steps::{self, Outcome};
 use std::io::Read;
@@ -26,16 +26,15 @@ pub fn of_sources(root: &Path) -> Outcome {
     ])
 }
 
-/// Runs `lints` at the lowest priority beside `tests`, and reports the failures of both.
-pub fn beside(lints: impl FnOnce() -> Outcome + Send, tests: impl FnOnce() -> Outcome) -> Outcome {
+/// Runs `lints` at the lowest priority beside `work`, and returns the results of both.
+pub fn beside<T>(lints: impl FnOnce() -> Outcome + Send, work: impl FnOnce() -> T) -> (Outcome, T) {
     std::thread::scope(|scope| {
         let lints = scope.spawn(|| {
             lower_priority();
             lints()
         });
-        // The failed tests come last, because CI shows only the end of the output.
-        let tested = tests();
-        steps::all([lints.join().expect("the lints do not panic"), tested])
+        let result = work();
+        (lints.join().expect("the lints do not panic"), result)
     })
 }
 

@@ -1,5 +1,6 @@
 //! Development tasks of the workspace. Run `cargo xtask` for the list.
 
+mod budget;
 mod check;
 mod ci;
 mod failures;
@@ -8,43 +9,64 @@ mod image;
 mod integrations;
 mod layers;
 mod lints;
+mod order;
 mod package;
+mod report;
 mod requirements;
 mod schema;
 mod shared_cluster;
-mod slowest;
 mod soak;
 mod steps;
+mod target;
 mod tidy;
 mod web;
 
 use std::path::{Path, PathBuf};
-use std::process::ExitCode;
+use std::process::{Command, ExitCode};
 
-/// Root of the workspace.
+/// Root of the workspace. Cargo names it at run time, since this executable may have been built by another checkout.
 fn root() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("xtask stands in the workspace").to_owned()
+    let xtask = std::env::var_os("CARGO_MANIFEST_DIR").unwrap_or_else(|| env!("CARGO_MANIFEST_DIR").into());
+    Path::new(&xtask).parent().expect("xtask stands in the workspace").to_owned()
 }
 
-/// All files git knows whose name ends with `ending`, relative to the root.
+/// The output of a git command, which must succeed.
+fn git(root: &Path, arguments: &[&str]) -> Result<String, String> {
+    let output = Command::new("git").args(["-c", "safe.directory=*"]).args(arguments).current_dir(root).output();
+    let output = output.map_err(|error| format!("git could not start: {error}"))?;
+    if !output.status.success() {
+        return Err(format!("git {}: {}", arguments.join(" "), String::from_utf8_lossy(&output.stderr).trim()));
+    }
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+/// All files that git knows or would add whose name ends with `ending`, relative to the root.
 fn tracked(root: &Path, ending: &str) -> Vec<PathBuf> {
-    let output =
-        std::process::Command::new("git").args(["-c", "safe.directory=*", "ls-files"]).current_dir(root).output();
-    let listed = output.map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default();
-    listed
-        .lines()
-        .filter(|line| line.ends_with(ending))
-        .map(PathBuf::from)
-        .filter(|path| root.join(path).exists())
-        .collect()
+    let listed = git(root, &["ls-files", "-z", "--cached", "--others", "--exclude-standard", "--deduplicate"]);
+    let listed = listed.unwrap_or_default();
+    let named = listed.split_terminator('\0').filter(|line| line.ends_with(ending)).map(PathBuf::from);
+    named.filter(|path| root.join(path).is_file()).collect()
+}
+
+/// The nextest filter for modules of the system tests.
+fn system_tests_filter<'a>(modules: impl IntoIterator<Item = &'a str>) -> String {
+    let modules: Vec<&str> = modules.into_iter().collect();
+    format!("(package(={}) & test(/^({})::/))", report::SYSTEM_TESTS, modules.join("|"))
+}
+
+#[cfg(test)]
+fn is_system_test_module(root: &Path, module: &str) -> bool {
+    let path = root.join("tests/tests/it").join(module.replace("::", "/"));
+    path.with_extension("rs").is_file() || path.join("mod.rs").is_file()
 }
 
 const USAGE: &str = "usage: cargo xtask TASK
   ci                  the gate: lints and all tests, at small sizes with fixed seeds
   check [--base REV]  lints and tests for what differs from main, and its dependants
   test [OPTIONS]      the tests of the gate, without the lints; options go to nextest
-  soak [--minutes M] [--seed N] [--only PART]...
-                      all tests at full size, then searches with fresh seeds
+  budget              commit the modules to their times in the last gate
+  soak [SHARD]... [--stalest [COUNT]] [--skip SHARD]... [--minutes M] [--seed N] [--list]
+                      tests at full size, and searches with fresh seeds
   reseed              find new seeds for planted bugs that their known seeds miss
   traces              compare the traces of two simulator processes
   fuzz [--coverage] [OPTIONS]
@@ -73,6 +95,7 @@ fn main() -> ExitCode {
         Some("image") => return image::run(&root, &arguments),
         Some("schema") => return schema::update(&root),
         Some("ci") if arguments.is_empty() => return ci::run(&root),
+        Some("budget") if arguments.is_empty() => return budget::update(&root),
         Some("test") => return ci::test(&root, &arguments),
         Some("reseed") => return ci::reseed(&root),
         Some("check") => return check::run(&root, &arguments),

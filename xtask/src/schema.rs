@@ -1,18 +1,16 @@
 //! `cargo xtask schema`: adds new types and variants to the schema lock. It refuses every other change.
 
+use crate::steps;
 use std::path::Path;
-use std::process::{Command, ExitCode};
+use std::process::ExitCode;
 
 /// Runs the tests of the lock, and lets them write the additions.
 pub fn update(root: &Path) -> ExitCode {
-    let mut cargo = Command::new("cargo");
-    cargo.args(["test", "--package", "cairn-tests", "--test", "it", "compat::schema::"]).current_dir(root);
-    match cargo.env("CAIRN_UPDATE_SCHEMA", "1").status() {
-        Ok(status) if status.success() => ExitCode::SUCCESS,
-        Ok(_) => ExitCode::FAILURE,
-        Err(error) => {
-            eprintln!("cannot run cargo: {error}");
-            ExitCode::FAILURE
-        }
-    }
+    steps::task(root, "the update of the schema lock", || {
+        steps::compile(root)?;
+        let mut nextest = steps::nextest(root, "default")?;
+        // The tests write the same file.
+        nextest.args(["--no-capture", "-E", &crate::system_tests_filter(["compat::schema"])]);
+        steps::run(nextest.env("CAIRN_UPDATE_SCHEMA", "1"))
+    })
 }

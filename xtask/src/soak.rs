@@ -1,172 +1,186 @@
-//! `cargo xtask soak`: every test at full size with a fresh seed, then open-ended searches for the rest of the time.
+//! `cargo xtask soak`: every test at full size with a fresh seed, and searches for new defects, in shards.
+
+mod passes;
+mod shards;
+mod work;
 
 use crate::steps::{self, Outcome};
+use passes::{Pass, Passes};
+use shards::{Shard, Work};
 use std::hash::{BuildHasher, Hasher, RandomState};
 use std::path::Path;
-use std::process::{Command, ExitCode};
+use std::process::ExitCode;
 use std::time::Duration;
+use work::Soak;
 
-const MINUTES_DEFAULT: u64 = 20;
-/// No search is shorter than this, however long the tests took.
-const SEARCH_MIN: Duration = Duration::from_secs(60);
-/// The test that runs rounds of faults for as long as it is told to.
-const CHAOS_TEST: &str = "test(=chaos::whatever_happens_to_six_hosts_nothing_is_lost_and_nothing_stays_stuck)";
+/// The length of a search, so that its shard takes about ten minutes.
+const SEARCH_MINUTES: u64 = 9;
+/// A shard that takes longer should be split.
+const SHARD_MINUTES_MAX: u64 = 15;
+/// A name for all shards that are not searches.
+const TESTS: &str = "tests";
 
-/// One part of the soak.
-struct Part {
-    name: &'static str,
-    /// Its share of the time that is left. Zero: it runs to its end.
-    weight: u32,
-    run: fn(&Soak<'_>, Duration) -> Outcome,
-}
-
-const PARTS: [Part; 5] = [
-    Part { name: "tests", weight: 0, run: tests },
-    Part { name: "simulator", weight: 3, run: simulator },
-    Part { name: "planted", weight: 1, run: planted },
-    Part { name: "fuzz", weight: 1, run: fuzz },
-    Part { name: "chaos", weight: 2, run: chaos },
-];
-
-struct Soak<'a> {
-    root: &'a Path,
+struct Options {
     minutes: u64,
     seed: u64,
-    /// Names of the parts to run; empty for all.
+    /// Names of the shards to run; empty for all.
     only: Vec<String>,
+    skipped: Vec<String>,
+    /// How many of them run, stalest first.
+    count: usize,
+    is_listing: bool,
 }
 
-/// Runs the soak. A part that fails does not stop the others.
+/// Runs the soak. A shard that fails does not stop the others.
 pub fn run(root: &Path, arguments: &[String]) -> ExitCode {
-    let soak = match parse(root, arguments) {
-        Ok(soak) => soak,
+    let options = match Options::parse(arguments) {
+        Ok(options) => options,
         Err(why) => {
             eprintln!("{why}");
             return crate::usage();
         }
     };
-    steps::finish("the soak", || {
-        steps::require_nextest()?;
+    if options.is_listing {
+        return steps::verdict("the list", || list(root, &options));
+    }
+    steps::task(root, "the soak", || {
+        let chosen = options.choose(root, &Passes::read(root)?)?;
+        let commit = tested_commit(root, &options);
         steps::build(root)?;
-        println!("seed {0}; repeat this run with `cargo xtask soak --seed {0}`", soak.seed);
-        let parts: Vec<&Part> = PARTS
-            .iter()
-            .filter(|part| soak.only.is_empty() || soak.only.iter().any(|name| name == part.name))
-            .collect();
-        let started = steps::now();
-        let mut failures = Vec::new();
-        for (index, part) in parts.iter().enumerate() {
-            let left = Duration::from_secs(soak.minutes * 60).saturating_sub(started.elapsed());
-            let weights: u32 = parts[index..].iter().map(|part| part.weight).sum();
-            let time = (left * part.weight / weights.max(1)).max(SEARCH_MIN);
-            failures.extend(steps::timed(part.name, || (part.run)(&soak, time)).err());
-        }
-        if failures.is_empty() { Ok(()) } else { Err(format!("{}\nseed {}", failures.join("\n"), soak.seed)) }
+        let soak = Soak { root, seed: options.seed, time: Duration::from_secs(options.minutes * 60) };
+        steps::all(chosen.into_iter().map(|(shard, _)| run_shard(&soak, shard, &commit)))
     })
 }
 
-fn parse<'a>(root: &'a Path, arguments: &[String]) -> Result<Soak<'a>, String> {
-    // The standard library keys its hashers from the operating system's random source.
-    let seed = RandomState::new().build_hasher().finish() >> 16;
-    let mut soak = Soak { root, minutes: MINUTES_DEFAULT, seed, only: Vec::new() };
-    for pair in arguments.chunks(2) {
-        let [flag, value] = pair else { return Err(format!("{} needs a value", pair[0])) };
-        let invalid = |_| format!("{flag} takes a number, not {value:?}");
-        match flag.as_str() {
-            "--minutes" => soak.minutes = value.parse::<u32>().map_err(invalid)?.into(),
-            "--seed" => soak.seed = value.parse().map_err(invalid)?,
-            "--only" if PARTS.iter().any(|part| part.name == value) => soak.only.push(value.clone()),
-            "--only" => return Err(format!("the parts are {}", PARTS.map(|part| part.name).join(", "))),
-            _ => return Err(format!("unknown option {flag}")),
+fn list(root: &Path, options: &Options) -> Outcome {
+    let passes = Passes::read(root)?;
+    for (shard, age) in options.choose(root, &passes)? {
+        println!("{}{}", passes.line(shard), age.map(|age| format!(" min, {age} commits ago")).unwrap_or_default());
+    }
+    Ok(())
+}
+
+/// Runs a shard, and records its pass unless `commit` has a reason against that.
+fn run_shard(soak: &Soak<'_>, shard: &Shard, commit: &Result<String, String>) -> Outcome {
+    let (started, again) = (steps::now(), format!("cargo xtask soak {} --seed {}", shard.name, soak.seed));
+    println!("repeat this shard with `{again}`");
+    steps::timed(shard.name, || soak.run(shard)).map_err(|why| format!("{why}\nrepeat it with `{again}`"))?;
+    let minutes = started.elapsed().as_secs().div_ceil(60);
+    if minutes > SHARD_MINUTES_MAX && !is_search(shard) {
+        println!("warning: {} took {minutes} minutes; split it in xtask/src/soak/shards.rs", shard.name);
+    }
+    match commit {
+        Ok(commit) => {
+            Passes::record(soak.root, shard, Pass { commit: commit.clone(), minutes })?;
+            println!("{} passed on {commit}; commit {}", shard.name, passes::FILE);
         }
+        Err(why) => println!("{} passed, but that is not recorded: {why}", shard.name),
     }
-    Ok(soak)
+    Ok(())
 }
 
-/// Nextest at full size, with the soak-only tests included.
-fn nextest(soak: &Soak<'_>, filter: &str) -> Command {
-    let mut command = steps::nextest(soak.root, "soak");
-    command.args(["--run-ignored", "all", "-E", filter]);
-    command.env(cairn_testkit::SOAK_SEED, soak.seed.to_string()).env("PROPTEST_RNG_SEED", soak.seed.to_string());
-    command
-}
-
-fn tests(soak: &Soak<'_>, _: Duration) -> Outcome {
-    let mut filter = format!("all() - {CHAOS_TEST}");
-    for path in crate::tracked(soak.root, ".rs") {
-        let source = std::fs::read_to_string(soak.root.join(path)).unwrap_or_default();
-        manual_tests(&source).iter().for_each(|name| filter += &format!(" - test(/(^|::){name}$/)"));
+/// The commit of which a pass would be true, or why there is none.
+fn tested_commit(root: &Path, options: &Options) -> Result<String, String> {
+    if let Some(name) = ["CAIRN_BIN", work::TABLE].into_iter().find(|name| std::env::var_os(name).is_some()) {
+        return Err(format!("{name} is set"));
     }
-    steps::run_tests(&mut nextest(soak, &filter), "soak")
+    if options.minutes < SEARCH_MINUTES {
+        return Err(format!("--minutes is below {SEARCH_MINUTES}"));
+    }
+    if !crate::git(root, &["status", "--porcelain", "--", ".", &format!(":!{}", passes::FILE)])?.is_empty() {
+        return Err("the working tree has changes that are not committed".to_owned());
+    }
+    Ok(crate::git(root, &["rev-parse", "--short=12", "HEAD"])?.trim().to_owned())
 }
 
-/// The tests in `source` that are ignored for a reason other than the soak, such as measurements. Nextest cannot select
-/// by the reason.
-fn manual_tests(source: &str) -> Vec<&str> {
-    let mut names = Vec::new();
-    let mut is_manual = false;
-    for line in source.lines().map(str::trim_start) {
-        if line.starts_with("#[ignore") {
-            is_manual = !line.starts_with("#[ignore = \"soak");
-        } else if let Some((_, signature)) = line.split_once("fn ").filter(|_| is_manual && !line.starts_with("//")) {
-            names.extend(signature.split('(').next());
-            is_manual = false;
+fn is_search(shard: &Shard) -> bool {
+    !matches!(shard.work, Work::Tests(_) | Work::Table(_))
+}
+
+fn is_named(shard: &Shard, name: &str) -> bool {
+    name == shard.name || (name == TESTS && !is_search(shard))
+}
+
+impl Options {
+    fn parse(arguments: &[String]) -> Result<Self, String> {
+        // The standard library keys its hashers from the operating system's random source.
+        let seed = RandomState::new().build_hasher().finish() >> 16;
+        let (only, skipped) = (Vec::new(), Vec::new());
+        let mut options = Self { minutes: SEARCH_MINUTES, seed, only, skipped, count: usize::MAX, is_listing: false };
+        let mut words = arguments.iter().peekable();
+        while let Some(word) = words.next() {
+            let mut value = || words.next().ok_or_else(|| format!("{word} needs a value"));
+            match word.as_str() {
+                "--minutes" => options.minutes = number::<u32>(word, value()?)?.into(),
+                "--seed" => options.seed = number(word, value()?)?,
+                "--only" => options.only.push(shard_name(value()?)?),
+                "--skip" => options.skipped.push(shard_name(value()?)?),
+                "--list" => options.is_listing = true,
+                "--stalest" => {
+                    let count = words.next_if(|next| next.starts_with(|c: char| c.is_ascii_digit()));
+                    options.count = count.map_or(Ok(1), |count| number(word, count))?;
+                }
+                flag if flag.starts_with('-') => return Err(format!("unknown option {flag}")),
+                name => options.only.push(shard_name(name)?),
+            }
         }
+        Ok(options)
     }
-    names
+
+    /// The shards to run with their ages in commits, stalest first.
+    fn choose(&self, root: &Path, passes: &Passes) -> Result<Vec<(&'static Shard, Option<u64>)>, String> {
+        let age = |commit: &str| {
+            crate::git(root, &["rev-list", "--count", &format!("{commit}..HEAD")]).ok()?.trim().parse().ok()
+        };
+        let mut chosen = passes.stalest_first(age);
+        chosen.retain(|(shard, _)| {
+            let is_in = |names: &[String]| names.iter().any(|name| is_named(shard, name));
+            (self.only.is_empty() || is_in(&self.only)) && !is_in(&self.skipped)
+        });
+        chosen.truncate(self.count);
+        if chosen.is_empty() { Err("the options leave no shard".to_owned()) } else { Ok(chosen) }
+    }
 }
 
-fn simulator(soak: &Soak<'_>, time: Duration) -> Outcome {
-    let minutes = ((time.as_secs() / 3 + 30) / 60).to_string();
-    // It draws its own first seed and prints how to replay each seed that fails.
-    steps::all([None, Some("--processes"), Some("--small-files")].map(|kind| {
-        let mut cairn = Command::new(steps::built("cairn"));
-        steps::run(cairn.args(["sim", "--minutes", &minutes]).args(kind).current_dir(soak.root))
-    }))
+fn number<T: std::str::FromStr>(flag: &str, value: &str) -> Result<T, String> {
+    value.parse().map_err(|_| format!("{flag} takes a number, not {value:?}"))
 }
 
-/// Searches for planted bugs without their known seeds, starting at a different bug in each run.
-fn planted(soak: &Soak<'_>, time: Duration) -> Outcome {
-    let known = std::fs::read_to_string(soak.root.join("sim/planted-seeds.txt"));
-    let known = known.map_err(|error| format!("read sim/planted-seeds.txt: {error}"))?;
-    let names: Vec<&str> = known.lines().filter_map(|line| line.split(' ').next()).collect();
-    let first = soak.seed as usize % names.len().max(1);
-    let started = steps::now();
-    let mut names = names[first..].iter().chain(&names[..first]).take_while(|_| started.elapsed() < time);
-    names.try_for_each(|name| steps::run(Command::new(steps::built("cairn")).args(["sim", "--planted", name])))
-}
-
-fn fuzz(soak: &Soak<'_>, time: Duration) -> Outcome {
-    let arguments = ["--total", &time.as_secs().to_string(), "--seed", &soak.seed.to_string()];
-    steps::run(Command::new(steps::built("cairn-fuzz")).args(arguments))
-}
-
-fn chaos(soak: &Soak<'_>, time: Duration) -> Outcome {
-    steps::run_tests(nextest(soak, CHAOS_TEST).env("CAIRN_CHAOS_SECONDS", time.as_secs().max(90).to_string()), "soak")
+fn shard_name(name: &str) -> Result<String, String> {
+    if shards::ALL.iter().any(|shard| is_named(shard, name)) {
+        return Ok(name.to_owned());
+    }
+    let names: Vec<&str> = shards::ALL.iter().map(|shard| shard.name).collect();
+    Err(format!("there is no shard {name:?}; the shards are {}", names.join(", ")))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    #[test]
-    fn only_tests_ignored_for_the_soak_run_in_it() {
-        let source = [
-            "#[test]\n#[ignore = \"soak\"]\nfn long() {}",
-            "#[test]\n#[ignore = \"a measurement\"]\n#[cfg(unix)]\nfn bench() {}",
-            "#[test]\nfn short() {}",
-            "#[tokio::test]\n#[ignore]\nasync fn bare() {}",
-        ];
-        assert_eq!(manual_tests(&source.join("\n")), ["bench", "bare"]);
+    fn parse(line: &str) -> Result<Options, String> {
+        Options::parse(&line.split(' ').map(str::to_owned).collect::<Vec<_>>())
     }
 
     #[test]
     fn bad_options_are_refused_with_the_cause() {
-        let parse = |line: &str| parse(Path::new("."), &line.split(' ').map(str::to_owned).collect::<Vec<_>>());
         let soak = parse("--minutes 5 --seed 7 --only fuzz").unwrap();
         assert_eq!((soak.minutes, soak.seed, soak.only), (5, 7, vec!["fuzz".to_owned()]));
         for (line, cause) in [("--minutes", "needs a value"), ("--minutes x", "a number"), ("--only x", "chaos")] {
             assert!(parse(line).err().unwrap().contains(cause), "{line}");
         }
+    }
+
+    #[test]
+    fn options_choose_among_the_stalest_shards() {
+        let chosen = |line: &str| {
+            let chosen = parse(line)?.choose(&crate::root(), &Passes::default())?;
+            Ok::<_, String>(chosen.iter().map(|(shard, _)| shard.name).collect::<Vec<_>>())
+        };
+        assert_eq!(chosen("--stalest").unwrap(), ["simulator"]);
+        assert_eq!(chosen("--stalest 2 --skip planted").unwrap(), ["simulator", "fuzz"]);
+        assert_eq!(chosen("--stalest tests").unwrap(), ["table-local"]);
+        assert_eq!(chosen("s3 --only chaos").unwrap(), ["chaos", "s3"]);
+        assert!(chosen("s3 --skip tests").unwrap_err().contains("no shard"));
     }
 }

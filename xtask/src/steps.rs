@@ -1,9 +1,12 @@
 //! The steps that the gate, the quick check and the soak have in common.
 
 use crate::shared_cluster::SharedCluster;
+use crate::target::{self, Target};
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use std::process::{Command, ExitCode};
+use std::process::{Command, ExitCode, Stdio};
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
 
 /// The result of a step: why it failed, if it did.
@@ -15,9 +18,24 @@ const PROFILE: &str = "tested";
 pub const FEATURES: &str = "cairn-sim/planted,cairn-nbd/planted";
 /// Tests that run in addition to one per core. Most system tests spend their time waiting for timeouts and leases.
 const WAITING_TESTS: usize = 6;
+/// A wait of a system test fails after this time, so that it can say what it waited for before nextest ends the test.
+const WAIT_SECONDS: &str = "120";
 
-/// The steps that have ended, with their times.
-static TIMES: Mutex<Vec<String>> = Mutex::new(Vec::new());
+/// The steps that have ended, with their seconds.
+static TIMES: Mutex<Vec<(String, f64)>> = Mutex::new(Vec::new());
+static TEST_EXECUTABLE_COUNT: AtomicUsize = AtomicUsize::new(0);
+
+/// A run of nextest.
+pub struct Run {
+    /// The error names the tests that failed.
+    pub outcome: Outcome,
+    /// In JUnit's format.
+    pub report: String,
+    /// The tests that could not run on this machine, with the reasons.
+    pub skipped: Vec<String>,
+    /// How many tests started servers of their own.
+    pub own_cluster_count: usize,
+}
 
 /// The current time, for time budgets and reports only.
 #[expect(clippy::disallowed_methods, reason = "steps are timed by the wall clock")]
@@ -25,16 +43,16 @@ pub fn now() -> Instant {
     Instant::now()
 }
 
-/// The path of a file in the output directory of the tested profile, wherever Cargo's target directory is.
+/// The path of a file in the output directory of the tested profile.
 pub fn built(name: &str) -> PathBuf {
-    let xtask = std::env::current_exe().expect("xtask knows its executable");
-    xtask.ancestors().nth(2).expect("xtask is in TARGET/PROFILE").join(PROFILE).join(name)
+    target::dir().join(PROFILE).join(name)
 }
 
-/// Cargo without the variables that describe xtask's own package. The build script of `ring` watches them, so it would
-/// run again, and everything above it would be recompiled, in each checkout and after each direct call of Cargo.
+/// Cargo in the shared target directory, without the variables that describe xtask's own package. The build script of
+/// `ring` watches them, so it would run again, and everything above it would be recompiled, in each checkout.
 pub fn plain_cargo() -> Command {
     let mut command = Command::new("cargo");
+    command.env("CARGO_TARGET_DIR", target::dir());
     for (name, _) in std::env::vars_os() {
         if name.to_str().is_some_and(|name| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_")) {
             command.env_remove(name);
@@ -56,10 +74,15 @@ pub fn timed(name: &str, work: impl FnOnce() -> Outcome) -> Outcome {
     println!("== {name}");
     let started = now();
     let outcome = work();
-    let line = format!("{name}: {:.0} s", started.elapsed().as_secs_f64());
-    println!("== {line}");
-    TIMES.lock().expect("no panic holds it").push(line);
+    let seconds = started.elapsed().as_secs_f64();
+    println!("== {name}: {seconds:.0} s");
+    TIMES.lock().expect("no panic holds it").push((name.to_owned(), seconds));
     outcome.map_err(|why| format!("{name} failed: {why}"))
+}
+
+/// The steps that have ended, with their seconds.
+pub fn times() -> Vec<(String, f64)> {
+    TIMES.lock().expect("no panic holds it").clone()
 }
 
 /// Joins the failures of steps that do not stop each other.
@@ -79,19 +102,27 @@ pub fn run(command: &mut Command) -> Outcome {
     }
 }
 
-/// Prints the time of each step and the verdict of a command, and returns its exit code.
-pub fn finish(name: &str, work: impl FnOnce() -> Outcome) -> ExitCode {
-    let started = now();
-    let outcome = work();
-    println!("== the steps");
-    TIMES.lock().expect("no panic holds it").iter().for_each(|line| println!("  {line}"));
-    match outcome {
-        Ok(()) => {
-            println!("{name} passed in {:.0} s", started.elapsed().as_secs_f64());
-            ExitCode::SUCCESS
-        }
+/// Runs a task that builds in the shared target directory. Prints the time of each step and the verdict, and returns
+/// the exit code.
+pub fn task(root: &Path, name: &str, work: impl FnOnce() -> Outcome) -> ExitCode {
+    verdict(name, || {
+        require_nextest()?;
+        let (started, dir) = (now(), target::dir());
+        let claimed = Target::claim(&dir, root, &crate::tracked(root, ""));
+        let _target = claimed.map_err(|error| format!("{}: {error}", dir.display()))?;
+        let outcome = work();
+        println!("== the steps");
+        times().iter().for_each(|(step, seconds)| println!("  {step}: {seconds:.0} s"));
+        outcome.inspect(|()| println!("{name} passed in {:.0} s", started.elapsed().as_secs_f64()))
+    })
+}
+
+/// Prints why `work` failed, if it did, and returns the exit code.
+pub fn verdict(name: &str, work: impl FnOnce() -> Outcome) -> ExitCode {
+    match work() {
+        Ok(()) => ExitCode::SUCCESS,
         Err(why) => {
-            eprintln!("{why}");
+            eprintln!("== {name} failed\n{why}");
             ExitCode::FAILURE
         }
     }
@@ -109,13 +140,45 @@ pub fn is_skipped(linter: &str) -> bool {
 /// Builds the executables and the tests, installs the packages of the console's tests, and generates the Python
 /// client.
 pub fn build(root: &Path) -> Outcome {
-    crate::web::install(root)?;
-    timed("build", || run(cargo(root, "build").args(["--bins", "--tests", "--features", FEATURES, "--quiet"])))?;
+    std::thread::scope(|scope| {
+        // It mostly waits for the network.
+        let installed = scope.spawn(|| crate::web::install(root));
+        all([compile(root), installed.join().expect("the step does not panic")])
+    })?;
     crate::integrations::generate(root)
 }
 
+/// Builds the executables and the tests.
+pub fn compile(root: &Path) -> Outcome {
+    timed("build", || {
+        let mut build = cargo(root, "build");
+        build.args([
+            "--bins",
+            "--tests",
+            "--features",
+            FEATURES,
+            "--quiet",
+            "--message-format=json-render-diagnostics",
+        ]);
+        let output = build.stderr(Stdio::inherit()).output().map_err(|error| format!("start cargo: {error}"))?;
+        TEST_EXECUTABLE_COUNT
+            .store(count_test_executables(&String::from_utf8_lossy(&output.stdout)), Ordering::Relaxed);
+        if output.status.success() { Ok(()) } else { Err(format!("cargo ended with {}", output.status)) }
+    })
+}
+
+/// The number of test executables that [`compile`] has built or found built.
+pub fn test_executable_count() -> usize {
+    TEST_EXECUTABLE_COUNT.load(Ordering::Relaxed)
+}
+
+/// Each line of Cargo's messages is an object, whose `profile` ends with the field `test`.
+fn count_test_executables(messages: &str) -> usize {
+    messages.lines().filter(|line| line.contains(r#""test":true},"features""#)).count()
+}
+
 /// Fails early, with advice, if nextest is missing.
-pub fn require_nextest() -> Outcome {
+fn require_nextest() -> Outcome {
     match Command::new("cargo").args(["nextest", "--version"]).output() {
         Ok(output) if output.status.success() => Ok(()),
         _ => Err("cargo-nextest is missing: run .ci/run, or `cargo install --locked cargo-nextest`".to_owned()),
@@ -123,41 +186,49 @@ pub fn require_nextest() -> Outcome {
 }
 
 /// `cargo nextest run` on what [`build`] has built, with a profile of `.config/nextest.toml`.
-pub fn nextest(root: &Path, profile: &str) -> Command {
+pub fn nextest(root: &Path, profile: &str) -> Result<Command, String> {
     let threads = std::thread::available_parallelism().map_or(1, usize::from) + WAITING_TESTS;
     let mut command = plain_cargo();
     command.args(["nextest", "run", "--cargo-profile", PROFILE, "--workspace", "--tests", "--features", FEATURES]);
+    command.arg("--config-file").arg(crate::order::config(root)?);
     command.args(["--profile", profile]).current_dir(root);
     if std::env::var_os("NEXTEST_TEST_THREADS").is_none() {
         command.arg(format!("--test-threads={threads}"));
     }
-    command
+    Ok(command)
 }
 
-/// Runs a [`nextest`] command, then lists the slowest tests and those that could not run on this machine. The
-/// error names the tests that failed.
-pub fn run_tests(nextest: &mut Command, profile: &str) -> Outcome {
-    let log = built("skipped");
-    let _ = std::fs::remove_file(&log);
+/// Runs a [`nextest`] command, then lists the slowest tests and those that could not run on this machine.
+pub fn run_tests(nextest: &mut Command, profile: &str) -> Run {
     let report = crate::root().join("target/nextest").join(profile).join("junit.xml");
-    let _ = std::fs::remove_file(&report);
-    let outcome = run(nextest.env(cairn_testkit::SKIP_LOG, &log));
-    crate::slowest::print(&report);
-    std::fs::read_to_string(&log).unwrap_or_default().lines().for_each(|line| println!("skipped: {line}"));
-    outcome
-        .map_err(|why| crate::failures::describe(&std::fs::read_to_string(&report).unwrap_or_default()).unwrap_or(why))
+    let files = [report, built("skipped"), built("own-clusters")];
+    files.iter().for_each(|file| drop(std::fs::remove_file(file)));
+    let outcome = run(nextest.env(cairn_testkit::SKIP_LOG, &files[1]).env(cairn_testkit::CLUSTER_LOG, &files[2]));
+    let [report, skipped, own_clusters] = files.map(|file| std::fs::read_to_string(file).unwrap_or_default());
+    crate::order::remember(&report);
+    crate::report::print_slowest(&report);
+    skipped.lines().for_each(|line| println!("skipped: {line}"));
+    Run {
+        outcome: outcome.map_err(|why| crate::failures::describe(&report).unwrap_or(why)),
+        report,
+        skipped: skipped.lines().map(str::to_owned).collect(),
+        own_cluster_count: own_clusters.lines().collect::<BTreeSet<_>>().len(),
+    }
 }
 
 /// Runs tests at gate size with fixed seeds. `arguments` go to nextest.
-pub fn gate_tests(root: &Path, arguments: &[String]) -> Outcome {
-    timed("tests", || {
-        let cluster = SharedCluster::start(&built("cairn"))?;
-        let mut nextest = nextest(root, "default");
-        nextest.args(arguments).env_remove(cairn_testkit::SOAK_SEED).env(cairn_testkit::SHARED_CLUSTER, cluster.dir());
-        // A test's own cluster would write gigabytes of zeros. The shared cluster and those of the soak still do.
-        nextest.env("CAIRN_ZERO_FILL", "off");
-        let outcome = run_tests(&mut nextest, "default");
-        let stopped = cluster.stop(outcome.is_err());
-        outcome.and(stopped)
-    })
+pub fn gate_tests(root: &Path, arguments: &[String]) -> Result<Run, String> {
+    // Soak-only tests need the soak's time limits.
+    let is_long = arguments.iter().any(|word| word.starts_with("--run-ignored"));
+    let profile = if is_long { "soak" } else { "default" };
+    let mut nextest = nextest(root, profile)?;
+    let cluster = SharedCluster::start(&built("cairn"))?;
+    nextest.args(arguments).env_remove(cairn_testkit::SOAK_SEED).env(cairn_testkit::SHARED_CLUSTER, cluster.dir());
+    nextest.envs((!is_long).then_some((cairn_testkit::WAIT_SECONDS, WAIT_SECONDS)));
+    // A test's own cluster would write gigabytes of zeros. The shared cluster and those of the soak still do.
+    nextest.env("CAIRN_ZERO_FILL", "off");
+    let mut run = None;
+    let outcome = timed("tests", || run.insert(run_tests(&mut nextest, profile)).outcome.clone());
+    let stopped = cluster.stop(outcome.is_err());
+    Ok(Run { outcome: outcome.and(stopped), ..run.expect("the step has run") })
 }

@@ -1,0 +1,133 @@
+//! The shards of the soak. Each takes about ten minutes on two cores.
+
+/// A part of the soak that passes or fails as a whole.
+pub struct Shard {
+    pub name: &'static str,
+    pub work: Work,
+}
+
+/// What a shard runs.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Work {
+    /// The tests that this selects and no earlier shard has.
+    Tests(Selection),
+    /// The rows of these front ends in the table of front ends.
+    Table(&'static str),
+    /// Rounds of faults on real processes.
+    Chaos,
+    /// Fresh seeds.
+    Simulator,
+    /// Planted bugs without their known seeds.
+    Planted,
+    Fuzz,
+}
+
+/// A set of tests.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Selection {
+    /// Modules of the system tests.
+    Modules(&'static [&'static str]),
+    /// A filter of nextest.
+    Filter(&'static str),
+}
+
+const CHAOS_TEST: &str = "test(=chaos::whatever_happens_to_six_hosts_nothing_is_lost_and_nothing_stays_stuck)";
+const TABLE_TEST: &str = "test(=access::every_front_end_keeps_every_kind_of_volume_through_every_event)";
+
+const fn modules(name: &'static str, modules: &'static [&'static str]) -> Shard {
+    Shard { name, work: Work::Tests(Selection::Modules(modules)) }
+}
+
+const fn matching(name: &'static str, filter: &'static str) -> Shard {
+    Shard { name, work: Work::Tests(Selection::Filter(filter)) }
+}
+
+/// A test belongs to the first shard that selects it, and the last one selects all. So no test is left out.
+pub const ALL: &[Shard] = &[
+    Shard { name: "simulator", work: Work::Simulator },
+    Shard { name: "planted", work: Work::Planted },
+    Shard { name: "fuzz", work: Work::Fuzz },
+    Shard { name: "chaos", work: Work::Chaos },
+    Shard { name: "table-local", work: Work::Table("Nbd,Vhost,CsiSocket") },
+    Shard { name: "table-gateways", work: Work::Table("SharedNbd,Iscsi,Nvme") },
+    modules("table-kernel", &["access::linux"]),
+    matching("upgrade-older", "test(/the_real_release_0_[12]_0/)"),
+    matching("upgrade-0.3", "test(/the_real_release/)"),
+    matching("lab-procedures", "test(the_procedures_of_the_guide_work_on_hosts_with_systemd)"),
+    matching("lab-upgrade", "test(a_rolling_upgrade_from_the_last_release)"),
+    modules("vm-targets", &["iscsi::linux", "nvme::linux", "clusters::mirrors::paths"]),
+    modules("vm-devices", &["attach", "csi::linux", "virtual_machine"]),
+    modules("vhost", &["vhost"]),
+    modules("kubernetes", &["csi"]),
+    matching("openstack", "test(/^integrations::.*cinder/)"),
+    modules("platforms", &["integrations"]),
+    modules("machines", &["clusters::machines", "ha::machines"]),
+    matching("crates", "test(every_crate_can_be_packaged)"),
+    modules("compatibility", &["compat", "upgrade"]),
+    modules("mirrors", &["clusters::mirrors"]),
+    modules("clusters", &["clusters"]),
+    modules("hosts", &["drives", "ha", "hosts", "lifecycle", "operations", "services"]),
+    modules("management", &["alerts", "api", "console", "metrics", "sso"]),
+    modules("blocks", &["access", "images", "iscsi", "multipath", "nbd", "nvme", "resize"]),
+    modules("snapshots", &["snapshots"]),
+    modules("files", &["file_calls", "file_layers", "fsx", "nfs", "postgres", "shared_files", "tools"]),
+    modules("s3", &["s3"]),
+    modules("faults", &["chaos", "crash", "disaster", "full", "full_mds", "memory", "scrub", "stopped"]),
+    modules("benchmarks", &["bench"]),
+    modules("seeds", &["pair", "simulator"]),
+    matching("system", "package(=cairn-tests)"),
+    matching("libraries", "all()"),
+];
+
+/// The nextest filter of a shard.
+pub fn filter(shard: &Shard) -> String {
+    let own = selection(shard.work).unwrap_or_else(|| "none()".to_owned());
+    if !matches!(shard.work, Work::Tests(_)) {
+        return own;
+    }
+    let earlier = ALL.iter().take_while(|other| other.name != shard.name).filter_map(|other| selection(other.work));
+    earlier.fold(format!("({own})"), |filter, other| format!("{filter} - ({other})"))
+}
+
+fn selection(work: Work) -> Option<String> {
+    match work {
+        Work::Tests(Selection::Modules(modules)) => Some(crate::system_tests_filter(modules.iter().copied())),
+        Work::Tests(Selection::Filter(filter)) => Some(filter.to_owned()),
+        Work::Table(_) => Some(TABLE_TEST.to_owned()),
+        Work::Chaos => Some(CHAOS_TEST.to_owned()),
+        Work::Simulator | Work::Planted | Work::Fuzz => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_last_shard_has_what_no_other_has() {
+        let last = filter(ALL.last().unwrap());
+        assert!(last.starts_with(&format!("(all()) - ({CHAOS_TEST}) - ({TABLE_TEST})")), "{last}");
+        assert!(last.ends_with(" - (package(=cairn-tests))"), "{last}");
+    }
+
+    #[test]
+    fn the_modules_of_the_shards_exist() {
+        for shard in ALL {
+            let Work::Tests(Selection::Modules(modules)) = shard.work else { continue };
+            modules.iter().for_each(|it| assert!(crate::is_system_test_module(&crate::root(), it), "{it}"));
+        }
+    }
+
+    #[test]
+    fn each_front_end_of_the_table_is_in_one_shard() {
+        let source = std::fs::read_to_string(crate::root().join("tests/tests/it/access/fronts.rs")).unwrap();
+        let list = source.split_once("const WITHOUT_KERNEL").unwrap().1.split_once('=').unwrap().1;
+        let words = list.split(';').next().unwrap().split(|c: char| !c.is_alphanumeric());
+        let mut fronts: Vec<&str> = words.filter(|word| !["", "Self", "Front"].contains(word)).collect();
+        let tables = ALL.iter().filter_map(|shard| if let Work::Table(it) = shard.work { Some(it) } else { None });
+        let mut sharded: Vec<&str> = tables.flat_map(|names| names.split(',')).collect();
+        fronts.sort_unstable();
+        sharded.sort_unstable();
+        assert_eq!(sharded, fronts);
+    }
+}
