@@ -94,7 +94,7 @@ impl State {
     fn from_text(text: &[u8]) -> Result<Self> {
         let state: Self = serde_json::from_str(&cairn_types::text::decode(text)?)?;
         let (mds, cs) = (state.mds_ports.len(), state.cs_ports.len());
-        if mds != MDS_COUNT || !(CS_COUNT..=CS_COUNT_MAX).contains(&cs) {
+        if ![1, MDS_COUNT].contains(&mds) || !(CS_COUNT..=CS_COUNT_MAX).contains(&cs) {
             bail!("it names {mds} + {cs} servers, not {MDS_COUNT} + {CS_COUNT}");
         }
         Ok(state)
@@ -107,6 +107,9 @@ impl State {
             let identity = cairn_mds::repository::Repository::open(&dir.join(format!("mds{n}")))?.identity;
             clusters.push((identity.cluster_id().unwrap_or_default(), identity.cluster_name));
             mds_ports.push(identity.addr.port());
+            if n == 1 && identity.servers.len() == 1 && !dir.join("mds2").exists() {
+                break;
+            }
         }
         let count = (CS_COUNT..=CS_COUNT_MAX).rfind(|n| dir.join(format!("cs{n}")).is_dir()).unwrap_or(CS_COUNT);
         for n in 1..=count {
@@ -176,7 +179,13 @@ impl Layout {
 
     /// Begins a new cluster in an empty directory, held by the caller. What an interrupted first start left behind is
     /// replaced.
-    pub fn create(dir: &Path, cs_count: usize, cs_size: Option<u64>, first_port: Option<u16>) -> Result<Self> {
+    pub fn create(
+        dir: &Path,
+        mds_count: usize,
+        cs_count: usize,
+        cs_size: Option<u64>,
+        first_port: Option<u16>,
+    ) -> Result<Self> {
         let dir = std::fs::canonicalize(dir)?;
         let marker = dir.join(INCOMPLETE);
         let occupied = std::fs::read_dir(&dir)?.next().is_some();
@@ -212,7 +221,7 @@ impl Layout {
         let mut ports = free_ports(first_port, cs_count)?.into_iter();
         let state = State {
             cluster: "quickstart".to_owned(),
-            mds_ports: ports.by_ref().take(MDS_COUNT).collect(),
+            mds_ports: ports.by_ref().take(mds_count).collect(),
             cs_ports: ports.by_ref().take(cs_count).collect(),
             nbd_port: ports.next().context("one port is left")?,
             cs_size,
@@ -413,10 +422,15 @@ impl Layout {
         std::fs::write(&path, text).with_context(|| format!("write {}", path.display()))
     }
 
+    /// How many metadata servers it has.
+    pub fn mds_count(&self) -> usize {
+        self.state.mds_ports.len()
+    }
+
     /// Makes the first metadata server.
     pub fn make_first_mds(&self, context: &Context, key: &ClusterKey) -> Result<()> {
         cairn_mds::repository::prepare(&self.mds_dir(1))?;
-        let addrs: Vec<SocketAddr> = (1..=MDS_COUNT).map(|n| self.mds_addr(n)).collect();
+        let addrs: Vec<SocketAddr> = (1..=self.mds_count()).map(|n| self.mds_addr(n)).collect();
         metadata_server::make_first(context, key, addrs[0], &self.mds_dir(1))?;
         context.add_to_bs_list(&addrs)
     }

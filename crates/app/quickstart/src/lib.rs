@@ -33,7 +33,7 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-/// Metadata servers of a quickstart cluster.
+/// Metadata servers of a quickstart cluster, by default and at most.
 const MDS_COUNT: usize = 3;
 /// Chunk servers of a quickstart cluster, by default and at least.
 const CS_COUNT: usize = 4;
@@ -56,6 +56,10 @@ pub struct QuickstartArgs {
     /// above four takes another port.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(CS_COUNT as i64..=CS_COUNT_MAX as i64))]
     cs_count: Option<u8>,
+    /// Number of metadata servers of a new cluster, 1 or 3. Default: 3. With one, the cluster starts sooner and takes
+    /// less CPU time, but its metadata have no second copy.
+    #[arg(long, value_name = "N", value_parser = mds_count)]
+    mds_count: Option<usize>,
     /// Uses the first thirteen free ports from this one up. Default: random ports from 15000 up.
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     first_port: Option<u16>,
@@ -77,6 +81,10 @@ pub struct QuickstartArgs {
     command: Vec<std::ffi::OsString>,
 }
 
+fn mds_count(text: &str) -> Result<usize, &'static str> {
+    text.parse().ok().filter(|count| [1, MDS_COUNT].contains(count)).ok_or("it must be 1 or 3")
+}
+
 /// Runs `quickstart`; gives the exit code.
 pub fn run(args: &QuickstartArgs) -> Result<i32> {
     let begun = now();
@@ -85,11 +93,17 @@ pub fn run(args: &QuickstartArgs) -> Result<i32> {
     let fresh = !Layout::exists(&args.dir);
     let cs_count = args.cs_count.map(usize::from);
     let layout = match fresh {
-        true => Layout::create(&args.dir, cs_count.unwrap_or(CS_COUNT), args.cs_size, args.first_port)?,
+        true => {
+            let (mds_count, cs_count) = (args.mds_count.unwrap_or(MDS_COUNT), cs_count.unwrap_or(CS_COUNT));
+            Layout::create(&args.dir, mds_count, cs_count, args.cs_size, args.first_port)?
+        }
         false => Layout::open(&args.dir)?,
     };
     if cs_count.is_some_and(|count| count != layout.cs_count()) {
         eprintln!("note: this cluster was created with {} chunk servers; --cs-count is ignored", layout.cs_count());
+    }
+    if args.mds_count.is_some_and(|count| count != layout.mds_count()) {
+        eprintln!("note: --mds-count is ignored; this cluster was created with --mds-count {}", layout.mds_count());
     }
     layout.check_ports()?;
     let context = Context::of(&layout.state.cluster, &layout.config_dir());
@@ -245,7 +259,7 @@ fn run_command(
             return Ok(if error.kind() == std::io::ErrorKind::NotFound { 127 } else { 126 });
         }
     };
-    let mut told = false;
+    let (began, mut told) = (now(), false);
     let status = loop {
         if let Some(status) = running.try_wait()? {
             break status;
@@ -254,7 +268,7 @@ fn run_command(
         if stop.is_to_be_passed_on() && !std::mem::replace(&mut told, true) {
             cairn_command::process::signal(running.id(), libc::SIGTERM);
         }
-        children::pause(Duration::from_millis(10));
+        children::pause((began.elapsed() / 10).clamp(Duration::from_millis(10), Duration::from_millis(100)));
     };
     Ok(status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or(0)))
 }

@@ -27,7 +27,8 @@ pub fn layouts(args: &QuickstartArgs, first: &Layout) -> Result<Vec<(Layout, boo
             std::fs::create_dir_all(&dir)?;
             let lowest = previous.state.ports().min().unwrap_or(0).saturating_add(PORTS_APART);
             let port = lowest.max(previous.state.ports().max().unwrap_or(0).saturating_add(2));
-            let mut layout = Layout::create(&dir, first.cs_count(), Some(first.state.cs_size), Some(port))?;
+            let mut layout =
+                Layout::create(&dir, first.mds_count(), first.cs_count(), Some(first.state.cs_size), Some(port))?;
             layout.state.cluster = name;
             all.push((layout, true));
         } else {

@@ -2,7 +2,7 @@
 
 use super::children::{self, Children, StopFlag};
 use super::layout::Layout;
-use super::{DEMO_VOLUME, MDS_COUNT, now};
+use super::{DEMO_VOLUME, now};
 use anyhow::{Context as _, Result, anyhow, bail};
 use cairn_client::PATIENCE_MAX;
 use cairn_command::context::{Context, unexpected};
@@ -20,8 +20,6 @@ const STEP_DEADLINE: Duration = Duration::from_secs(300);
 const REJOIN_GRACE: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Fewer metadata servers than this are no quorum.
-const MDS_MIN: usize = 2;
 /// With fewer chunk servers than this every write would wait: the minimum of replicas of a new cluster.
 const CS_MIN: usize = 2;
 
@@ -43,7 +41,7 @@ impl Startup<'_, '_> {
         if self.fresh {
             self.create_servers()?;
         } else {
-            (1..=MDS_COUNT).try_for_each(|n| self.start_mds(n))?;
+            (1..=self.layout.mds_count()).try_for_each(|n| self.start_mds(n))?;
             (1..=self.layout.cs_count()).try_for_each(|n| self.start_cs(n))?;
         }
         let stat = self.wait_until_it_serves()?;
@@ -93,7 +91,7 @@ impl Startup<'_, '_> {
             }
         };
         self.finish("mds1 to answer", self.in_background(answer)?)?;
-        for n in 2..=MDS_COUNT {
+        for n in 2..=self.layout.mds_count() {
             let (addr, dir) = (layout.mds_addr(n), layout.mds_dir(n));
             cairn_mds::repository::prepare(&dir)?;
             let join = move |context: Context| metadata_server::join(&context, &context.key()?, addr, &dir).map(drop);
@@ -137,7 +135,8 @@ impl Startup<'_, '_> {
             if !this.serves(&stat) {
                 return None;
             }
-            let rejoins = this.running("mds") == MDS_COUNT && !(stat.mds_silent.is_empty() && stat.mds_ill.is_empty());
+            let rejoins = this.running("mds") == this.layout.mds_count()
+                && !(stat.mds_silent.is_empty() && stat.mds_ill.is_empty());
             (!rejoins || serves_since.get_or_insert_with(now).elapsed() > REJOIN_GRACE).then_some(Some(stat))
         });
         drop(stats);
@@ -151,7 +150,7 @@ impl Startup<'_, '_> {
         let runs = |n: usize| self.children.list().any(|child| child.label == format!("cs{n}"));
         let is_active =
             |n: usize| stat.cs.iter().any(|cs| cs.addr == self.layout.cs_addr(n) && cs.state == CsState::Active);
-        let members = stat.mds.len() >= MDS_COUNT || !self.children.ended().is_empty();
+        let members = stat.mds.len() >= self.layout.mds_count() || !self.children.ended().is_empty();
         stat.health != ClusterHealth::Unknown
             && members
             && stat.mds.iter().all(|mds| mds.voter)
@@ -205,10 +204,11 @@ impl Startup<'_, '_> {
             eprintln!("  log: {}", log.display());
         }
         let (mds, cs, all) = (self.running("mds"), self.running("cs"), self.layout.cs_count());
-        if !self.fresh && (mds < MDS_MIN || cs < CS_MIN) {
+        let (members, quorum) = (self.layout.mds_count(), self.layout.mds_count() / 2 + 1);
+        if !self.fresh && (mds < quorum || cs < CS_MIN) {
             bail!(
-                "{mds} of {MDS_COUNT} metadata servers and {cs} of {all} chunk servers are running, but reads and \
-                 writes need at least {MDS_MIN} and {CS_MIN}; fix the errors above"
+                "{mds} of {members} metadata servers and {cs} of {all} chunk servers are running, but reads and \
+                 writes need at least {quorum} and {CS_MIN}; fix the errors above"
             );
         }
         Ok(())
