@@ -228,6 +228,16 @@ pub fn prove_all_again() -> Result<Proven, String> {
     prove_each(&all, |bug| Search { known: known_seed(bug), seeds_max: bug.seeds_max })
 }
 
+/// Proves every `count`th planted bug, from the one at `index`, by its known seed only. The time that this takes is
+/// bounded, so the gate does it.
+///
+/// # Errors
+/// When this build carries no planted bugs.
+pub fn prove_by_known_seeds(index: usize, count: usize) -> Result<Proven, String> {
+    let share: Vec<&Planted> = PLANTED.iter().skip(index).step_by(count).collect();
+    prove_each(&share, |bug| Search { known: known_seed(bug), seeds_max: 0 })
+}
+
 /// The seeds that last showed each planted bug: name, what it breaks, seed. `cargo xtask reseed` updates them.
 const KNOWN_SEEDS: &str = include_str!("../planted-seeds.txt");
 
@@ -320,15 +330,5 @@ mod tests {
         {
             assert!(PLANTED.iter().any(|bug| bug.exact && bug.breaks == invariant), "{invariant:?}");
         }
-    }
-
-    /// By their known seeds only, so that the time this takes is bounded. The soak searches for them.
-    #[test]
-    #[cfg(feature = "planted")]
-    fn planted_bugs_are_found() {
-        let all: Vec<&Planted> = PLANTED.iter().collect();
-        let missed =
-            prove_each(&all, |bug| Search { known: known_seed(bug), seeds_max: 0 }).map(|proven| proven.missed);
-        assert_eq!(missed, Ok(0), "see above; if a core or the simulator changed, run `cargo xtask reseed`");
     }
 }

@@ -25,6 +25,7 @@ pub struct Cluster {
     is_shared: bool,
     cs_size: &'static str,
     cs_count: usize,
+    mds_count: usize,
     supervisor: Option<Child>,
     by_hand: Vec<(String, Child)>,
     pids: Arc<Mutex<Vec<u32>>>,
@@ -84,11 +85,33 @@ pub fn whole_quickstart(dir: &Path, cs_size: &str) -> Command {
     command
 }
 
+/// How many metadata servers a test gets that neither stops nor counts them.
+pub fn mds_count() -> usize {
+    cairn_testkit::size(1, 3)
+}
+
+/// The space is allocated at once, so a test takes four times as much from the disk.
+fn usual_cs_size() -> &'static str {
+    cairn_testkit::size("512M", "1536M")
+}
+
 impl Cluster {
     /// Starts a new cluster; after `limit` everything of it is killed, so that whatever waits for it fails.
     pub fn start(limit: Duration) -> Self {
-        // The space is allocated at once, so a test takes four times as much from the disk.
-        Self::start_sized(limit, cairn_testkit::size("512M", "1536M"))
+        Self::start_sized(limit, usual_cs_size())
+    }
+
+    /// As [`Cluster::start`], with three metadata servers in the gate too.
+    pub fn start_with_quorum(limit: Duration) -> Self {
+        Self::start_sized_with_quorum(limit, usual_cs_size())
+    }
+
+    /// As [`Cluster::start_with_quorum`], with so much space on each chunk server.
+    pub fn start_sized_with_quorum(limit: Duration, cs_size: &'static str) -> Self {
+        let mut cluster = Self::new(limit, cs_size);
+        cluster.mds_count = 3;
+        cluster.start_again();
+        cluster
     }
 
     /// A cluster for a test that stops no server and changes no cluster-wide setting.
@@ -138,6 +161,7 @@ impl Cluster {
             is_shared: false,
             cs_size,
             cs_count: 4,
+            mds_count: mds_count(),
             supervisor: None,
             by_hand: Vec::new(),
             pids,
@@ -156,7 +180,7 @@ impl Cluster {
         let log_path = self.dir.with_extension("log");
         let log = File::options().create(true).append(true).open(&log_path).expect("open the log");
         let mut command = quickstart(&self.dir, self.cs_size);
-        command.args(["--cs-count", &self.cs_count.to_string()]);
+        command.args(["--cs-count", &self.cs_count.to_string(), "--mds-count", &self.mds_count.to_string()]);
         command.stdin(Stdio::null()).stdout(log.try_clone().expect("duplicate")).stderr(log);
         process::die_with_test(&mut command, libc::SIGTERM);
         let begun = process::now();
@@ -361,7 +385,7 @@ impl Cluster {
             };
             let whole = last["chunks"]["total"] == last["chunks"]["healthy"]
                 && count("cs", &|cs| cs["state"] == "active") == self.cs_count
-                && count("mds", &|mds| mds["voter"] == true) == 3;
+                && count("mds", &|mds| mds["voter"] == true) == self.mds_count;
             (last["health"] == "healthy" && whole).then_some(())
         });
         let seconds = begun.elapsed().as_secs_f64();

@@ -7,8 +7,8 @@ mod calibration;
 
 pub use calibration::calibrate_ms;
 
-use crate::report::Case;
-use crate::steps::{self, Outcome};
+use crate::build::Built;
+use crate::steps::{self, Outcome, Run};
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::ExitCode;
@@ -29,19 +29,20 @@ pub struct Figures(BTreeMap<String, u64>);
 
 impl Figures {
     /// The figures of a whole run of the gate.
-    pub fn of_run(root: &Path, calibration_ms: u64, cases: &[Case<'_>], own_clusters: usize) -> Self {
+    pub fn of_run(root: &Path, calibration_ms: u64, built: &Built, run: &Run) -> Self {
+        let cases = crate::report::cases(&run.report);
         let mut seconds: BTreeMap<String, f64> =
             steps::times().into_iter().map(|(name, seconds)| (format!("step {name}"), seconds)).collect();
-        for case in cases {
+        for case in &cases {
             *seconds.entry(format!("module {}", case.module())).or_default() += case.seconds;
         }
         let mut figures = Self(seconds.into_iter().map(|(name, seconds)| (name, seconds.ceil() as u64)).collect());
         let lock = std::fs::read_to_string(root.join("Cargo.lock")).unwrap_or_default();
         let counts = [
             ("limit locked-packages", lock.matches("[[package]]").count()),
-            ("limit test-executables", steps::test_executable_count()),
+            ("limit test-executables", built.test_executable_count),
             ("limit system-tests", cases.iter().filter(|case| case.is_system_test()).count()),
-            ("limit own-clusters", own_clusters),
+            ("limit own-clusters", run.own_cluster_count),
         ];
         figures.0.extend(counts.map(|(name, count)| (name.to_owned(), count as u64)));
         figures.0.insert(CALIBRATION.to_owned(), calibration_ms);

@@ -34,18 +34,15 @@ pub fn run(root: &Path, arguments: &[String]) -> ExitCode {
         let affects = |is_source: fn(&str) -> bool| {
             changed.iter().any(|file| is_source(file) || file.starts_with("crates/services/mgmt/"))
         };
-        let type_checks = || {
+        let lints = || {
             let console = affects(is_console_source).then(|| crate::web::lint(root));
             let plug_ins = affects(is_plug_in_source).then(|| crate::integrations::check_types(root));
-            steps::all([console, plug_ins].into_iter().flatten())
+            steps::all([Some(lints::of_sources(root)), console, plug_ins].into_iter().flatten())
         };
-        let tests = || {
-            steps::build(root)?;
-            let arguments = ["--no-tests=warn".to_owned(), "-E".to_owned(), filter];
-            let (typed, run) = lints::beside(type_checks, || steps::gate_tests(root, &arguments));
-            steps::all([typed, run.and_then(|run| run.outcome)])
-        };
-        steps::all(<[_; 2]>::from(lints::beside(|| lints::of_sources(root), tests)))
+        let built = crate::build::all(root)?;
+        let arguments = ["--no-tests=warn".to_owned(), "-E".to_owned(), filter];
+        let (linted, run) = lints::beside(lints, || steps::gate_tests(root, &arguments));
+        steps::all([built.warnings, linted, run.and_then(|run| run.outcome)])
     })
 }
 

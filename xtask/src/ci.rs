@@ -1,7 +1,7 @@
 //! `cargo xtask ci`, the gate: lints and every test that is not soak-only, at small sizes and with fixed seeds.
 
 use crate::budget::{self, Figures};
-use crate::{lints, steps};
+use crate::{build, integrations, lints, steps, web};
 use std::path::Path;
 use std::process::ExitCode;
 
@@ -10,30 +10,21 @@ pub fn run(root: &Path) -> ExitCode {
     steps::task(root, "the gate", || {
         let calibration_ms = budget::calibrate_ms();
         lints::quick(root)?;
-        let (linted, run) = lints::beside(
-            || lints::of_sources(root),
-            || {
-                steps::build(root)?;
-                let lints = || steps::all([crate::web::lint(root), crate::integrations::check_types(root)]);
-                let (linted, run) = lints::beside(lints, || steps::gate_tests(root, &[]));
-                run.map(|run| (linted, run))
-            },
-        );
-        let (typed, run) = match run {
-            Ok(run) => run,
-            Err(why) => return steps::all([linted, Err(why)]),
-        };
-        let figures = Figures::of_run(root, calibration_ms, &crate::report::cases(&run.report), run.own_cluster_count);
+        let built = build::all(root)?;
+        let lints = || steps::all([lints::of_sources(root), web::lint(root), integrations::check_types(root)]);
+        let (linted, run) = lints::beside(lints, || steps::gate_tests(root, &[]));
+        let run = run?;
+        let figures = Figures::of_run(root, calibration_ms, &built, &run);
         let kept = if run.outcome.is_ok() && run.skipped.is_empty() { budget::keep(&figures) } else { Ok(()) };
         // The failed tests come last, because CI shows only the end of the output.
-        steps::all([kept, budget::judge(root, &figures), linted, typed, run.outcome])
+        steps::all([kept, budget::judge(root, &figures), built.warnings, linted, run.outcome])
     })
 }
 
 /// `cargo xtask test`: the tests of the gate without the lints. `arguments` go to nextest.
 pub fn test(root: &Path, arguments: &[String]) -> ExitCode {
     steps::task(root, "the tests", || {
-        steps::build(root)?;
+        build::all(root)?;
         steps::gate_tests(root, arguments)?.outcome
     })
 }
@@ -42,7 +33,7 @@ pub fn test(root: &Path, arguments: &[String]) -> ExitCode {
 /// `sim/planted-seeds.txt`.
 pub fn reseed(root: &Path) -> ExitCode {
     steps::task(root, "the search", || {
-        steps::run(steps::cargo(root, "build").args(["--example", "seeds", "--features", steps::FEATURES]))?;
+        build::compile(root)?;
         steps::run(std::process::Command::new(steps::built("examples/seeds")).args(["planted", "again", "--keep"]))
     })
 }

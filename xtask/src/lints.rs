@@ -1,4 +1,4 @@
-//! The lints. Those that take seconds run first. The others run beside the build and the tests, on idle cores.
+//! The lints. Those that take seconds run first. The others run beside the tests, which often leave a core idle.
 
 use crate::steps::{self, Outcome};
 use std::io::Read;
@@ -14,15 +14,16 @@ pub fn quick(root: &Path) -> Outcome {
     })
 }
 
-/// The lints that need no executable: shellcheck, flake8, ruff, perlcritic and clippy.
+/// The lints that need no executable: shellcheck, flake8, ruff and perlcritic. Clippy runs as a part of the build, which
+/// leaves only the one crate whose code differs without planted bugs.
 pub fn of_sources(root: &Path) -> Outcome {
     let mut clippy = steps::plain_cargo();
-    clippy.args(["clippy", "--profile", "linted", "--workspace", "--all-targets", "--quiet", "--", "-D", "warnings"]);
+    clippy.args(["clippy", "--package", "cairn-stdx", "--quiet", "--", "-D", "warnings"]);
     steps::all([
         steps::timed("shellcheck", || shellcheck(root)),
         steps::timed("flake8", || flake8(root)),
         crate::integrations::lint(root),
-        steps::timed("clippy", || steps::run(clippy.current_dir(root))),
+        steps::timed("clippy without planted bugs", || steps::run(clippy.current_dir(root))),
     ])
 }
 

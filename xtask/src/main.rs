@@ -1,6 +1,7 @@
 //! Development tasks of the workspace. Run `cargo xtask` for the list.
 
 mod budget;
+mod build;
 mod check;
 mod ci;
 mod failures;

@@ -7,7 +7,7 @@ use std::process::ExitCode;
 /// Runs the tests of the lock, and lets them write the additions.
 pub fn update(root: &Path) -> ExitCode {
     steps::task(root, "the update of the schema lock", || {
-        steps::compile(root)?;
+        crate::build::compile(root)?;
         let mut nextest = steps::nextest(root, "default")?;
         // The tests write the same file.
         nextest.args(["--no-capture", "-E", &crate::system_tests_filter(["compat::schema"])]);

@@ -46,7 +46,7 @@ pub fn run(root: &Path, arguments: &[String]) -> ExitCode {
     steps::task(root, "the soak", || {
         let chosen = options.choose(root, &Passes::read(root)?)?;
         let commit = tested_commit(root, &options);
-        steps::build(root)?;
+        crate::build::all(root)?;
         let soak = Soak { root, seed: options.seed, time: Duration::from_secs(options.minutes * 60) };
         steps::all(chosen.into_iter().map(|(shard, _)| run_shard(&soak, shard, &commit)))
     })

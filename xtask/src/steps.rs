@@ -4,9 +4,8 @@ use crate::shared_cluster::SharedCluster;
 use crate::target::{self, Target};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use std::process::{Command, ExitCode, Stdio};
+use std::process::{Command, ExitCode};
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
 
 /// The result of a step: why it failed, if it did.
@@ -23,7 +22,6 @@ const WAIT_SECONDS: &str = "120";
 
 /// The steps that have ended, with their seconds.
 static TIMES: Mutex<Vec<(String, f64)>> = Mutex::new(Vec::new());
-static TEST_EXECUTABLE_COUNT: AtomicUsize = AtomicUsize::new(0);
 
 /// A run of nextest.
 pub struct Run {
@@ -52,7 +50,7 @@ pub fn built(name: &str) -> PathBuf {
 /// `ring` watches them, so it would run again, and everything above it would be recompiled, in each checkout.
 pub fn plain_cargo() -> Command {
     let mut command = Command::new("cargo");
-    command.env("CARGO_TARGET_DIR", target::dir());
+    command.env("CARGO_TARGET_DIR", target::dir()).env("RUSTC_WORKSPACE_WRAPPER", crate::build::compiler());
     for (name, _) in std::env::vars_os() {
         if name.to_str().is_some_and(|name| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_")) {
             command.env_remove(name);
@@ -70,7 +68,7 @@ pub fn cargo(root: &Path, subcommand: &str) -> Command {
 }
 
 /// Runs `work` under a heading and prints how long it took.
-pub fn timed(name: &str, work: impl FnOnce() -> Outcome) -> Outcome {
+pub fn timed<T>(name: &str, work: impl FnOnce() -> Result<T, String>) -> Result<T, String> {
     println!("== {name}");
     let started = now();
     let outcome = work();
@@ -110,6 +108,7 @@ pub fn task(root: &Path, name: &str, work: impl FnOnce() -> Outcome) -> ExitCode
         let (started, dir) = (now(), target::dir());
         let claimed = Target::claim(&dir, root, &crate::tracked(root, ""));
         let _target = claimed.map_err(|error| format!("{}: {error}", dir.display()))?;
+        crate::build::install_compiler()?;
         let outcome = work();
         println!("== the steps");
         times().iter().for_each(|(step, seconds)| println!("  {step}: {seconds:.0} s"));
@@ -137,46 +136,6 @@ pub fn is_skipped(linter: &str) -> bool {
     skipped
 }
 
-/// Builds the executables and the tests, installs the packages of the console's tests, and generates the Python
-/// client.
-pub fn build(root: &Path) -> Outcome {
-    std::thread::scope(|scope| {
-        // It mostly waits for the network.
-        let installed = scope.spawn(|| crate::web::install(root));
-        all([compile(root), installed.join().expect("the step does not panic")])
-    })?;
-    crate::integrations::generate(root)
-}
-
-/// Builds the executables and the tests.
-pub fn compile(root: &Path) -> Outcome {
-    timed("build", || {
-        let mut build = cargo(root, "build");
-        build.args([
-            "--bins",
-            "--tests",
-            "--features",
-            FEATURES,
-            "--quiet",
-            "--message-format=json-render-diagnostics",
-        ]);
-        let output = build.stderr(Stdio::inherit()).output().map_err(|error| format!("start cargo: {error}"))?;
-        TEST_EXECUTABLE_COUNT
-            .store(count_test_executables(&String::from_utf8_lossy(&output.stdout)), Ordering::Relaxed);
-        if output.status.success() { Ok(()) } else { Err(format!("cargo ended with {}", output.status)) }
-    })
-}
-
-/// The number of test executables that [`compile`] has built or found built.
-pub fn test_executable_count() -> usize {
-    TEST_EXECUTABLE_COUNT.load(Ordering::Relaxed)
-}
-
-/// Each line of Cargo's messages is an object, whose `profile` ends with the field `test`.
-fn count_test_executables(messages: &str) -> usize {
-    messages.lines().filter(|line| line.contains(r#""test":true},"features""#)).count()
-}
-
 /// Fails early, with advice, if nextest is missing.
 fn require_nextest() -> Outcome {
     match Command::new("cargo").args(["nextest", "--version"]).output() {
@@ -185,7 +144,7 @@ fn require_nextest() -> Outcome {
     }
 }
 
-/// `cargo nextest run` on what [`build`] has built, with a profile of `.config/nextest.toml`.
+/// `cargo nextest run` on what has been built, with a profile of `.config/nextest.toml`.
 pub fn nextest(root: &Path, profile: &str) -> Result<Command, String> {
     let threads = std::thread::available_parallelism().map_or(1, usize::from) + WAITING_TESTS;
     let mut command = plain_cargo();

@@ -21,7 +21,7 @@ pub fn install(root: &Path) -> Outcome {
     })
 }
 
-/// Checks the console against the API of the executable that [`steps::build`] has built.
+/// Checks the console against the API of the executable that has been built.
 pub fn lint(root: &Path) -> Outcome {
     if steps::is_skipped("npm") {
         return Ok(());

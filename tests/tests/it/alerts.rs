@@ -172,7 +172,7 @@ fn buckets_targets_and_subsystems_without_a_gateway_raise_alerts() {
 
 #[test]
 fn a_lost_quorum_is_reported_once_and_explained() {
-    let mut cluster = Cluster::start(HANGS);
+    let mut cluster = Cluster::start_with_quorum(HANGS);
     let (api, hook) = (Api::of(&cluster), Sink::http(&[]));
     watch_only(&api, &["metadata-unavailable"]);
     api.post("/channels", json!({"name": "hook", "kind": "webhook", "url": hook.url()})).expect(201);

@@ -78,7 +78,7 @@ impl Sites {
             "--clusters",
             &count.to_string(),
         ]);
-        command.env("CAIRN_METRICS_HISTORY", "off");
+        command.args(["--mds-count", &cluster::mds_count().to_string()]).env("CAIRN_METRICS_HISTORY", "off");
         let supervisor = Daemon::start(command, scratch.path().join("quickstart.log"));
         Self { supervisor, scratch, host: host.map(|host| host.again().expect("the namespace")) }
     }

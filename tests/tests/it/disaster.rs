@@ -38,7 +38,7 @@ fn flush_all(mount: &Path, source: &Path, copy: &str) {
 }
 
 fn load() -> Loaded {
-    let cluster = Cluster::start(HANGS);
+    let cluster = Cluster::start_with_quorum(HANGS);
     let source = cluster.beside("source");
     tree::make(&source, size(40, 200), 5).expect("make the source tree");
     copy_tree(&cluster, &source, "copy");

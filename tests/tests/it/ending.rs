@@ -30,7 +30,7 @@ fn stop(cluster: &mut Cluster, label: &str) -> String {
 #[test]
 fn front_ends_told_to_stop_without_a_cluster_end_and_say_what_was_left() {
     needs_fuse!();
-    let mut cluster = Cluster::start_sized(HANGS, "512M");
+    let mut cluster = Cluster::start_sized_with_quorum(HANGS, "512M");
     cluster.cairn(&["volume", "create", "left", "1G"]).must_succeed("volume create");
     let port = serve(&mut cluster, "left", &[]);
     let dir = MountPoint(cluster.beside("left-mount"));

@@ -108,7 +108,7 @@ fn rot(path: &Path) {
 #[test]
 fn a_rotted_image_is_put_aside_and_the_state_comes_from_another_server() {
     needs_fuse!();
-    let mut cluster = Cluster::start_sized(HANGS, "512M");
+    let mut cluster = Cluster::start_sized_with_quorum(HANGS, "512M");
     let tree = cluster.mount().join("tree");
     fs::create_dir(&tree).expect("mkdir");
     make_dirs(&tree, 0..600).expect("mkdir");
@@ -164,7 +164,7 @@ fn metadata_servers_with_full_disks_go_on_and_come_back() {
         cairn_tests::process::skip("loop devices want root and /dev/loop-control");
         return;
     }
-    let mut cluster = Cluster::start_sized(HANGS, "512M");
+    let mut cluster = Cluster::start_sized_with_quorum(HANGS, "512M");
     cluster.stop();
     let _disks = Disks::new(&cluster);
     cluster.start_again();

@@ -84,7 +84,7 @@ fn remove_one_too_many(cluster: &Cluster) {
 #[test]
 fn a_removal_that_loses_data_or_the_majority_is_refused_with_what_would_be_lost() {
     needs_fuse!();
-    let mut cluster = Cluster::start(HANGS);
+    let mut cluster = Cluster::start_with_quorum(HANGS);
     let dir = cluster.mount().join("one");
     fs::create_dir(&dir).expect("make a directory");
     cluster.cairn(&["set-attr", dir.to_str().expect("UTF-8"), "replicas=1"]).must_succeed("set-attr");
@@ -145,7 +145,7 @@ fn a_removal_that_loses_data_or_the_majority_is_refused_with_what_would_be_lost(
 /// Refused or put off, as the leader has noticed or not.
 #[test]
 fn no_metadata_server_leaves_beside_one_that_has_just_stopped_answering() {
-    let mut cluster = Cluster::start(HANGS);
+    let mut cluster = Cluster::start_with_quorum(HANGS);
     let leader = cluster.leader();
     let followers: Vec<u64> = (1..=3).filter(|n| leader != format!("mds{n}")).collect();
     let pid = cluster.processes()[&format!("mds{}", followers[0])];

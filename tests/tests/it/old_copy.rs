@@ -58,7 +58,7 @@ fn assert_filled(cluster: &Cluster, byte: u8) {
 
 #[test]
 fn a_restored_directory_is_turned_away_and_the_right_one_is_let_in() {
-    let mut cluster = Cluster::start(HANGS);
+    let mut cluster = Cluster::start_with_quorum(HANGS);
     fill(&cluster, 1);
     let label = &holder(&cluster);
     let (dir, aside, old) = (cluster.dir().join(label), cluster.beside("right"), cluster.beside("old"));

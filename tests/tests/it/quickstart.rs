@@ -30,7 +30,7 @@ fn a_command_runs_against_the_cluster_and_its_status_is_the_status() {
 #[test]
 fn a_stopped_cluster_serves_the_same_files_and_blocks_again() {
     needs_fuse!();
-    let mut cluster = Cluster::start(HANGS);
+    let mut cluster = Cluster::start_with_quorum(HANGS);
     let said = poll("quickstart has said its last line", HANGS, || {
         std::fs::read_to_string(cluster.beside("q.log")).ok().filter(|said| said.contains("Ctrl-C stops everything"))
     });
@@ -60,7 +60,7 @@ fn a_stopped_cluster_serves_the_same_files_and_blocks_again() {
 
 #[test]
 fn damaged_servers_are_named_and_the_cluster_starts_without_them() {
-    let mut cluster = Cluster::start(HANGS);
+    let mut cluster = Cluster::start_with_quorum(HANGS);
     let mut model = cairn_tests::stamped::Model::new(13);
     model.run_steps(&mut cluster.nbd(), 4096, 300);
     model.flush(&mut cluster.nbd()).expect("flush");

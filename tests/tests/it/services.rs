@@ -79,7 +79,7 @@ fn leadership_and_ephemeral_keys_end_with_their_session() {
 
 #[test]
 fn a_subscriber_hears_of_changes_across_a_change_of_leader() {
-    let mut cluster = Cluster::start(HANGS);
+    let mut cluster = Cluster::start_with_quorum(HANGS);
     let handle = connect(&cluster);
     let run = |words: &[&str]| cluster.cairn(words).must_succeed(words[1]);
     block_on(async {

@@ -98,3 +98,31 @@ fn two_processes_leave_the_same_traces() {
     let count = size(8, 100);
     assert_eq!(simulate_range(0, count, &[]), simulate_range(0, count, &[]));
 }
+
+/// By their known seeds only; the soak searches for them. In shares, so that no test comes near its time limit.
+mod planted_bugs_are_found {
+    fn prove(share: usize) {
+        let missed = cairn_sim::planted::prove_by_known_seeds(share, 4).map(|proven| proven.missed);
+        assert_eq!(missed, Ok(0), "see above; if a core or the simulator changed, run `cargo xtask reseed`");
+    }
+
+    #[test]
+    fn in_the_first_quarter() {
+        prove(0);
+    }
+
+    #[test]
+    fn in_the_second_quarter() {
+        prove(1);
+    }
+
+    #[test]
+    fn in_the_third_quarter() {
+        prove(2);
+    }
+
+    #[test]
+    fn in_the_fourth_quarter() {
+        prove(3);
+    }
+}

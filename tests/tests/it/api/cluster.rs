@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 
 #[test]
 fn servers_clients_and_parameters_are_changed_with_the_guards_of_the_command_line() {
-    let mut cluster = Cluster::start(HANGS);
+    let mut cluster = Cluster::start_with_quorum(HANGS);
     let api = Api::of(&cluster);
     let said = poll("quickstart prints its link", HANGS, || {
         std::fs::read_to_string(cluster.beside("q.log")).ok().filter(|said| said.contains("Ctrl-C"))

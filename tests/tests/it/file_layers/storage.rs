@@ -110,7 +110,7 @@ fn an_encrypted_directory_admits_no_plaintext_and_needs_its_key() {
 #[test]
 fn encrypted_cloned_and_sealed_files_leave_no_plaintext_and_are_recovered_with_a_backup() {
     needs_fuse!();
-    let mut cluster = Cluster::start(HANGS);
+    let mut cluster = Cluster::start_with_quorum(HANGS);
     let dir = cluster.work_dir();
     let mut public = Model::create(dir.join("public"), 100 * KIB);
     public.write(&public.open(), 0, &PUBLIC_TEXT.repeat(KIB));

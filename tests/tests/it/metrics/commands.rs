@@ -58,7 +58,7 @@ fn stat_shows_the_io_of_a_mount_and_of_the_disks() {
 
 #[test]
 fn a_follower_prints_each_event_once_across_a_change_of_leader() {
-    let cluster = Cluster::start(HANGS);
+    let cluster = Cluster::start_with_quorum(HANGS);
     let mut command = cluster.command(process::binary());
     command.args(["get-event", "-f", "-n", "1", "-o", "json"]).stdout(Stdio::piped());
     process::die_with_test(&mut command, libc::SIGKILL);
