@@ -8,6 +8,7 @@ use cairn_admin::upgrade::UpgradeMember;
 use cairn_env_real::release_level;
 use cairn_ha::maintenance;
 use cairn_service::{Local, Store};
+use cairn_types::Level;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 use utoipa::ToSchema;
@@ -50,6 +51,24 @@ pub struct Rollout<'a> {
 /// The hosts that have something to restart.
 fn work(hosts: &[Reply]) -> Vec<(&Reply, &[String])> {
     hosts.iter().filter_map(|host| Some((host, host.units.as_deref().filter(|it| !it.is_empty())?))).collect()
+}
+
+/// Refuses if servers of this level would cut a process off, such as a mount that the last upgrade left running.
+fn check_levels(members: &[UpgradeMember], level: Level) -> Result<()> {
+    let is_too_old = |member: &&UpgradeMember| member.level.is_some_and(|own| !Level(own).works_with(level));
+    let too_old: Vec<String> = members.iter().filter(is_too_old).map(name).collect();
+    if too_old.is_empty() {
+        return Ok(());
+    }
+    refuse(format!(
+        "nothing was restarted, because these are too old to work with release {RELEASE}; stop them, or restart them \
+         with the new package: {}",
+        too_old.join(", ")
+    ))
+}
+
+fn name(member: &UpgradeMember) -> String {
+    format!("{} {} ({})", member.kind, member.id, member.place)
 }
 
 /// Says where an error has happened. An outage keeps its kind, and so its exit code.
@@ -142,6 +161,7 @@ impl<'a> Rollout<'a> {
         let is_enough = |replies: &[Reply]| expected.iter().all(|host| has_answered(host, replies));
         let mut replies = tasks::ask(&self.store, None, Task::ListOutdated, patience, is_enough).await?;
         let (behind, _) = self.behind().await?;
+        check_levels(&behind, release_level())?;
         for host in expected.iter().filter(|host| !has_answered(host, &replies)) {
             let is_behind = |kind: &str, id: u64| behind.iter().any(|member| (member.kind, member.id) == (kind, id));
             let advice = format!(
@@ -283,7 +303,6 @@ impl<'a> Rollout<'a> {
     async fn conclude(&self) -> Result<()> {
         match self.behind().await? {
             (behind, _) if !behind.is_empty() => {
-                let name = |it: &UpgradeMember| format!("{} {} ({})", it.kind, it.id, it.place);
                 (self.say)(&format!(
                     "these still run the previous release; restart them: {}",
                     Vec::from_iter(behind.iter().map(name)).join(", ")
@@ -300,5 +319,18 @@ impl<'a> Rollout<'a> {
             }
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_client_that_is_two_levels_behind_holds_the_upgrade_up() {
+        let client = |id: u64, level| UpgradeMember { kind: "CLIENT", id, level, place: "mount on a".to_owned() };
+        assert!(check_levels(&[client(1, Some(4)), client(2, None)], Level(5)).is_ok());
+        let refusal = check_levels(&[client(1, Some(4)), client(3, Some(3))], Level(5)).unwrap_err().to_string();
+        assert!(refusal.ends_with("package: CLIENT 3 (mount on a)"), "{refusal}");
     }
 }
