@@ -51,14 +51,21 @@ pub fn compiler() -> PathBuf {
     crate::target::dir().join(format!("rustc-{:016x}", hasher.finish()))
 }
 
-/// Copies `xtask/rustc` to the target directory.
-pub fn install_compiler() -> Outcome {
-    let path = compiler();
-    if std::fs::read(&path).is_ok_and(|text| text == COMPILER.as_bytes()) {
+/// Copies `xtask/rustc` and `clippy.toml` to the target directory. In a checkout, Cargo would go on watching the
+/// `clippy.toml` of the one that compiled a crate last.
+pub fn install_compiler(root: &Path) -> Outcome {
+    let rules = std::fs::read(root.join("clippy.toml")).map_err(|error| format!("read clippy.toml: {error}"))?;
+    install(&crate::target::dir().join("clippy.toml"), &rules, 0o644)?;
+    install(&compiler(), COMPILER.as_bytes(), 0o755)
+}
+
+/// A file that has this content already keeps its time.
+fn install(path: &Path, content: &[u8], mode: u32) -> Outcome {
+    if std::fs::read(path).is_ok_and(|present| present == content) {
         return Ok(());
     }
-    let written = std::fs::write(&path, COMPILER);
-    let written = written.and_then(|()| std::fs::set_permissions(&path, PermissionsExt::from_mode(0o755)));
+    let written = std::fs::write(path, content);
+    let written = written.and_then(|()| std::fs::set_permissions(path, PermissionsExt::from_mode(mode)));
     written.map_err(|error| format!("write {}: {error}", path.display()))
 }
 
@@ -96,6 +103,7 @@ mod tests {
         std::fs::create_dir_all(dir.path().join("a/examples")).unwrap();
         for (source, kind, is_linted) in [
             ("a/lib.rs", ["--cap-lints=warn", "--test"], true),
+            ("a/bench.rs", ["--cfg", "test"], true),
             ("a/examples/b.rs", ["--crate-type", "bin"], true),
             ("a/build.rs", ["--crate-type", "bin"], true),
             ("a/lib.rs", ["--crate-type", "lib"], false),

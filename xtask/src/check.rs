@@ -67,7 +67,8 @@ fn test_filter(root: &Path, changed: &[String]) -> Option<String> {
     let parts = [
         (!dependants.is_empty()).then(|| format!("(({}) - package(={SYSTEM_TESTS}))", dependants.join(" | "))),
         (!modules.is_empty()).then(|| crate::system_tests_filter(modules)),
-        has_change_in(&["tests/src", "tests/Cargo.toml"]).then(|| format!("package(={SYSTEM_TESTS})")),
+        has_change_in(&["tests/src", "tests/Cargo.toml", "tests/tests/it/main.rs"])
+            .then(|| format!("package(={SYSTEM_TESTS})")),
     ];
     parts.into_iter().flatten().reduce(|filter, part| format!("{filter} | {part}"))
 }

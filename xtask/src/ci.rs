@@ -14,6 +14,9 @@ pub fn run(root: &Path) -> ExitCode {
         let lints = || steps::all([lints::of_sources(root), web::lint(root), integrations::check_types(root)]);
         let (linted, run) = lints::beside(lints, || steps::gate_tests(root, &[]));
         let run = run?;
+        if run.outcome.is_ok() && crate::report::cases(&run.report).is_empty() {
+            return Err("nextest has left no report, so the budget cannot be checked".to_owned());
+        }
         let figures = Figures::of_run(root, calibration_ms, &built, &run);
         let kept = if run.outcome.is_ok() && run.skipped.is_empty() { budget::keep(&figures) } else { Ok(()) };
         // The failed tests come last, because CI shows only the end of the output.

@@ -84,8 +84,22 @@ fn usage() -> ExitCode {
     ExitCode::from(2)
 }
 
+/// With a shared `CARGO_TARGET_DIR`, Cargo takes another checkout's xtask for this one's if its sources are older.
+fn rebuild_if_foreign(root: &Path) -> std::io::Result<()> {
+    use std::os::unix::process::CommandExt;
+    if Path::new(env!("CARGO_MANIFEST_DIR")).parent() == Some(root) {
+        return Ok(());
+    }
+    std::fs::File::open(root.join("xtask/src/main.rs"))?.set_modified(target::now())?;
+    Err(Command::new("cargo").arg("xtask").args(std::env::args_os().skip(1)).current_dir(root).exec())
+}
+
 fn main() -> ExitCode {
     let root = root();
+    if let Err(error) = rebuild_if_foreign(&root) {
+        eprintln!("cannot rebuild xtask in {}: {error}", root.display());
+        return ExitCode::FAILURE;
+    }
     let arguments: Vec<String> = std::env::args().skip(2).collect();
     let problems = match std::env::args().nth(1).as_deref() {
         Some("tidy") => tidy::check(&root),

@@ -51,6 +51,7 @@ pub fn built(name: &str) -> PathBuf {
 pub fn plain_cargo() -> Command {
     let mut command = Command::new("cargo");
     command.env("CARGO_TARGET_DIR", target::dir()).env("RUSTC_WORKSPACE_WRAPPER", crate::build::compiler());
+    command.env("CLIPPY_CONF_DIR", target::dir());
     for (name, _) in std::env::vars_os() {
         if name.to_str().is_some_and(|name| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_")) {
             command.env_remove(name);
@@ -106,9 +107,13 @@ pub fn task(root: &Path, name: &str, work: impl FnOnce() -> Outcome) -> ExitCode
     verdict(name, || {
         require_nextest()?;
         let (started, dir) = (now(), target::dir());
-        let claimed = Target::claim(&dir, root, &crate::tracked(root, ""));
+        let files = crate::tracked(root, "");
+        if files.is_empty() {
+            return Err(format!("git lists no files in {}; the tasks need a git checkout", root.display()));
+        }
+        let claimed = Target::claim(&dir, root, &files);
         let _target = claimed.map_err(|error| format!("{}: {error}", dir.display()))?;
-        crate::build::install_compiler()?;
+        crate::build::install_compiler(root)?;
         let outcome = work();
         println!("== the steps");
         times().iter().for_each(|(step, seconds)| println!("  {step}: {seconds:.0} s"));

@@ -125,8 +125,9 @@ fn modified(path: &Path) -> io::Result<SystemTime> {
     fs::metadata(path)?.modified()
 }
 
-#[expect(clippy::disallowed_methods, reason = "the time of a file")]
-fn now() -> SystemTime {
+/// The time of a file that has just changed.
+#[expect(clippy::disallowed_methods, reason = "Cargo compares the times of files")]
+pub fn now() -> SystemTime {
     SystemTime::now()
 }
 

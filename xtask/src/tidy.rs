@@ -24,6 +24,9 @@ pub fn check(root: &Path) -> Vec<String> {
             problems.push(format!("{name}:1: the file does not begin with `//!` and its purpose"));
         }
         for (number, line) in text.lines().enumerate() {
+            if path.starts_with("crates") && includes_from_outside(&path, line) {
+                problems.push(format!("{name}:{}: includes a file outside its crate; read it at run time", number + 1));
+            }
             // Code is rustfmt's business; it leaves comments alone.
             let comment = line.trim_start().starts_with("//");
             if comment && line.chars().count() > COLUMNS_MAX && !line.contains("http") {
@@ -39,4 +42,24 @@ pub fn check(root: &Path) -> Vec<String> {
         }
     }
     problems
+}
+
+/// Cargo watches such a file in the checkout that compiled it, and so misses a change in another that shares the build.
+fn includes_from_outside(source: &Path, line: &str) -> bool {
+    // Below `crates/GROUP/NAME`.
+    let depth = source.components().count().saturating_sub(4);
+    let way_out = "../".repeat(depth + 1);
+    ["include_str!(\"", "include_bytes!(\"", "#[path = \""].iter().any(|it| line.contains(&format!("{it}{way_out}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_crate_includes_only_its_own_files() {
+        let source = Path::new("crates/volume/layers/src/packs/record.rs");
+        assert!(!includes_from_outside(source, r#"include_bytes!("../../tests/data/pack.bin")"#));
+        assert!(includes_from_outside(source, r#"include_str!("../../../client/README.md")"#));
+    }
 }

@@ -3,7 +3,7 @@
 mod address;
 
 use crate::by_hand::{Node, PASSWORD, active, voters};
-use crate::compat::release::V0_2_0;
+use crate::compat::release::V0_3_0;
 use crate::needs;
 use cairn_tests::api::Api;
 use cairn_tests::cluster::{Cluster, scratch};
@@ -361,5 +361,5 @@ fn the_procedures_of_the_guide_work_on_hosts_with_systemd() {
 #[test]
 #[ignore = "soak"]
 fn a_rolling_upgrade_from_the_last_release_keeps_a_writer_going() {
-    follow_guide(&["--from".as_ref(), V0_2_0.binary().as_os_str(), V0_2_0.commit.as_ref()]);
+    follow_guide(&["--from".as_ref(), V0_3_0.binary().as_os_str(), V0_3_0.commit.as_ref()]);
 }

@@ -123,7 +123,7 @@ mod tests {
     #[test]
     fn the_documented_records_are_read_and_written() {
         fn check<T: Record>(prefix: &str) {
-            let page = include_str!("../../../../docs/formats/alerts.md");
+            let page = std::fs::read_to_string("../../../docs/formats/alerts.md").unwrap();
             let sample = page.split("```json\n").skip(1).find(|block| block.starts_with(&format!("// {prefix}")));
             let json = sample.expect(prefix).split_once('\n').unwrap().1.split("```").next().unwrap();
             let stored: Value = serde_json::from_str(json).unwrap();

@@ -7,7 +7,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 fn check<T: Serialize + DeserializeOwned>(key: &str) {
-    let page = include_str!("../../../../docs/formats/bridge.md");
+    let page = std::fs::read_to_string("../../../docs/formats/bridge.md").unwrap();
     let sample = page.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(' ')).expect(key);
     let record: T = serde_json::from_str(sample).expect(key);
     assert_eq!(serde_json::to_value(record).unwrap(), sample.parse::<Value>().unwrap(), "{key}");

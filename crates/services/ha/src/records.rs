@@ -158,8 +158,7 @@ mod tests {
         fn again<T: Record>(json: &Value) -> Value {
             serde_json::to_value(T::deserialize(json).unwrap()).unwrap()
         }
-        let page =
-            std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../../docs/formats/ha.md")).unwrap();
+        let page = std::fs::read_to_string("../../../docs/formats/ha.md").unwrap();
         let parse = |block: &str| serde_json::from_str(block.split("```").next().unwrap()).unwrap();
         let samples: Vec<Value> = page.split("```json").skip(1).map(parse).collect();
         let [cluster, member, group, lease, settings] = &samples[..] else { panic!("five samples are expected") };

@@ -168,7 +168,10 @@ fn replications(out: &mut Families, replications: &[Replication]) {
 mod tests {
     #[test]
     fn the_published_catalogue_is_that_of_the_code() {
-        let (page, table) = (include_str!("../../../../docs/guide/metrics.md"), super::metric_catalogue().catalogue());
+        let (page, table) = (
+            &std::fs::read_to_string("../../../docs/guide/metrics.md").unwrap(),
+            super::metric_catalogue().catalogue(),
+        );
         assert!(page.ends_with(&table), "replace the table in docs/guide/metrics.md: `cairn metrics catalogue`");
     }
 }

@@ -182,7 +182,7 @@ mod tests {
     #[test]
     fn the_documented_state_is_read_and_belongs_to_one_manager_and_group() {
         let dir = tempfile::tempdir().unwrap();
-        let page = include_str!("../../../../docs/formats/mirror.md");
+        let page = std::fs::read_to_string("../../../docs/formats/mirror.md").unwrap();
         let sample = page.lines().find_map(|line| line.strip_prefix("state.json ")).unwrap();
         std::fs::write(dir.path().join(STATE_FILE), sample).unwrap();
         let directory = Directory::open(dir.path()).unwrap();

@@ -278,7 +278,7 @@ mod tests {
 
     #[test]
     fn a_stored_policy_with_a_time_of_day_is_read() {
-        let page = include_str!("../../../../docs/formats/bridge.md");
+        let page = std::fs::read_to_string("../../../docs/formats/bridge.md").unwrap();
         let stored = page.lines().find_map(|line| line.strip_prefix("policy/rule/nightly ")).unwrap();
         let policy: Policy = serde_json::from_str(stored).unwrap();
         assert_eq!(serde_json::to_string(&policy).unwrap(), stored);

@@ -92,7 +92,7 @@ fn what_can_be_created_can_be_listed_shown_and_deleted() {
 
 #[test]
 fn the_reference_lists_the_other_names() {
-    let reference = include_str!("../../../../../docs/guide/cli.md");
+    let reference = std::fs::read_to_string("../../../docs/guide/cli.md").unwrap();
     let aliases: String = ALIASES.iter().map(|(name, alias)| format!("| `{name}` | `{alias}` |\n")).collect();
     let row = |it: &Shorthand| format!("| `{}` | `{}` |\n", it.name, expansion(it.name).unwrap().join(" "));
     let shorthands: String = SHORTHANDS.iter().map(row).collect();

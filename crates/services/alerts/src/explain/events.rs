@@ -326,7 +326,7 @@ mod tests {
     #[test]
     fn the_event_codes_in_the_source_are_exactly_those_that_are_explained() {
         let mut used = BTreeSet::new();
-        scan(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../.."), &mut used);
+        scan(Path::new("../.."), &mut used);
         let explained: BTreeSet<String> = event_codes().map(str::to_owned).collect();
         let differing: Vec<_> = used.symmetric_difference(&explained).collect();
         assert!(

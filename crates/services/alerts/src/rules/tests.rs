@@ -248,7 +248,7 @@ fn an_alert_outlasts_what_hides_its_trouble_and_ends_in_a_healthy_cluster() {
 
 #[test]
 fn the_prometheus_rules_cover_every_built_in_rule() {
-    let file = include_str!("../../../../../packaging/prometheus/cairn.rules.yml");
+    let file = std::fs::read_to_string("../../../packaging/prometheus/cairn.rules.yml").unwrap();
     for Rule { name, .. } in RULES {
         assert!(file.contains(&format!("# {name}\n      - alert: ")), "cairn.rules.yml has no rule for {name}");
     }

@@ -196,7 +196,7 @@ mod tests {
 
     #[test]
     fn the_documented_record_is_read_and_written_unchanged() {
-        let page = include_str!("../../../../../docs/formats/trash.md");
+        let page = std::fs::read_to_string("../../../docs/formats/trash.md").unwrap();
         let sample = page.lines().find_map(|line| line.strip_prefix("trash/ID ")).unwrap();
         let record: TrashRecord = serde_json::from_str(sample).unwrap();
         assert_eq!(serde_json::to_string(&record).unwrap(), sample);

@@ -166,5 +166,8 @@ fn the_guide_lists_the_catalogue() {
     };
     let rows: String = RULES.iter().map(row).collect();
     let table = format!("| Rule | Severity | Hold time | Condition |\n|---|---|---|---|\n{rows}\n");
-    assert!(include_str!("../../../../../../docs/guide/alerts.md").contains(&table), "the guide needs:\n{table}");
+    assert!(
+        std::fs::read_to_string("../../../docs/guide/alerts.md").unwrap().contains(&table),
+        "the guide needs:\n{table}"
+    );
 }
