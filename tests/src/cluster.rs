@@ -16,7 +16,7 @@ use std::time::Duration;
 /// How the directories of tests begin.
 pub const SCRATCH_PREFIX: &str = "cairn-test";
 /// The watchdog lets a wait fail first.
-const WATCHDOG_GRACE: Duration = Duration::from_secs(40);
+const WATCHDOG_GRACE: Duration = Duration::from_secs(15);
 
 /// A cluster in a directory of its own. Dropping it kills what runs and takes the mounts away.
 pub struct Cluster {

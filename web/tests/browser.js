@@ -471,11 +471,19 @@ async function tour(on, pages, check) {
   }
 }
 
+/** The main path and one kill, for the gate. The soak runs all steps. */
+const MAIN_STEPS = [
+  "without a session there is only the login page",
+  "the link logs in and leaves no trace of its token",
+  "a volume with markup in its name is created, snapshotted and cloned",
+  "the overview turns degraded without a reload when a chunk server is killed",
+];
+
 try {
-  for (const [name, step] of Object.entries(steps)) {
+  for (const name of setting("CAIRN_TEST_STEPS") === "main" ? MAIN_STEPS : Object.keys(steps)) {
     const started = performance.now();
     console.log(`${name} ...`);
-    await step();
+    await steps[name]();
     assert.ok(incidents.length === 0, incidents.join("\n"));
     console.log(`  ok in ${((performance.now() - started) / 1000).toFixed(1)} s`);
   }

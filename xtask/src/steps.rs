@@ -16,9 +16,9 @@ const PROFILE: &str = "tested";
 /// Tests are built with the switch for planted bugs. A release never has it.
 pub const FEATURES: &str = "cairn-sim/planted,cairn-nbd/planted";
 /// Tests that run in addition to one per core. Most system tests spend their time waiting for timeouts and leases.
-const WAITING_TESTS: usize = 6;
+const WAITING_TESTS: usize = 5;
 /// A wait of a system test fails after this time, so that it can say what it waited for before nextest ends the test.
-const WAIT_SECONDS: &str = "120";
+const WAIT_SECONDS: &str = "150";
 
 /// The steps that have ended, with their seconds.
 static TIMES: Mutex<Vec<(String, f64)>> = Mutex::new(Vec::new());

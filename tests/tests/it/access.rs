@@ -110,6 +110,7 @@ fn a_guest_keeps_an_exported_volume_when_the_bridge_of_its_owner_hangs() {
 }
 
 #[test]
+#[ignore = "soak"]
 fn no_front_end_needs_a_restart_after_the_first_bridge() {
     let scratch = scratch();
     let mut servers = Sites::start(scratch.path(), &process::binary(), "127.0.0.1");

@@ -134,7 +134,7 @@ fn assert_aligned(table: &str) {
 
 #[test]
 fn things_are_created_listed_shown_changed_and_deleted_under_their_nouns() {
-    let cluster = Cluster::start(4 * HANGS);
+    let cluster = Cluster::start_with_quorum(4 * HANGS);
     let run = |line: &str| cluster.cairn(&line.split(' ').collect::<Vec<_>>());
     let text = |line: &str| run(line).must_succeed(line);
     let json = |line: &str| -> Value { serde_json::from_str(&text(&format!("-o json {line}"))).expect(line) };

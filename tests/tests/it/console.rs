@@ -90,12 +90,14 @@ fn an_operator_runs_the_cluster_from_the_console() {
         .env("CHROMIUM", process::find_tool("chromium").expect("it was found above"))
         .env("CAIRN_API", Api::of(&cluster).url)
         .env("CAIRN_API_TOKEN", token.trim())
+        .env("CAIRN_TEST_STEPS", cairn_testkit::size("main", "all"))
         .env("CAIRN_TEST_CS_PID", cluster.processes()["cs2"].to_string());
     process::die_with_test(&mut node, libc::SIGTERM);
     print!("{}", process::run(&mut node, HANGS).must_succeed("browser.js"));
 }
 
 #[test]
+#[ignore = "soak"]
 fn two_consoles_work_in_one_browser_behind_nginx() {
     needs!("node", "chromium", "nginx", "openssl");
     if !has_packages() {

@@ -221,6 +221,7 @@ fn all_metadata_lost_without_a_backup_every_flushed_byte_is_back_under_new_names
 }
 
 #[test]
+#[ignore = "soak"]
 fn one_surviving_metadata_directory_brings_every_name_back() {
     needs_fuse!();
     let mut loaded = load();

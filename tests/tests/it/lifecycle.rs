@@ -288,6 +288,7 @@ fn a_host_becomes_an_ha_node_through_the_api_only_with_its_consent() {
 }
 
 #[test]
+#[ignore = "soak"]
 fn an_administrator_upgrades_stops_and_starts_the_cluster_in_the_console() {
     needs!("node", "chromium");
     if !crate::console::has_packages() {

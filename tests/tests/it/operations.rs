@@ -220,6 +220,7 @@ fn a_stale_request_erases_no_drive_and_a_fresh_one_adds_and_replaces_disks() {
 }
 
 #[test]
+#[ignore = "soak"]
 fn an_administrator_adds_disks_finalizes_and_downloads_in_the_console() {
     needs!("losetup", "unshare", "cp", "sh", "mount", "tar", "node", "chromium");
     let Some(site) = crate::console::has_packages().then(Site::new).flatten() else { return };

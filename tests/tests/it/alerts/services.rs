@@ -67,6 +67,7 @@ fn wait_until_running(cluster: &Cluster, name: &str) {
 
 /// Each gateway is killed, so its session outlasts it as after a power cut.
 #[test]
+#[ignore = "soak"]
 fn a_gateway_that_returns_at_a_new_address_or_under_a_new_host_name_leaves_no_alert() {
     needs!("unshare", "hostname");
     if !process::is_root() {

@@ -135,6 +135,7 @@ fn a_drain_returns_a_job_that_says_what_it_waits_for_and_ends() {
 }
 
 #[test]
+#[ignore = "soak"]
 fn quickstart_starts_the_api_once_its_cluster_is_upgraded_and_keeps_the_token() {
     crate::needs!("curl");
     let scratch = scratch();

@@ -235,6 +235,7 @@ fn the_disks_of_a_domain_are_found(site: &Site<'_>) {
 }
 
 #[test]
+#[ignore = "soak"]
 fn a_move_keeps_what_hosts_depend_on_and_starts_only_if_it_can_end() {
     let sites = Sites::start(2);
     let (a, b) = (sites.site(1), sites.site(2));
@@ -258,6 +259,7 @@ fn a_move_keeps_what_hosts_depend_on_and_starts_only_if_it_can_end() {
 }
 
 #[test]
+#[ignore = "soak"]
 fn replicas_and_stand_ins_get_the_sector_size_of_a_lun_that_has_left_no_tag() {
     let sites = Sites::start(2);
     let (a, b) = (sites.site(1), sites.site(2));
@@ -273,6 +275,7 @@ fn replicas_and_stand_ins_get_the_sector_size_of_a_lun_that_has_left_no_tag() {
 }
 
 #[test]
+#[ignore = "soak"]
 fn a_changed_replication_keeps_the_settings_that_are_not_given() {
     let sites = Sites::start(2);
     let site = sites.site(1);
@@ -293,6 +296,7 @@ fn a_changed_replication_keeps_the_settings_that_are_not_given() {
 }
 
 #[test]
+#[ignore = "soak"]
 fn a_token_of_release_0_2_0_keeps_the_keys_and_templates_of_its_volumes() {
     let sites = Sites::start(2);
     let site = sites.site(1);

@@ -116,6 +116,7 @@ fn mirrors_are_tested_at_one_instant_under_a_writer_and_only_if_the_primary_conf
 }
 
 #[test]
+#[ignore = "soak"]
 fn a_group_is_shown_tested_and_switched_in_the_api_and_the_console() {
     let sites = Sites::start(2);
     let (a, b) = (sites.site(1), sites.site(2));

@@ -6,6 +6,7 @@ use cairn_tests::process::{HANGS, poll};
 use serde_json::json;
 
 #[test]
+#[ignore = "soak"]
 fn an_operator_neither_changes_nor_exports_the_volumes_of_services() {
     let sites = Sites::start(2);
     let (a, b) = (sites.site(2), sites.site(1));

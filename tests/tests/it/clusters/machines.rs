@@ -201,6 +201,7 @@ fn a_machine_outlasts_refused_failovers_and_gives_way_to_a_forced_one() {
 }
 
 #[test]
+#[ignore = "soak"]
 fn the_tags_of_a_peer_that_is_not_accepted_take_no_group_away() {
     let sites = Sites::start(2);
     let (a, b) = (sites.site(1), sites.site(2));
@@ -216,6 +217,7 @@ fn the_tags_of_a_peer_that_is_not_accepted_take_no_group_away() {
 }
 
 #[test]
+#[ignore = "soak"]
 fn the_machine_of_an_accepted_peer_takes_no_group_of_the_same_name_away() {
     let sites = Sites::start(2);
     let (a, b) = (sites.site(1), sites.site(2));
@@ -231,6 +233,7 @@ fn the_machine_of_an_accepted_peer_takes_no_group_of_the_same_name_away() {
 }
 
 #[test]
+#[ignore = "soak"]
 fn the_later_of_two_forced_failovers_keeps_the_machine_and_nothing_is_deleted() {
     let sites = Sites::start(2);
     let (a, b) = (sites.site(1), sites.site(2));
@@ -263,6 +266,7 @@ fn the_later_of_two_forced_failovers_keeps_the_machine_and_nothing_is_deleted() 
 }
 
 #[test]
+#[ignore = "soak"]
 fn a_mirrored_machine_follows_a_switchover() {
     let sites = Sites::start(2);
     let (a, b) = (sites.site(1), sites.site(2));
@@ -288,6 +292,7 @@ fn a_mirrored_machine_starts_on_clones_for_a_test() {
 }
 
 #[test]
+#[ignore = "soak"]
 fn shared_servers_of_two_clusters_see_each_others_writes_while_the_volume_moves() {
     let sites = Sites::start(2);
     let (a, b) = (sites.site(1), sites.site(2));

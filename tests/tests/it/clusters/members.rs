@@ -66,6 +66,7 @@ fn await_moves(site: &Site<'_>, count: usize) {
 }
 
 #[test]
+#[ignore = "soak"]
 fn a_lun_or_namespace_moves_its_volume_here() {
     let sites = Sites::start(2);
     let (a, b) = (sites.site(1), sites.site(2));

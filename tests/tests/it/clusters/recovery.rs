@@ -147,6 +147,7 @@ fn three_clusters_protect_each_other_in_all_four_models() {
 }
 
 #[test]
+#[ignore = "soak"]
 fn an_encrypted_volume_is_replicated_without_its_secret_and_moves_with_it() {
     let sites = Sites::start(2);
     let (a, b) = (sites.site(1), sites.site(2));

@@ -29,6 +29,7 @@ fn wait_for_content(replica: &Site<'_>, volume: &str, source: &Site<'_>, content
 }
 
 #[test]
+#[ignore = "soak"]
 fn history_settings_and_names_survive_routine_changes_and_failovers() {
     let sites = Sites::start(2);
     let (a, b) = (sites.site(1), sites.site(2));
@@ -82,6 +83,7 @@ fn history_settings_and_names_survive_routine_changes_and_failovers() {
 }
 
 #[test]
+#[ignore = "soak"]
 fn neither_a_second_failover_nor_the_interval_of_one_disk_takes_points_from_the_replica() {
     let sites = Sites::start(2);
     let (a, b) = (sites.site(1), sites.site(2));
@@ -210,6 +212,7 @@ fn check_mesh(sites: &Sites) {
 }
 
 #[test]
+#[ignore = "soak"]
 fn the_third_replica_of_a_mesh_follows_each_new_primary() {
     check_mesh(&Sites::start(3));
 }

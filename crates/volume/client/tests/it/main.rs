@@ -1,5 +1,7 @@
 //! The client core against real chunk servers and the real metadata state machine, in virtual time.
 
+// These tests mostly compute, so they are optimized.
+
 mod damaged;
 mod data;
 mod dead_servers;

@@ -68,6 +68,7 @@ fn assert_stays_secondary(site: &Site<'_>) {
 }
 
 #[test]
+#[ignore = "soak"]
 fn a_machine_switches_over_whole_under_its_present_names_and_warns_before_it_is_split() {
     let sites = Sites::start(2);
     let (a, b) = (sites.site(1), sites.site(2));
