@@ -16,6 +16,7 @@ mod cutter;
 mod data;
 mod forward;
 mod frames;
+mod id_token;
 mod image_redb;
 mod iscsi;
 mod journal_disk;
@@ -88,4 +89,5 @@ pub static TARGETS: &[Target] = &[
     pack_record::TARGET,
     backup_index::TARGET,
     metric_report::TARGET,
+    id_token::TARGET,
 ];

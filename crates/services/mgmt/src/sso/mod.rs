@@ -3,7 +3,11 @@
 //! An instance keeps nothing between the two halves of a login. The browser holds one secret, from which the state, the
 //! nonce and the PKCE verifier follow, so a code is of no use in another browser.
 
+mod claims;
+mod keys;
 mod provider;
+#[doc(hidden)] // Public for its fuzz target.
+pub mod token;
 
 use cairn_admin::access::sso::{self, Provider, Sso, SsoChange};
 use cairn_admin::access::{Caller, hex};
@@ -75,7 +79,7 @@ pub async fn set(local: &Local, change: SsoChange) -> Result<Sso> {
 
 pub(crate) async fn start(store: &Store, redirect_uri: String) -> Result<SsoStart> {
     let secret = hex(&cairn_env_real::random_bytes::<32>());
-    let start = move |it: Connection| Ok(SsoStart { url: it.authorization_url(&secret, redirect_uri)?, secret });
+    let start = move |it: Connection| Ok(SsoStart { url: it.authorization_url(&secret, &redirect_uri)?, secret });
     with_provider(&sso::require(store).await?.value, start).await
 }
 
@@ -84,7 +88,7 @@ pub(crate) async fn finish(store: &Store, returned: SsoReturn) -> Result<Caller>
     let settings = &provider.value.settings;
     let groups_claim = settings.groups_claim.clone();
     let has_groups = move |claims: &Value| claim(claims, &groups_claim).is_some();
-    let claims = with_provider(&provider.value, move |it| it.claims(returned, has_groups)).await?;
+    let claims = with_provider(&provider.value, move |it| it.claims(&returned, has_groups)).await?;
     let text = |name: &str| claim(&claims, name)?.as_str().filter(|it| !it.is_empty());
     let subject = text("sub").ok_or_else(|| Error::Forbidden("the provider named nobody".to_owned()))?;
     let name = text(&settings.name_claim).or_else(|| text("email")).unwrap_or(subject);

@@ -1,61 +1,280 @@
-//! The exchanges with an OpenID Connect provider. `openidconnect` builds and verifies them; each call blocks.
+//! The exchanges with an OpenID Connect provider. Each call blocks.
 
 use super::SsoReturn;
+use super::claims::Claims;
+use super::token::{self, KeySet, Verifier};
+use axum::http::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE};
+use axum::http::{Request, Response, StatusCode, request};
+use base64::prelude::{BASE64_STANDARD, BASE64_URL_SAFE_NO_PAD, Engine};
 use cairn_admin::access::hex;
 use cairn_admin::access::sso::Provider;
 use cairn_admin::{Error, Result, outbound};
-use openidconnect::core::{
-    CoreAuthenticationFlow, CoreClient, CoreClientAuthMethod, CoreGenderClaim, CoreJweContentEncryptionAlgorithm,
-    CoreJwsSigningAlgorithm, CoreProviderMetadata,
-};
-use openidconnect::url::Url;
-use openidconnect::{
-    AdditionalClaims, AuthType, AuthorizationCode, ClientId, ClientSecret, CsrfToken, DiscoveryError, EndpointMaybeSet,
-    EndpointNotSet, EndpointSet, HttpRequest, HttpResponse, IdToken, IssuerUrl, Nonce, OAuth2TokenResponse,
-    PkceCodeChallenge, PkceCodeVerifier, RedirectUrl, RequestTokenError, Scope, SyncHttpClient, TokenResponse,
-    UserInfoClaims,
-};
-use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value, json};
+use ring::digest::{SHA256, digest};
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
 use std::io;
 use std::time::Duration;
+use url::{Url, form_urlencoded};
+
+#[cfg(test)]
+mod tests;
 
 const REQUEST_TIME_MAX: Duration = Duration::from_secs(10);
 const RESPONSE_SIZE_MAX: u64 = 1 << 20;
 const REASON_CHARS_MAX: usize = 300;
 /// Asked for if the provider offers them.
 const USUAL_SCOPES: [&str; 3] = ["profile", "email", "groups"];
+const JSON: &str = "application/json";
 
-type Client =
-    CoreClient<EndpointSet, EndpointNotSet, EndpointNotSet, EndpointNotSet, EndpointMaybeSet, EndpointMaybeSet>;
-type Token = IdToken<Others, CoreGenderClaim, CoreJweContentEncryptionAlgorithm, CoreJwsSigningAlgorithm>;
+/// Sends a request and reads the whole response.
+type Transport = Box<dyn Fn(Request<Vec<u8>>) -> io::Result<Response<Vec<u8>>>>;
 
-/// The claims that the standard does not define, such as the groups.
-#[derive(Debug, Serialize, Deserialize)]
-struct Others {
-    #[serde(flatten)]
-    claims: Map<String, Value>,
+/// A provider, with the endpoints and the keys that it has now.
+pub struct Connection {
+    transport: Transport,
+    authorization_endpoint: Url,
+    token_endpoint: Option<Url>,
+    userinfo_endpoint: Option<Url>,
+    has_basic_authentication: bool,
+    /// Separated by spaces.
+    scopes: String,
+    verifier: Verifier,
 }
 
-impl AdditionalClaims for Others {}
+/// OpenID Connect Discovery, section 3.
+#[derive(Deserialize)]
+struct Metadata {
+    issuer: String,
+    authorization_endpoint: String,
+    token_endpoint: Option<String>,
+    userinfo_endpoint: Option<String>,
+    jwks_uri: String,
+    scopes_supported: Option<Vec<String>>,
+    #[expect(dead_code, reason = "a document without it is not from an OpenID Connect provider")]
+    response_types_supported: Vec<String>,
+    #[expect(dead_code, reason = "a document without it is not from an OpenID Connect provider")]
+    subject_types_supported: Vec<String>,
+    id_token_signing_alg_values_supported: Vec<Value>,
+    token_endpoint_auth_methods_supported: Option<Vec<String>>,
+}
 
-/// Sends the requests. It has the certificates to trust, in PEM.
-struct Transport(Option<String>);
+/// RFC 6749, section 5.1.
+#[derive(Deserialize)]
+struct Tokens {
+    access_token: String,
+    #[expect(dead_code, reason = "the standard requires it")]
+    token_type: String,
+    id_token: Option<String>,
+}
 
-impl SyncHttpClient for Transport {
-    type Error = io::Error;
+/// RFC 6749, section 5.2.
+#[derive(Deserialize)]
+struct Refusal {
+    error: String,
+    error_description: Option<String>,
+    error_uri: Option<String>,
+}
 
-    fn call(&self, request: HttpRequest) -> io::Result<HttpResponse> {
-        let url = Url::parse(&request.uri().to_string()).map_err(io::Error::other)?;
-        check_protected(&url)?;
-        let roots = self.0.as_deref().and_then(outbound::certificates);
-        let config = outbound::config(url.host_str().unwrap_or_default(), roots.as_deref());
-        let agent = config.timeout_global(Some(REQUEST_TIME_MAX)).build().new_agent();
-        let response = if request.body().is_empty() { agent.run(request.map(drop)) } else { agent.run(request) };
-        let (parts, body) = response.map_err(io::Error::other)?.into_parts();
-        let body = body.into_with_config().limit(RESPONSE_SIZE_MAX).read_to_vec().map_err(io::Error::other)?;
-        Ok(HttpResponse::from_parts(parts, body))
+/// Why an exchange failed. Parts of the text come from the provider.
+#[derive(Debug, thiserror::Error)]
+enum ExchangeError {
+    #[error(transparent)]
+    Request(#[from] io::Error),
+    #[error("{0}")]
+    Response(String),
+}
+
+impl Connection {
+    pub fn discover(provider: &Provider) -> Result<Self> {
+        let roots = provider.settings.ca_certificate.clone();
+        Self::discover_through(Box::new(move |request| send(request, roots.as_deref())), provider)
     }
+
+    fn discover_through(transport: Transport, provider: &Provider) -> Result<Self> {
+        let issuer = &provider.settings.issuer;
+        let malformed = |why| Error::Invalid(format!("the issuer must be a URL such as https://id.example.com: {why}"));
+        Url::parse(issuer).map_err(malformed)?;
+        let unusable = |why: String| Error::Refused(format!("the provider at {issuer} cannot be used: {why}"));
+        let connection = Self::describe(transport, provider).map_err(|error| {
+            let what = match error {
+                ExchangeError::Request(_) => "no connection could be made; check its address, scheme and certificate",
+                ExchangeError::Response(_) => {
+                    "it does not describe itself as an OpenID Connect provider with this issuer"
+                }
+            };
+            unusable(format!("{what} ({})", reason(&error)))
+        })?;
+        check_protected(&connection.authorization_endpoint).map_err(|it| unusable(reason(&it)))?;
+        Ok(connection)
+    }
+
+    /// Reads the provider's metadata and keys.
+    fn describe(transport: Transport, provider: &Provider) -> Result<Self, ExchangeError> {
+        let Provider { settings, client_secret, .. } = provider;
+        let issuer = &settings.issuer;
+        let url = format!("{}/.well-known/openid-configuration", issuer.strip_suffix('/').unwrap_or(issuer));
+        let metadata: Metadata = fetch(&transport, &endpoint(&url)?, &[JSON])?;
+        if metadata.issuer != *issuer {
+            return Err(ExchangeError::Response(format!("it calls itself `{}`", metadata.issuer)));
+        }
+        let keys: KeySet = fetch(&transport, &endpoint(&metadata.jwks_uri)?, &[JSON, "application/jwk-set+json"])?;
+
+        let usual = USUAL_SCOPES.into_iter().filter(|name| match &metadata.scopes_supported {
+            Some(offered) => offered.iter().any(|it| it == name),
+            None => *name != "groups",
+        });
+        let mut scopes: Vec<&str> = usual.chain(settings.scopes.iter().flat_map(|it| it.split_whitespace())).collect();
+        scopes.sort_unstable();
+        scopes.dedup();
+        scopes.retain(|it| *it != "openid");
+        scopes.insert(0, "openid");
+
+        let methods = metadata.token_endpoint_auth_methods_supported;
+        let algorithms = metadata.id_token_signing_alg_values_supported.iter().filter_map(Value::as_str);
+        Ok(Self {
+            transport,
+            authorization_endpoint: endpoint(&metadata.authorization_endpoint)?,
+            token_endpoint: metadata.token_endpoint.as_deref().map(endpoint).transpose()?,
+            userinfo_endpoint: metadata.userinfo_endpoint.as_deref().map(endpoint).transpose()?,
+            has_basic_authentication: methods.is_none_or(|all| all.iter().any(|it| it == "client_secret_basic")),
+            scopes: scopes.join(" "),
+            verifier: Verifier {
+                issuer: metadata.issuer,
+                client_id: settings.client_id.clone(),
+                client_secret: client_secret.clone(),
+                algorithms: algorithms.map(str::to_owned).collect(),
+                keys,
+            },
+        })
+    }
+
+    pub fn authorization_url(&self, secret: &str, redirect_uri: &str) -> Result<String> {
+        check_redirect(redirect_uri)?;
+        let challenge = BASE64_URL_SAFE_NO_PAD.encode(digest(&SHA256, derived("verifier", secret).as_bytes()));
+        let mut url = self.authorization_endpoint.clone();
+        url.query_pairs_mut().extend_pairs([
+            ("response_type", "code"),
+            ("client_id", &self.verifier.client_id),
+            ("state", &derived("state", secret)),
+            ("code_challenge", &challenge),
+            ("code_challenge_method", "S256"),
+            ("redirect_uri", redirect_uri),
+            ("scope", &self.scopes),
+            ("nonce", &derived("nonce", secret)),
+        ]);
+        Ok(url.into())
+    }
+
+    /// Redeems a code for the claims of a verified ID token. Unless those suffice, the user info is added.
+    pub fn claims(&self, returned: &SsoReturn, suffice: impl Fn(&Value) -> bool) -> Result<Value> {
+        if returned.state != derived("state", &returned.secret) {
+            return Err(Error::Forbidden("this login was not started in this browser tab; try again".to_owned()));
+        }
+        check_redirect(&returned.redirect_uri)?;
+        let tokens = self.redeem(returned).map_err(|it| denied("the provider did not confirm the login", &it))?;
+        let token = tokens.id_token.ok_or_else(|| Error::Forbidden("the provider sent no ID token".to_owned()))?;
+        let (nonce, now_ns) = (derived("nonce", &returned.secret), cairn_env_real::clock::wall_ns());
+        let signed = self.verifier.id_token(&token, &nonce, now_ns);
+        let signed = signed.map_err(|it| denied("the provider's ID token is not valid", &it))?;
+
+        let claims = Value::Object(signed.clone());
+        let Some(url) = self.userinfo_endpoint.as_ref().filter(|_| !suffice(&claims)) else { return Ok(claims) };
+        let info = self.user_info(url, &tokens.access_token, claims["sub"].as_str().unwrap_or_default());
+        let mut all = info.map_err(|it| denied("the provider did not name the groups", &it))?;
+        all.extend(signed);
+        Ok(Value::Object(all))
+    }
+
+    /// RFC 6749, section 4.1.3, with the verifier of RFC 7636.
+    fn redeem(&self, returned: &SsoReturn) -> Result<Tokens, ExchangeError> {
+        let url = self.token_endpoint.as_ref();
+        let url = url.ok_or_else(|| ExchangeError::Response("it has no token endpoint".to_owned()))?;
+        let mut request = Request::builder().method("POST").header(CONTENT_TYPE, "application/x-www-form-urlencoded");
+        let mut form = form_urlencoded::Serializer::new(String::new());
+        form.append_pair("grant_type", "authorization_code").append_pair("code", &returned.code);
+        form.append_pair("code_verifier", &derived("verifier", &returned.secret));
+        let Verifier { client_id, client_secret, .. } = &self.verifier;
+        match client_secret {
+            Some(secret) if self.has_basic_authentication => {
+                // Section 2.3.1 has both parts form-encoded first, unlike plain HTTP.
+                let encoded = |text: &str| form_urlencoded::byte_serialize(text.as_bytes()).collect::<String>();
+                let credentials = BASE64_STANDARD.encode(format!("{}:{}", encoded(client_id), encoded(secret)));
+                request = request.header(AUTHORIZATION, format!("Basic {credentials}"));
+            }
+            Some(secret) => _ = form.append_pair("client_id", client_id).append_pair("client_secret", secret),
+            None => _ = form.append_pair("client_id", client_id),
+        }
+        let body = form.append_pair("redirect_uri", &returned.redirect_uri).finish();
+
+        let response = exchange(&self.transport, url, request, body.into_bytes())?;
+        if response.status() != StatusCode::OK
+            && let Ok(Refusal { error, error_description, error_uri }) = serde_json::from_slice(response.body())
+        {
+            let description = error_description.map(|it| format!(": {it}")).unwrap_or_default();
+            let link = error_uri.map(|it| format!(" (see {it})")).unwrap_or_default();
+            return Err(ExchangeError::Response(format!("{error}{description}{link}")));
+        }
+        check_response(url, &response, &[JSON])?;
+        parse(url, &response)
+    }
+
+    /// OpenID Connect Core, section 5.3.
+    fn user_info(&self, url: &Url, access_token: &str, subject: &str) -> Result<Claims, ExchangeError> {
+        let request = Request::builder().header(AUTHORIZATION, format!("Bearer {access_token}"));
+        let response = exchange(&self.transport, url, request, Vec::new())?;
+        let claims = match check_response(url, &response, &[JSON, "application/jwt"])? {
+            JSON => token::user_info(response.body(), subject),
+            _ => self.verifier.signed_user_info(&String::from_utf8_lossy(response.body()), subject),
+        };
+        claims.map_err(|why| ExchangeError::Response(format!("the user info is not valid: {why}")))
+    }
+}
+
+/// `roots` are the certificates to trust, in PEM.
+fn send(request: Request<Vec<u8>>, roots: Option<&str>) -> io::Result<Response<Vec<u8>>> {
+    let roots = roots.and_then(outbound::certificates);
+    let config = outbound::config(request.uri().host().unwrap_or_default(), roots.as_deref());
+    let agent = config.timeout_global(Some(REQUEST_TIME_MAX)).build().new_agent();
+    let response = if request.body().is_empty() { agent.run(request.map(drop)) } else { agent.run(request) };
+    let (parts, body) = response.map_err(io::Error::other)?.into_parts();
+    let body = body.into_with_config().limit(RESPONSE_SIZE_MAX).read_to_vec().map_err(io::Error::other)?;
+    Ok(Response::from_parts(parts, body))
+}
+
+/// Every request to the provider passes here.
+fn exchange(transport: &Transport, url: &Url, head: request::Builder, body: Vec<u8>) -> io::Result<Response<Vec<u8>>> {
+    check_protected(url)?;
+    transport(head.uri(url.as_str()).header(ACCEPT, JSON).body(body).map_err(io::Error::other)?)
+}
+
+fn fetch<T: DeserializeOwned>(transport: &Transport, url: &Url, media_types: &[&str]) -> Result<T, ExchangeError> {
+    let response = exchange(transport, url, Request::builder(), Vec::new())?;
+    check_response(url, &response, media_types)?;
+    parse(url, &response)
+}
+
+/// Requires success and one of the media `types`, which it returns. A response that names none has the first.
+fn check_response<'a>(url: &Url, response: &Response<Vec<u8>>, types: &[&'a str]) -> Result<&'a str, ExchangeError> {
+    if response.status() != StatusCode::OK {
+        return Err(ExchangeError::Response(format!("HTTP status {} at {url}", response.status())));
+    }
+    let Some(header) = response.headers().get(CONTENT_TYPE) else { return Ok(types[0]) };
+    let named = header.to_str().unwrap_or_default().split([';', ',', ' ']).next().unwrap_or_default();
+    let known = types.iter().copied().find(|it| it.eq_ignore_ascii_case(named));
+    known.ok_or_else(|| ExchangeError::Response(format!("content type `{named}` at {url}")))
+}
+
+fn parse<T: DeserializeOwned>(url: &Url, response: &Response<Vec<u8>>) -> Result<T, ExchangeError> {
+    serde_json::from_slice(response.body()).map_err(|why| ExchangeError::Response(format!("{why} at {url}")))
+}
+
+fn endpoint(url: &str) -> Result<Url, ExchangeError> {
+    Url::parse(url).map_err(|why| ExchangeError::Response(format!("`{url}` is not a URL: {why}")))
+}
+
+fn check_redirect(uri: &str) -> Result<()> {
+    Url::parse(uri).map(drop).map_err(|why| Error::Invalid(format!("`redirect_uri` is not a URL: {why}")))
 }
 
 /// Whoever can change the provider's answers can log in as anybody.
@@ -73,114 +292,10 @@ fn reason(error: &(dyn std::error::Error + 'static)) -> String {
     cairn_types::text::escape(&causes.join(": ")).chars().take(REASON_CHARS_MAX).collect()
 }
 
-fn denied(what: &str, error: impl std::error::Error + 'static) -> Error {
-    Error::Forbidden(format!("{what}: {}", reason(&error)))
+fn denied(what: &str, error: &(dyn std::error::Error + 'static)) -> Error {
+    Error::Forbidden(format!("{what}: {}", reason(error)))
 }
 
 fn derived(purpose: &str, secret: &str) -> String {
-    hex(ring::digest::digest(&ring::digest::SHA256, format!("{purpose} {secret}").as_bytes()).as_ref())
-}
-
-fn verifier(secret: &str) -> PkceCodeVerifier {
-    PkceCodeVerifier::new(derived("verifier", secret))
-}
-
-/// A provider, with the endpoints and the keys that it has now.
-pub struct Connection {
-    client: Client,
-    transport: Transport,
-    scopes: Vec<Scope>,
-}
-
-impl Connection {
-    pub fn discover(Provider { settings, client_secret, .. }: &Provider) -> Result<Self> {
-        let malformed = |why| Error::Invalid(format!("the issuer must be a URL such as https://id.example.com: {why}"));
-        let issuer = IssuerUrl::new(settings.issuer.clone()).map_err(malformed)?;
-        let unusable = |why: String| Error::Refused(format!("the provider at {} cannot be used: {why}", *issuer));
-        let transport = Transport(settings.ca_certificate.clone());
-        let metadata = CoreProviderMetadata::discover(&issuer, &transport).map_err(|error| {
-            let what = match error {
-                DiscoveryError::Request(_) => "no connection could be made; check its address, scheme and certificate",
-                _ => "it does not describe itself as an OpenID Connect provider with this issuer",
-            };
-            unusable(format!("{what} ({})", reason(&error)))
-        })?;
-        check_protected(metadata.authorization_endpoint().url()).map_err(|it| unusable(reason(&it)))?;
-
-        let offered = metadata.scopes_supported();
-        let usual = USUAL_SCOPES.into_iter().filter(|name| match offered {
-            Some(offered) => offered.iter().any(|it| it.as_str() == *name),
-            None => *name != "groups",
-        });
-        let mut scopes: Vec<&str> = usual.chain(settings.scopes.iter().flat_map(|it| it.split_whitespace())).collect();
-        scopes.sort_unstable();
-        scopes.dedup();
-        let scopes = scopes.into_iter().filter(|it| *it != "openid").map(|it| Scope::new(it.to_owned())).collect();
-
-        let methods = metadata.token_endpoint_auth_methods_supported();
-        let has_basic = methods.is_none_or(|it| it.contains(&CoreClientAuthMethod::ClientSecretBasic));
-        let (id, secret) = (ClientId::new(settings.client_id.clone()), client_secret.clone().map(ClientSecret::new));
-        let method = if has_basic { AuthType::BasicAuth } else { AuthType::RequestBody };
-        let client = CoreClient::from_provider_metadata(metadata, id, secret).set_auth_type(method);
-        Ok(Self { client, transport, scopes })
-    }
-
-    fn returning_to(&self, redirect_uri: String) -> Result<Client> {
-        let malformed = |why| Error::Invalid(format!("`redirect_uri` is not a URL: {why}"));
-        Ok(self.client.clone().set_redirect_uri(RedirectUrl::new(redirect_uri).map_err(malformed)?))
-    }
-
-    pub fn authorization_url(&self, secret: &str, redirect_uri: String) -> Result<String> {
-        let (state, nonce) = (CsrfToken::new(derived("state", secret)), Nonce::new(derived("nonce", secret)));
-        let client = self.returning_to(redirect_uri)?;
-        let request = client
-            .authorize_url(CoreAuthenticationFlow::AuthorizationCode, || state, || nonce)
-            .set_pkce_challenge(PkceCodeChallenge::from_code_verifier_sha256(&verifier(secret)));
-        Ok(request.add_scopes(self.scopes.clone()).url().0.into())
-    }
-
-    /// Redeems a code for the claims of a verified ID token. Unless those suffice, the user info is added.
-    pub fn claims(&self, returned: SsoReturn, suffice: impl Fn(&Value) -> bool) -> Result<Value> {
-        let SsoReturn { code, state, secret, redirect_uri } = returned;
-        if state != derived("state", &secret) {
-            return Err(Error::Forbidden("this login was not started in this browser tab; try again".to_owned()));
-        }
-        let (client, refused) = (self.returning_to(redirect_uri)?, "the provider did not confirm the login");
-        let request = client.exchange_code(AuthorizationCode::new(code)).map_err(|it| denied(refused, it))?;
-        let response = request.set_pkce_verifier(verifier(&secret)).request(&self.transport);
-        let response = response.map_err(|error| match error {
-            RequestTokenError::ServerResponse(answer) => denied(refused, io::Error::other(answer.to_string())),
-            error => denied(refused, error),
-        })?;
-
-        let invalid = "the provider's ID token is not valid";
-        let token = response.id_token().ok_or_else(|| Error::Forbidden("the provider sent no ID token".to_owned()))?;
-        let token: Token = token.to_string().parse().map_err(|it| denied(invalid, it))?;
-        // Some providers name further audiences. The token is still ours if no other party asked for it.
-        let rules = client.id_token_verifier().set_other_audience_verifier_fn(|_| true);
-        let claims = token.claims(&rules, &Nonce::new(derived("nonce", &secret))).map_err(|it| denied(invalid, it))?;
-        if claims.authorized_party().is_some_and(|party| party != client.client_id()) {
-            return Err(Error::Forbidden(format!("{invalid}: it was issued to another client")));
-        }
-
-        let signed = json!(claims);
-        let request = client.user_info(response.access_token().clone(), Some(claims.subject().clone()));
-        let Some(request) = request.ok().filter(|_| !suffice(&signed)) else { return Ok(signed) };
-        let info: UserInfoClaims<Others, CoreGenderClaim> =
-            request.request(&self.transport).map_err(|it| denied("the provider did not name the groups", it))?;
-        let all = [json!(info), signed];
-        Ok(all.iter().filter_map(Value::as_object).flatten().map(|(key, value)| (key.clone(), value.clone())).collect())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_a_provider_on_this_host_may_do_without_tls() {
-        let passes = |url: &str| check_protected(&url.parse().unwrap()).is_ok();
-        assert!(["https://id.example", "http://localhost:81", "http://[::1]/a"].into_iter().all(passes));
-        assert!(!["http://id.example", "http://localhost@id.example", "javascript:a()"].into_iter().any(passes));
-    }
+    hex(digest(&SHA256, format!("{purpose} {secret}").as_bytes()).as_ref())
 }

@@ -1,0 +1,91 @@
+//! The claims of an ID token or of the user info, with the types that OpenID Connect Core gives the standard ones.
+
+use super::token::TokenError;
+use serde::de::{Deserialize, Deserializer, MapAccess, Visitor};
+use serde_json::{Map, Value};
+use std::collections::BTreeSet;
+use time::OffsetDateTime;
+use time::format_description::well_known::Rfc3339;
+
+/// Claims by name.
+pub type Claims = Map<String, Value>;
+
+/// Where claims come from.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Source {
+    IdToken,
+    UserInfo,
+}
+
+/// Reads a JSON object. A standard claim must have its type and appear once; one that is null is left out.
+pub(super) fn parse(json: &[u8], source: Source) -> Result<Claims, TokenError> {
+    let Members(members) = serde_json::from_slice(json).map_err(|_| TokenError::Malformed("claims"))?;
+    let (mut claims, mut seen) = (Claims::new(), BTreeSet::new());
+    for (name, value) in members {
+        if let Some(has_type) = type_of(&name, source) {
+            if !seen.insert(name.clone()) || !(value.is_null() || has_type(&value)) {
+                return Err(TokenError::Claim(name));
+            }
+            if value.is_null() {
+                continue;
+            }
+        }
+        claims.insert(name, value);
+    }
+    Ok(claims)
+}
+
+/// Seconds since 1970. Some providers write a time as in RFC 3339.
+pub(super) fn seconds(time: &Value) -> Option<f64> {
+    match time {
+        Value::String(text) => Some(OffsetDateTime::parse(text, &Rfc3339).ok()?.unix_timestamp_nanos() as f64 / 1e9),
+        // The bound is the year 262,142, beyond which a number is no date.
+        number => number.as_f64().filter(|seconds| seconds.abs() < 8.21e12),
+    }
+}
+
+/// The test for the type of a standard claim (sections 2 and 5.1).
+fn type_of(name: &str, source: Source) -> Option<fn(&Value) -> bool> {
+    fn is_texts(value: &Value) -> bool {
+        value.as_array().is_some_and(|all| all.iter().all(Value::is_string))
+    }
+    let is_token = source == Source::IdToken;
+    Some(match name {
+        "iss" | "sub" | "name" | "given_name" | "family_name" | "middle_name" | "nickname" | "preferred_username"
+        | "profile" | "picture" | "website" | "email" | "gender" | "birthdate" | "zoneinfo" | "locale"
+        | "phone_number" => Value::is_string,
+        "aud" => |value| value.is_string() || is_texts(value),
+        // Some providers put booleans in quotes.
+        "email_verified" | "phone_number_verified" => |value| value.is_boolean() || value == "true" || value == "false",
+        "address" => Value::is_object,
+        "updated_at" => |value| seconds(value).is_some(),
+        "exp" | "iat" | "auth_time" if is_token => |value| seconds(value).is_some(),
+        "nonce" | "acr" | "azp" | "at_hash" | "c_hash" if is_token => Value::is_string,
+        "amr" if is_token => is_texts,
+        _ => return None,
+    })
+}
+
+/// The members of an object, including those that repeat a name.
+struct Members(Vec<(String, Value)>);
+
+impl<'de> Deserialize<'de> for Members {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_map(Self(Vec::new()))
+    }
+}
+
+impl<'de> Visitor<'de> for Members {
+    type Value = Self;
+
+    fn expecting(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.write_str("an object")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(mut self, mut map: A) -> Result<Self, A::Error> {
+        while let Some(member) = map.next_entry()? {
+            self.0.push(member);
+        }
+        Ok(self)
+    }
+}

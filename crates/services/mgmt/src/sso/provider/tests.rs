@@ -1,0 +1,212 @@
+//! Logins at a provider that consists of prepared responses.
+
+use super::*;
+use crate::sso::token::tests::{SECRET, samples, sign, with};
+use serde_json::json;
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+const METADATA: &str = "/.well-known/openid-configuration";
+const REDIRECT: &str = "https://Cairn.example/login";
+
+struct Mock {
+    provider: Provider,
+    /// Status, content type and body by path.
+    responses: BTreeMap<&'static str, (u16, Option<&'static str>, String)>,
+    requests: Rc<RefCell<Vec<Request<Vec<u8>>>>>,
+}
+
+impl Mock {
+    fn new() -> Self {
+        let provider = json!({"id": "1", "client_secret": SECRET, "settings": {
+            "issuer": "https://id.example", "client_id": "cairn", "label": "", "groups_claim": "", "name_claim": "",
+            "scopes": ["roles openid"], "admin_groups": [], "operator_groups": [], "viewer_groups": [],
+        }});
+        let metadata = json!({
+            "issuer": "https://id.example", "authorization_endpoint": "https://id.example/auth?realm=a",
+            "token_endpoint": "https://id.example/token", "userinfo_endpoint": "https://id.example/me",
+            "jwks_uri": "https://id.example/keys", "response_types_supported": ["code"],
+            "subject_types_supported": ["public"], "id_token_signing_alg_values_supported": ["HS256", "new", 7],
+        });
+        let claims = json!({
+            "iss": "https://id.example", "aud": "cairn", "sub": "ann", "iat": 1, "exp": 1_u64 << 40,
+            "nonce": derived("nonce", "tab"), "name": "signed", "email": null,
+        });
+        let bodies = [
+            (METADATA, metadata),
+            ("/keys", json!({"keys": samples()["keys"]})),
+            ("/token", json!({"access_token": "at", "token_type": "Bearer", "id_token": sign(&claims.to_string())})),
+            ("/me", json!({"sub": "ann", "name": "unsigned", "email": "ann@example", "groups": ["staff"]})),
+        ];
+        let responses = bodies.into_iter().map(|(path, body)| (path, (200, Some(JSON), body.to_string()))).collect();
+        Self { provider: serde_json::from_value(provider).unwrap(), responses, requests: Rc::default() }
+    }
+
+    fn change(mut self, path: &str, changes: Value) -> Self {
+        let body = &mut self.responses.get_mut(path).unwrap().2;
+        *body = with(serde_json::from_str(body).unwrap(), changes).to_string();
+        self
+    }
+
+    fn head(mut self, path: &str, status: u16, content_type: Option<&'static str>) -> Self {
+        let response = self.responses.get_mut(path).unwrap();
+        (response.0, response.1) = (status, content_type);
+        self
+    }
+
+    fn connect(&self) -> Result<Connection> {
+        let (responses, requests) = (self.responses.clone(), Rc::clone(&self.requests));
+        let transport = move |request: Request<Vec<u8>>| {
+            let (status, content_type, body) = responses[request.uri().path()].clone();
+            requests.borrow_mut().push(request);
+            let head = content_type.into_iter().fold(Response::builder(), |head, it| head.header(CONTENT_TYPE, it));
+            Ok(head.status(status).body(body.into_bytes()).unwrap())
+        };
+        Connection::discover_through(Box::new(transport), &self.provider)
+    }
+
+    fn log_in(&self) -> Result<Value> {
+        self.connect()?.claims(&returned(), |_| false)
+    }
+
+    #[track_caller]
+    fn refuses(&self, expected: &str) {
+        let error = self.log_in().unwrap_err().to_string();
+        assert!(error.contains(expected), "{error}");
+    }
+
+    /// The `Authorization` header and the body of the request for tokens.
+    fn token_request(&self) -> (Option<String>, String) {
+        self.log_in().unwrap();
+        let request = &self.requests.borrow()[2];
+        assert_eq!(request.method(), "POST");
+        assert_eq!(request.headers()[CONTENT_TYPE], "application/x-www-form-urlencoded");
+        let authorization = request.headers().get(AUTHORIZATION).map(|it| it.to_str().unwrap().to_owned());
+        (authorization, String::from_utf8(request.body().clone()).unwrap())
+    }
+}
+
+fn returned() -> SsoReturn {
+    let (code, state) = ("c&d".to_owned(), derived("state", "tab"));
+    SsoReturn { code, state, secret: "tab".to_owned(), redirect_uri: REDIRECT.to_owned() }
+}
+
+#[test]
+fn only_a_provider_on_this_host_may_do_without_tls() {
+    let passes = |url: &str| check_protected(&url.parse().unwrap()).is_ok();
+    assert!(["https://id.example", "http://localhost:81", "http://[::1]/a"].into_iter().all(passes));
+    assert!(!["http://id.example", "http://localhost@id.example", "javascript:a()"].into_iter().any(passes));
+}
+
+#[test]
+fn every_endpoint_must_be_a_protected_url() {
+    for name in ["authorization_endpoint", "jwks_uri", "token_endpoint", "userinfo_endpoint"] {
+        Mock::new().change(METADATA, json!({name: "http://id.example/plain"})).refuses("must start with https://");
+        Mock::new().change(METADATA, json!({name: "/relative"})).refuses("is not a URL");
+    }
+}
+
+#[test]
+fn the_metadata_must_be_complete_and_name_the_same_issuer() {
+    Mock::new().change(METADATA, json!({"issuer": "https://id.example/"})).refuses("calls itself");
+    for name in ["issuer", "jwks_uri", "response_types_supported", "subject_types_supported"] {
+        Mock::new().change(METADATA, json!({ name: null })).refuses("does not describe itself");
+    }
+    Mock::new().change("/keys", json!({"keys": null})).refuses("does not describe itself");
+    Mock::new().change(METADATA, json!({"token_endpoint": null})).refuses("no token endpoint");
+    Mock::new().change(METADATA, json!({"id_token_signing_alg_values_supported": ["RS256"]})).refuses("not allowed");
+
+    let mut slash = Mock::new().change(METADATA, json!({"issuer": "https://id.example/"}));
+    slash.provider.settings.issuer.push('/');
+    assert!(slash.connect().is_ok());
+}
+
+#[test]
+fn every_response_needs_status_200_and_no_foreign_content_type() {
+    for path in [METADATA, "/keys", "/token", "/me"] {
+        Mock::new().head(path, 302, Some(JSON)).refuses("HTTP status 302");
+        Mock::new().head(path, 200, Some("text/html")).refuses("content type `text/html`");
+        for content_type in [None, Some("Application/JSON; charset=utf-8")] {
+            Mock::new().head(path, 200, content_type).log_in().unwrap();
+        }
+    }
+    Mock::new().head("/keys", 200, Some("application/jwk-set+json")).log_in().unwrap();
+}
+
+#[test]
+fn the_authorization_url_has_the_state_the_nonce_and_the_challenge() {
+    let url = Mock::new().connect().unwrap().authorization_url("tab", REDIRECT).unwrap();
+    let expected = format!(
+        "https://id.example/auth?realm=a&response_type=code&client_id=cairn&state={}\
+         &code_challenge=BksgvWH8tyDol0B4Pz38cF7zG1yBQN510luqc-EamWc&code_challenge_method=S256\
+         &redirect_uri=https%3A%2F%2FCairn.example%2Flogin&scope=openid+email+profile+roles&nonce={}",
+        derived("state", "tab"),
+        derived("nonce", "tab"),
+    );
+    assert_eq!(url, expected);
+    let connection = Mock::new().change(METADATA, json!({"scopes_supported": ["groups"]})).connect().unwrap();
+    assert_eq!(connection.scopes, "openid groups roles");
+    assert!(matches!(connection.authorization_url("tab", "/login"), Err(Error::Invalid(_))));
+}
+
+#[test]
+fn the_client_authenticates_in_the_way_that_the_provider_offers() {
+    let form = |client: &str| {
+        let (verifier, redirect) = (derived("verifier", "tab"), "https%3A%2F%2FCairn.example%2Flogin");
+        format!("grant_type=authorization_code&code=c%26d&code_verifier={verifier}{client}&redirect_uri={redirect}")
+    };
+    let basic = format!("Basic {}", BASE64_STANDARD.encode("cairn:s3%3Acr+t"));
+    assert_eq!(Mock::new().token_request(), (Some(basic), form("")));
+    let post = Mock::new().change(METADATA, json!({"token_endpoint_auth_methods_supported": ["client_secret_post"]}));
+    assert_eq!(post.token_request(), (None, form("&client_id=cairn&client_secret=s3%3Acr+t")));
+
+    let mut public = Mock::new();
+    public.provider.client_secret = None;
+    public.refuses("this client has none");
+    let request = &public.requests.borrow()[2];
+    assert_eq!(request.headers().get(AUTHORIZATION), None);
+    assert_eq!(request.body(), form("&client_id=cairn").as_bytes());
+}
+
+#[test]
+fn a_code_is_not_redeemed_for_another_tab() {
+    let mock = Mock::new();
+    let stolen = SsoReturn { secret: "other".to_owned(), ..returned() };
+    assert!(matches!(mock.connect().unwrap().claims(&stolen, |_| true), Err(Error::Forbidden(_))));
+    assert_eq!(mock.requests.borrow().len(), 2);
+    let replayed = SsoReturn { state: derived("state", "other"), ..stolen };
+    let error = mock.connect().unwrap().claims(&replayed, |_| true).unwrap_err();
+    assert!(error.to_string().contains("belongs to another login"), "{error}");
+}
+
+#[test]
+fn a_bad_token_response_is_explained() {
+    let refusal = json!({"error": "invalid_grant", "error_description": "used twice"});
+    Mock::new().change("/token", refusal).head("/token", 400, Some(JSON)).refuses("invalid_grant: used twice");
+    Mock::new().change("/token", json!({"id_token": null})).refuses("sent no ID token");
+    Mock::new().change("/token", json!({"id_token": "a.b"})).refuses("ID token is not valid");
+    Mock::new().change("/token", json!({"token_type": null})).refuses("did not confirm the login");
+    Mock::new().change("/token", json!({"access_token": "a\r\nb: c"})).refuses("did not name the groups");
+}
+
+#[test]
+fn the_user_info_is_read_only_when_needed_and_never_overrides_the_token() {
+    let mock = Mock::new();
+    assert_eq!(mock.connect().unwrap().claims(&returned(), |_| true).unwrap().get("groups"), None);
+    assert_eq!(mock.requests.take().len(), 3);
+    let claims = mock.log_in().unwrap();
+    assert_eq!([&claims["name"], &claims["email"], &claims["groups"][0]], ["signed", "ann@example", "staff"]);
+    assert_eq!(mock.requests.borrow()[3].headers()[AUTHORIZATION], "Bearer at");
+
+    Mock::new().change("/me", json!({"sub": "eve"})).refuses("describes another person");
+    assert_eq!(Mock::new().change(METADATA, json!({"userinfo_endpoint": null})).log_in().unwrap().get("groups"), None);
+}
+
+#[test]
+fn the_user_info_may_be_signed() {
+    let mut mock = Mock::new().head("/me", 200, Some("application/jwt"));
+    mock.refuses("user info is not valid");
+    mock.responses.get_mut("/me").unwrap().2 = samples()["user_info"]["good"].as_str().unwrap().to_owned();
+    assert_eq!(mock.log_in().unwrap()["groups"][0], "staff");
+}
