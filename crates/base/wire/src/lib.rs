@@ -34,6 +34,7 @@ pub struct MessageError {
 }
 
 /// Encodes a control message.
+#[inline(never)] // As for `decode`.
 pub fn encode<T: Serialize>(message: &T) -> Vec<u8> {
     postcard::to_stdvec(message).expect("every control message can be encoded")
 }
@@ -42,6 +43,7 @@ pub fn encode<T: Serialize>(message: &T) -> Vec<u8> {
 ///
 /// # Errors
 /// [`MessageError`] when the bytes are not exactly one message of this type.
+#[inline(never)] // A crate then reuses the instances of its dependencies, and does not compile them again.
 pub fn decode<T: DeserializeOwned>(what: &'static str, bytes: &[u8]) -> Result<T, MessageError> {
     let mut reader = postcard::Deserializer::from_flavor(Unpromised(postcard::de_flavors::Slice::new(bytes)));
     let read = T::deserialize(&mut reader).and_then(|message| Ok((message, reader.finalize()?)));

@@ -39,11 +39,21 @@ pub struct Stored<T> {
     pub owner: Option<ClientId>,
 }
 
+#[inline(never)] // A crate then reuses the instances of its dependencies, and does not compile them again.
 fn decode<T: Record>(Entry { key, value, revision, owner }: Entry) -> Result<Stored<T>, Error> {
     match unwrap(&value, T::VERSION).and_then(|data| T::deserialize(data).map_err(|error| error.to_string())) {
         Ok(value) => Ok(Stored { key, value, revision, owner }),
         Err(reason) => Err(Error::Record { key, reason }),
     }
+}
+
+#[inline(never)] // As for `decode`.
+fn decode_all<T: Record>(entries: Vec<Entry>) -> Result<Vec<Stored<T>>, Error> {
+    let mut records = Vec::with_capacity(entries.len());
+    for entry in entries {
+        records.push(decode(entry)?);
+    }
+    Ok(records)
 }
 
 /// The data in an envelope, unless its version is above `version_max`.
@@ -138,26 +148,41 @@ impl Store {
     ) -> Result<(Vec<Stored<T>>, bool), Error> {
         let request = ServiceRequest::List { prefix: prefix.to_owned(), after: after.to_owned(), limit };
         let (entries, end) = self.entries(request).await?;
-        Ok((entries.into_iter().map(decode).collect::<Result<_, _>>()?, end))
+        Ok((decode_all(entries)?, end))
     }
 
     /// All records with a prefix, by key. A long listing is read in pages, and so not at one instant.
     pub async fn list<T: Record>(&self, prefix: &str) -> Result<Vec<Stored<T>>, Error> {
-        let (mut all, mut after) = (Vec::new(), String::new());
-        loop {
-            let (page, end) = self.page::<T>(prefix, &after, LIST_MAX as u32).await?;
-            after = page.last().map_or(after, |last| last.key.clone());
-            all.extend(page);
-            if end {
-                return Ok(all);
+        decode_all(self.all_entries(prefix).await?)
+    }
+
+    fn all_entries<'a>(&'a self, prefix: &'a str) -> Pending<'a, Vec<Entry>> {
+        Box::pin(async move {
+            let mut all: Vec<Entry> = Vec::new();
+            loop {
+                let after = all.last().map(|last| last.key.clone()).unwrap_or_default();
+                let request = ServiceRequest::List { prefix: prefix.to_owned(), after, limit: LIST_MAX as u32 };
+                let (page, end) = self.entries(request).await?;
+                all.extend(page);
+                if end {
+                    return Ok(all);
+                }
             }
-        }
+        })
     }
 
     /// Commits a batch and returns the revision of the records that it wrote. Fails with [`Error::Conflict`] when a
     /// condition does not hold.
     pub async fn commit(&self, batch: Batch) -> Result<u64, Error> {
-        if secrets::has_secrets(&batch.0) { self.commit_secrets(batch.0).await } else { self.send(batch.0).await }
+        self.commit_boxed(batch.0).await
+    }
+
+    fn commit_boxed(&self, transaction: Transaction) -> Pending<'_, u64> {
+        if secrets::has_secrets(&transaction) {
+            self.commit_secrets(transaction)
+        } else {
+            Box::pin(self.send(transaction))
+        }
     }
 
     fn commit_secrets(&self, transaction: Transaction) -> Pending<'_, u64> {

@@ -6,7 +6,7 @@ use cairn_types::{Duration, LayerId, VolumeId};
 use cairn_wire::mds::layers::{ChainOf, CutStatus, LayerReply, LayerRequest, LayerState, SnapshotInfo};
 use cairn_wire::mds::{MdsError, MdsReply, MdsRequest};
 use futures::FutureExt;
-use futures::future::{AbortHandle, abortable};
+use futures::future::{AbortHandle, LocalBoxFuture, abortable};
 use std::collections::BTreeMap;
 
 /// How long a cut may take. It outlasts the lease of a holder that died.
@@ -82,9 +82,9 @@ impl Cluster {
         futures::future::try_join_all(volumes.iter().map(|volume| self.snapshot_of(*volume, name))).await
     }
 
-    /// Freezes the heads of volumes, and returns when they are frozen.
-    pub(crate) async fn cut(&self, members: Vec<(VolumeId, Option<String>)>) -> Result<(), Error> {
-        self.cut_and(members, None).await.map(drop)
+    /// Freezes the heads of volumes, and returns when they are frozen. Boxed, so that it is compiled once.
+    pub(crate) fn cut(&self, members: Vec<(VolumeId, Option<String>)>) -> LocalBoxFuture<'_, Result<(), Error>> {
+        Box::pin(async move { self.cut_and(members, None).await.map(drop) })
     }
 
     /// As [`Cluster::cut`]. `then` makes a request from the first frozen layer; it is sent before the cut ends.
