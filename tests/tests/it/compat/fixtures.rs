@@ -2,7 +2,7 @@
 //!
 //! `tests/fixtures/make.py` made the archives. Each has an `expected.json` that says what it contains.
 
-use super::release::{Release, V0_1_0, V0_2_0};
+use super::release::{Release, V0_1_0, V0_2_0, V0_3_0};
 use super::{assert_none, workspace};
 use crate::by_hand::{Node, active, free_addrs, voters};
 use crate::{needs, needs_fuse};
@@ -283,6 +283,12 @@ fn a_metadata_backup_and_a_scan_file_of_0_2_0_restore_the_cluster() {
 }
 
 #[test]
+#[ignore = "soak"]
+fn a_metadata_backup_and_a_scan_file_of_0_3_0_restore_the_cluster() {
+    is_restored(V0_3_0, "layers.tar.xz");
+}
+
+#[test]
 fn snapshots_clones_jobs_and_streams_of_0_2_0_open() {
     needs!("tar", "xz");
     needs_fuse!();
@@ -328,20 +334,31 @@ fn cloned_sealed_and_encrypted_files_of_0_2_0_open() {
 }
 
 /// The comparison shares its code with the maker of the fixture, so it is a Python program too.
-#[test]
-fn two_peered_clusters_of_0_2_0_open_with_every_kind_of_record_and_are_upgraded() {
+fn check_in_namespaces(archive: &Path) {
     needs!("tar", "xz", "python3", "unshare", "ip");
     needs_fuse!();
     let can_unshare =
         process::run(Command::new("unshare").args(["--net", "--mount", "--pid", "--fork", "true"]), HANGS);
     if can_unshare.code != 0 {
-        return process::skip("peers keep their addresses, which needs a network namespace");
+        return process::skip("the clusters keep their addresses, which needs a network namespace");
     }
     let scratch = scratch();
-    let mut check = Command::new(workspace().join("tests/fixtures/check_peers.py"));
-    check.arg(process::binary()).arg(V0_2_0.file("peers.tar.xz")).arg(scratch.path()).arg(Level::CURRENT.0.to_string());
+    let mut check = Command::new(workspace().join("tests/fixtures/check.py"));
+    check.env("CAIRN_FIXTURE_HANGS_SECONDS", HANGS.as_secs().to_string());
+    check.arg(process::binary()).arg(archive).arg(scratch.path()).arg(Level::CURRENT.0.to_string());
     process::die_with_test(&mut check, libc::SIGKILL);
-    eprintln!("{}", process::run(&mut check, HANGS).must_succeed("check_peers.py"));
+    // Each wait of the program has a limit of its own, and says for what it waited.
+    eprintln!("{}", process::run(&mut check, 3 * HANGS).must_succeed("check.py"));
+}
+
+#[test]
+fn two_peered_clusters_of_0_2_0_open_with_every_kind_of_record_and_are_upgraded() {
+    check_in_namespaces(&V0_2_0.file("peers.tar.xz"));
+}
+
+#[test]
+fn a_killed_cluster_of_0_3_0_opens_with_every_new_kind_of_record_resumes_its_work_and_is_upgraded() {
+    check_in_namespaces(&V0_3_0.file("survivor.tar.xz"));
 }
 
 #[test]

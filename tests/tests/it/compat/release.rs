@@ -5,11 +5,16 @@ use cairn_tests::process::{self, HANGS};
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::Duration;
 
 pub const V0_1_0: Release = Release { version: "0.1.0", level: 2, commit: "9f413fbc48cea6ef05a555f085749a418c534f07" };
 pub const V0_2_0: Release = Release { version: "0.2.0", level: 3, commit: "6231cd45c6749c3501c2dc7f36ba727bede09af0" };
+pub const V0_3_0: Release = Release { version: "0.3.0", level: 4, commit: "052c90d639c877856c5abc30dcb7b9b74f55de1f" };
 /// Oldest first.
-pub const ALL: [Release; 2] = [V0_1_0, V0_2_0];
+pub const ALL: [Release; 3] = [V0_1_0, V0_2_0, V0_3_0];
+
+/// A build that takes longer than this hangs.
+const BUILD_TIME_MAX: Duration = Duration::from_secs(50 * 60);
 
 #[derive(Clone, Copy)]
 pub struct Release {
@@ -35,7 +40,7 @@ impl Release {
         workspace().join("tests/fixtures").join(self.version).join(name)
     }
 
-    /// Returns the binary that a variable such as `CAIRN_BIN_0_2_0` names, or the one in the user's cache, which is
+    /// Returns the binary that a variable such as `CAIRN_BIN_0_3_0` names, or the one in the user's cache, which is
     /// built on first use.
     pub fn binary(self) -> PathBuf {
         let path = std::env::var_os(self.variable()).map_or_else(|| self.cached(), PathBuf::from);
@@ -79,7 +84,7 @@ impl Release {
         process::run(Command::new("tar").arg("-xf").arg(&archive).current_dir(source), HANGS).must_succeed("tar");
         let mut cargo = Command::new("cargo");
         cargo.args(["build", "--locked", "--bin", "cairn", "--target-dir", "target"]).current_dir(source);
-        process::run(&mut cargo, 5 * HANGS).must_succeed(&format!("the build of release {}", self.version));
+        process::run(&mut cargo, BUILD_TIME_MAX).must_succeed(&format!("the build of release {}", self.version));
         std::fs::rename(source.join("target/debug/cairn"), binary).expect("keep the binary");
         std::fs::remove_dir_all(source).expect("remove the build directory");
     }
