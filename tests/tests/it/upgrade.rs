@@ -2,8 +2,10 @@
 //! afterwards. In the gate, the older release is the same executable told to behave as one. The soak uses the real
 //! binaries of the published releases.
 
+mod mounts;
+
 use crate::by_hand::{Node, active, add_cs, first_mds, free_addrs, voters};
-use crate::compat::release::{self, V0_1_0, V0_2_0};
+use crate::compat::release::{self, V0_1_0, V0_2_0, V0_3_0};
 use cairn_tests::cluster::scratch;
 use cairn_tests::nbd::NbdClient;
 use cairn_tests::process::{self, HANGS, pause, poll};
@@ -155,24 +157,45 @@ fn a_cluster_is_upgraded_server_by_server_under_load_and_back_until_it_is_finali
 
 #[test]
 #[ignore = "soak"]
+fn a_cluster_of_the_real_release_0_3_0_is_upgraded_under_load_and_back_until_it_is_finalized() {
+    upgrade_through(&real_releases_from(V0_3_0));
+}
+
+#[test]
+#[ignore = "soak"]
 fn a_cluster_of_the_real_release_0_2_0_is_upgraded_under_load_and_back_until_it_is_finalized() {
-    upgrade_through(&[Release::real(V0_2_0), Release::current()]);
+    upgrade_through(&real_releases_from(V0_2_0));
 }
 
 #[test]
 #[ignore = "soak"]
 fn a_cluster_of_the_real_release_0_1_0_is_upgraded_under_load_and_back_until_it_is_finalized() {
-    upgrade_through(&[Release::real(V0_1_0), Release::real(V0_2_0), Release::current()]);
+    upgrade_through(&real_releases_from(V0_1_0));
+}
+
+#[test]
+#[ignore = "soak"]
+fn a_cluster_of_the_real_release_0_2_0_is_upgraded_in_one_step_while_it_is_stopped() {
+    upgrade_while_stopped(V0_2_0);
 }
 
 #[test]
 #[ignore = "soak"]
 fn a_cluster_of_the_real_release_0_1_0_is_upgraded_in_one_step_while_it_is_stopped() {
-    let (old, new, scratch) = (Release::real(V0_1_0), Release::current(), scratch());
+    upgrade_while_stopped(V0_1_0);
+}
+
+/// A published release, the later ones, and this one.
+fn real_releases_from(first: release::Release) -> Vec<Release> {
+    first.and_later().map(Release::real).chain([Release::current()]).collect()
+}
+
+fn upgrade_while_stopped(from: release::Release) {
+    let (old, new, scratch) = (Release::real(from), Release::current(), scratch());
     let mut node = Node::new(scratch.path(), "etc");
     let (export, load) = create(&mut node, &old);
     new.install(&mut node);
-    node.cairn(&["stat"]).must_fail("a client that is two levels ahead", 3, "level");
+    node.cairn(&["stat"]).must_fail("a client that is several levels ahead", 3, "level");
     let servers = ["cs1", "cs2", "cs3", "mds1", "mds2", "mds3"];
     ["nbd"].iter().chain(&servers).for_each(|name| node.stop(name));
     for name in servers {

@@ -1,14 +1,15 @@
-//! Gateways and peers of release 0.2.0 beside those of this release, at each stage of a rolling upgrade.
+//! Gateways and peers of earlier releases beside those of this release, at each stage of a rolling upgrade.
 
 use super::{Event, Front, Kind, Row, Sites};
 use crate::by_hand::Node;
-use crate::compat::release::V0_2_0;
+use crate::compat::release::{V0_2_0, V0_3_0};
 use cairn_tests::cluster::scratch;
 use cairn_tests::process;
+use std::path::PathBuf;
 
-/// Restarts the processes of a cluster with this release, one at a time.
-fn upgrade(node: &mut Node, bridge_address: &str) {
-    node.program = process::binary();
+/// Restarts the processes of a cluster with another executable, one at a time.
+fn upgrade(node: &mut Node, bridge_address: &str, program: PathBuf) {
+    node.program = program;
     for name in node.running.iter().map(|(name, _)| name.clone()).collect::<Vec<_>>() {
         node.stop(&name);
         match name.split('-').next().expect("a role") {
@@ -35,36 +36,68 @@ fn replace_gateway(row: &mut Row<'_>, next: &Sites) {
     row.exercise();
 }
 
-#[test]
-#[ignore = "soak"]
-fn gateways_and_peers_of_the_real_release_0_2_0_work_with_new_ones_throughout_an_upgrade() {
-    let (scratch, program) = (scratch(), V0_2_0.binary());
-    let mut servers = Sites::start_joined(scratch.path(), &program);
-    let (mut old, new) = (Sites::at(scratch.path()), Sites::at(scratch.path()));
+/// A row of each front end with several gateways, of the release of `sites`.
+fn start_rows(sites: &Sites) -> [Row<'_>; 3] {
     let kinds = [Kind::Plain, Kind::Exported, Kind::Mirrored];
-    let mut rows = [Front::SharedNbd, Front::Iscsi, Front::Nvme].map(|front| Row::start(&new, "mixed", front, &kinds));
-    old.home.program = program;
-    let mut exchange = |stage: &str| {
-        new.wait_for_bridges();
-        for row in &mut rows {
-            eprintln!("{stage}: {:?}", row.server.front);
-            replace_gateway(row, &old);
-            replace_gateway(row, &new);
-            row.undergo(&[Event::Resize; 3]);
-        }
-    };
-    let finalize = |node: &Node| process::until_accepted("finalize", || node.cairn(&["upgrade", "--finalize"]));
+    [Front::SharedNbd, Front::Iscsi, Front::Nvme].map(|front| Row::start(sites, "mixed", front, &kinds))
+}
 
-    exchange("both clusters are old");
-    upgrade(&mut servers.peer, &servers.addresses[1]);
-    exchange("the peer is upgraded");
-    finalize(&servers.peer);
-    exchange("the peer is finalized");
-    upgrade(&mut servers.home, &servers.addresses[0]);
-    exchange("both are upgraded");
+/// Hands each row to a gateway of the `old` release and back.
+fn exchange(stage: &str, rows: &mut [Row<'_>], old: &Sites, new: &Sites) {
+    new.wait_for_bridges();
+    for row in rows {
+        eprintln!("{stage}: {:?}", row.server.front);
+        replace_gateway(row, old);
+        replace_gateway(row, new);
+        row.undergo(&[Event::Resize; 3]);
+    }
+}
+
+fn finalize(node: &Node) {
+    process::until_accepted("finalize", || node.cairn(&["upgrade", "--finalize"]));
+}
+
+/// Upgrades the cluster of the front ends from 0.3.0, and checks the rows at each stage.
+fn upgrade_home(servers: &mut Sites, mut rows: [Row<'_>; 3], old: &Sites, new: &Sites) {
+    upgrade(&mut servers.home, &servers.addresses[0], process::binary());
+    exchange("the home cluster is upgraded", &mut rows, old, new);
     finalize(&servers.home);
     for mut row in rows {
         row.exercise();
         row.finish();
     }
+}
+
+#[test]
+#[ignore = "soak"]
+fn gateways_and_peers_of_the_real_release_0_3_0_work_with_new_ones_throughout_an_upgrade() {
+    let (scratch, program) = (scratch(), V0_3_0.binary());
+    let mut servers = Sites::start_joined(scratch.path(), &program);
+    let (mut old, new) = (Sites::at(scratch.path()), Sites::at(scratch.path()));
+    old.home.program = program;
+    let mut rows = start_rows(&new);
+
+    exchange("both clusters are old", &mut rows, &old, &new);
+    upgrade(&mut servers.peer, &servers.addresses[1], process::binary());
+    exchange("the peer is upgraded", &mut rows, &old, &new);
+    finalize(&servers.peer);
+    exchange("the peer is finalized", &mut rows, &old, &new);
+    upgrade_home(&mut servers, rows, &old, &new);
+}
+
+/// A process of this release cannot join a cluster of 0.2.0, but a gateway still reaches that cluster's bridge.
+#[test]
+#[ignore = "soak"]
+fn a_peer_of_the_real_release_0_2_0_works_with_old_and_new_gateways_throughout_an_upgrade() {
+    let scratch = scratch();
+    let mut servers = Sites::start_joined(scratch.path(), &V0_2_0.binary());
+    upgrade(&mut servers.home, &servers.addresses[0], V0_3_0.binary());
+    finalize(&servers.home);
+    let (mut old, mut new) = (Sites::at(scratch.path()), Sites::at(scratch.path()));
+    (old.home.program, new.peer.program) = (servers.home.program.clone(), servers.peer.program.clone());
+    new.wait_for_bridges();
+    let mut rows = start_rows(&new);
+
+    exchange("the home cluster runs 0.3.0", &mut rows, &old, &new);
+    upgrade_home(&mut servers, rows, &old, &new);
 }

@@ -1,6 +1,6 @@
-//! A cluster of the previous release and a peer of this release work together.
+//! A cluster of an earlier release and a peer of this release work together.
 
-use super::release::V0_2_0;
+use super::release::{Release, V0_2_0, V0_3_0};
 use super::script::Script;
 use cairn_tests::nbd::NbdClient;
 use cairn_tests::process::{self, HANGS, Outcome, poll};
@@ -102,23 +102,38 @@ impl Peers {
         }
     }
 
-    fn upgrade_second_cluster(&mut self) {
+    fn upgrade_second_cluster(&mut self, from: Release) {
         self.new_program = process::binary();
         self.select(NEW);
         let Script { node, addrs, .. } = &mut self.script;
-        for (role, name) in [("mds", "mds2"), ("cs", "cs4")] {
-            node.stop(name);
-            node.run(role, name);
+        let processes: [(&str, &[&str]); 3] = [
+            ("mds2", &["mds", "run", "-r", "mds2"]),
+            ("cs4", &["cs", "run", "-r", "cs4"]),
+            ("dr-bridge", &["bridge", "--listen", &addrs[7]]),
+        ];
+        // Only the processes of the previous release can be replaced one at a time.
+        let at_once = if from.level == Level::OLDEST_PEER.0 { 1 } else { processes.len() };
+        for some in processes.chunks(at_once) {
+            some.iter().rev().for_each(|(name, _)| node.stop(name));
+            some.iter().for_each(|(name, words)| node.start(name, words));
         }
-        node.stop("dr-bridge");
-        node.start("dr-bridge", &["bridge", "--listen", &addrs[7]]);
     }
 }
 
 #[test]
 #[ignore = "soak"]
+fn a_cluster_of_the_real_release_0_3_0_and_an_upgraded_peer_keep_replicating() {
+    keep_replicating(V0_3_0);
+}
+
+#[test]
+#[ignore = "soak"]
 fn a_cluster_of_the_real_release_0_2_0_and_an_upgraded_peer_keep_replicating() {
-    let (mut script, program) = (Script::new(10), V0_2_0.binary());
+    keep_replicating(V0_2_0);
+}
+
+fn keep_replicating(release: Release) {
+    let (mut script, program) = (Script::new(10), release.binary());
     script.node.program = program.clone();
     script.run_file("peers.txt");
     let mut peers = Peers { script, old_program: program.clone(), new_program: program, write_count: 0 };
@@ -126,12 +141,12 @@ fn a_cluster_of_the_real_release_0_2_0_and_an_upgraded_peer_keep_replicating() {
     peers.done(OLD, "replication create mirrored --to dr --mode sync");
     peers.exchange();
 
-    peers.upgrade_second_cluster();
+    peers.upgrade_second_cluster(release);
     peers.exchange();
     // Sessions that just ended are counted for some seconds.
     cairn_tests::process::until_accepted("the upgrade is finalized", || peers.attempt(NEW, "upgrade --finalize"));
     let levels = [OLD, NEW].map(|it| peers.done(it, "upgrade -o json").parse::<Value>().expect("JSON")["level"].take());
-    assert_eq!(levels, [V0_2_0.level, Level::CURRENT.0]);
+    assert_eq!(levels, [release.level, Level::CURRENT.0]);
     peers.exchange();
 
     // Either release accepts an invitation of the other.
