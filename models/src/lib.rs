@@ -4,6 +4,8 @@
 //! each. [`lease`] has leases, epochs, versions and take-over; [`settle`] has settled marks, power cuts and
 //! reconciling; [`mirror`] has two sites and their witness.
 
+// These tests mostly compute, so they are optimized.
+
 pub mod lease;
 pub mod mirror;
 pub mod settle;

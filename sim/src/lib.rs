@@ -1,5 +1,7 @@
 //! The simulator: a whole cluster with its clients in one thread, virtual time, one seed.
 
+// These tests mostly compute, so they are optimized.
+
 pub mod checkers;
 mod layers;
 pub mod many;

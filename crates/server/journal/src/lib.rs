@@ -8,6 +8,8 @@
 //!   needs it.
 //! - J4: a journal that is damaged or belongs to another store is an error, never an empty journal.
 
+// These tests mostly compute, so they are optimized.
+
 mod blocking;
 mod error;
 pub mod format;

@@ -404,6 +404,14 @@ fn a_client_stays_on_the_socket_if_the_server_declines_or_sends_bad_memory() {
 
 #[test]
 fn a_peer_of_an_earlier_release_never_sees_an_offer() {
+    // Only a process of the level that brought rings can meet a peer without them.
+    let level = Level::SERVICES.next();
+    if cairn_env_real::release_level() != level {
+        let mut again = std::process::Command::new(std::env::current_exe().unwrap());
+        again.arg("a_peer_of_an_earlier_release_never_sees_an_offer").env("CAIRN_RELEASE_LEVEL", level.0.to_string());
+        let said = String::from_utf8(again.output().unwrap().stdout).unwrap();
+        return assert!(said.contains("1 passed"), "{said}");
+    }
     run(async {
         let (server, client) = (server(), Host::client(identity(CLIENT)));
         let (mut old_server, link) = Local::accept(&client, Level::SERVICES).await;

@@ -2,6 +2,8 @@
 //!
 //! `CAIRN_STORE_SEEDS` sets the seeds of the random loops, `CAIRN_STORE_STATES` the crash states of the enumeration.
 
+// These tests mostly compute, so they are optimized.
+
 mod crash;
 mod enumerate;
 mod faults;
