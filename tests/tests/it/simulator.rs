@@ -101,28 +101,23 @@ fn two_processes_leave_the_same_traces() {
 
 /// By their known seeds only; the soak searches for them. In shares, so that no test comes near its time limit.
 mod planted_bugs_are_found {
-    fn prove(share: usize) {
-        let missed = cairn_sim::planted::prove_by_known_seeds(share, 4).map(|proven| proven.missed);
+    macro_rules! shares {
+        ($($name:ident),+) => {
+            const SHARES: &[&str] = &[$(stringify!($name)),+];
+            $(
+                #[test]
+                fn $name() {
+                    prove(stringify!($name));
+                }
+            )+
+        };
+    }
+
+    shares!(share_1, share_2, share_3, share_4, share_5, share_6, share_7, share_8);
+
+    fn prove(share: &str) {
+        let index = SHARES.iter().position(|name| *name == share).expect("it is one of them");
+        let missed = cairn_sim::planted::prove_by_known_seeds(index, SHARES.len()).map(|proven| proven.missed);
         assert_eq!(missed, Ok(0), "see above; if a core or the simulator changed, run `cargo xtask reseed`");
-    }
-
-    #[test]
-    fn in_the_first_quarter() {
-        prove(0);
-    }
-
-    #[test]
-    fn in_the_second_quarter() {
-        prove(1);
-    }
-
-    #[test]
-    fn in_the_third_quarter() {
-        prove(2);
-    }
-
-    #[test]
-    fn in_the_fourth_quarter() {
-        prove(3);
     }
 }
