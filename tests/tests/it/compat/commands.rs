@@ -1,6 +1,6 @@
 //! Scripts of commands give the exit codes and JSON fields that they gave with each release.
 
-use super::release::{V0_1_0, V0_2_0};
+use super::release::{V0_1_0, V0_2_0, V0_3_0};
 use super::script::{Script, fields, record};
 use super::snapshot::{Facts, assert_kept, assert_verdicts};
 use crate::by_hand::{PASSWORD, active, first_mds};
@@ -13,6 +13,9 @@ const MOUNT_OPTIONS: &str = "log=log,fsname=f,threads=2,lease-wait=5,lease_wait=
     nostrictatime,lazytime,nolazytime,diratime,nodiratime,dirsync,default_permissions,defaults,auto,noauto,user,nouser,\
     users,owner,group,_netdev,nofail,fail,silent,loud,foreground";
 
+/// The mount options that came with release 0.3.0.
+const LEVEL_4_MOUNT_OPTIONS: &str = "async-metadata,subdir=/projects";
+
 fn without_a_cluster(script: &mut Script) {
     script.run(&["--version", "no-such-command", "stat --no-such-flag", "volume", "-c bad/name stat"]);
     script.run(&["-c unknown stat", "mds run -r missing", "cs run -r missing", "doctor cs missing", "sim"]);
@@ -20,12 +23,11 @@ fn without_a_cluster(script: &mut Script) {
 }
 
 /// The mount helper refuses an unknown option with 2. Known ones get as far as the unknown cluster, which is 1.
-fn as_mount_helper(script: &mut Script) {
+fn as_mount_helper(script: &mut Script, lines: &[&str]) {
     let helper = script.root().join("mount.fuse.cairn");
     std::os::unix::fs::symlink(&script.node.program, &helper).expect("link the mount helper");
     let program = std::mem::replace(&mut script.node.program, helper);
-    script.run(&[&format!("cairn://unknown mnt -o {MOUNT_OPTIONS}"), "cairn://unknown mnt -o no-such-option"]);
-    script.run(&["cairn#unknown mnt -snvrw -t fuse.cairn", "vstorage://unknown mnt", "cairn://unknown"]);
+    script.run(lines);
     script.node.program = program;
 }
 
@@ -85,6 +87,10 @@ fn add_reported_figures(script: &mut Script) {
         stat.get("io").is_none() || [stat, &stat["mds"][0], &stat["cs"][0]].iter().all(|it| it["io"].is_object())
     });
     script.ignore("_latency_us is");
+    // A client has the same figures, and may not have reported yet.
+    ["clients[].io ", "clients[].io.", "clients[].process ", "clients[].process."]
+        .iter()
+        .for_each(|it| script.ignore(it));
 }
 
 fn with_stopped_servers(script: &mut Script) {
@@ -108,7 +114,12 @@ fn with_stopped_servers(script: &mut Script) {
 fn exit_codes_and_json_fields_of_the_basic_commands_are_kept() {
     let mut script = Script::new(6);
     without_a_cluster(&mut script);
-    as_mount_helper(&mut script);
+    let options = format!("cairn://unknown mnt -o {MOUNT_OPTIONS}");
+    let sources = ["cairn#unknown mnt -snvrw -t fuse.cairn", "vstorage://unknown mnt", "cairn://unknown"];
+    as_mount_helper(
+        &mut script,
+        &[[options.as_str(), "cairn://unknown mnt -o no-such-option"].as_slice(), &sources].concat(),
+    );
     set_up(&mut script);
     change_things(&mut script);
     look_around(&mut script);
@@ -122,6 +133,15 @@ fn exit_codes_and_json_fields_of_the_services_are_kept() {
     script.run_file("peers.txt");
     script.run_file("services.txt");
     assert_kept("services.txt", V0_2_0, &script.facts);
+}
+
+#[test]
+fn exit_codes_and_json_fields_of_the_commands_of_0_3_0_are_kept() {
+    let mut script = Script::new(14);
+    as_mount_helper(&mut script, &[&format!("cairn://unknown mnt -o {LEVEL_4_MOUNT_OPTIONS}")]);
+    script.run_file("peers.txt");
+    script.run_file("level-4.txt");
+    assert_kept("level-4.txt", V0_3_0, &script.facts);
 }
 
 #[test]

@@ -167,10 +167,11 @@ fn the_api_keeps_every_request_and_response_of_each_release() {
     if let Some(release) = being_recorded() {
         return std::fs::write(release.file("openapi.json"), document).expect("write the document");
     }
+    let found = facts_of(&document);
     for release in V0_2_0.and_later() {
         let old = facts_of(&std::fs::read_to_string(release.file("openapi.json")).expect("read the document"));
         assert!(old.len() > 10_000, "the document has only {} facts", old.len());
-        let problems = breaks(&old, &without_wider_bounds(&old, facts_of(&document)));
+        let problems = breaks(&old, &without_wider_bounds(&old, found.clone()));
         assert_none(&format!("this breaks clients of the API of release {}", release.version), problems);
     }
 }

@@ -8,6 +8,10 @@ use cairn_tests::cluster::scratch;
 use cairn_tests::process::{self, HANGS};
 use std::path::Path;
 use std::process::Command;
+use std::time::Duration;
+
+/// The first run also installs the generator.
+const GENERATION_TIME_MAX: Duration = Duration::from_secs(600);
 
 fn facts_of(package: &Path) -> Facts {
     let mut lister = Command::new(workspace().join("tests/fixtures/list_python_api.py"));
@@ -21,7 +25,8 @@ fn the_python_client_keeps_the_public_names_of_each_release() {
         release.assert_has_sources(&["integrations/python", "integrations/hatch_build.py"]);
     }
     let mut generator = Command::new(workspace().join("integrations/dev"));
-    process::run(generator.arg("generate").env("CAIRN_BIN", process::binary()), HANGS).must_succeed("generate");
+    generator.arg("generate").env("CAIRN_BIN", process::binary());
+    process::run(&mut generator, GENERATION_TIME_MAX).must_succeed("generate");
     assert_kept("python-client.txt", V0_2_0, &facts_of(&workspace().join("integrations/python/cairn_client")));
 }
 

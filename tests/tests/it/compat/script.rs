@@ -14,7 +14,8 @@
 //! | `write ADDRESS VOLUME` | Writes to a volume over NBD. |
 //! | `bucket ADDRESS USER NAME` | Creates an S3 bucket. |
 //!
-//! `ADDR0`, `ADDR1` and so on are addresses, `@FILE` is the content of a file, and `$STAND_INS` is `scripts/`.
+//! `ADDR0`, `ADDR1` and so on are addresses, `@FILE` is the content of a file, `$ROOT` is the working directory,
+//! and `$STAND_INS` is `scripts/`.
 
 use super::snapshot::Facts;
 use super::workspace;
@@ -40,7 +41,8 @@ pub struct Script {
 impl Script {
     pub fn new(addr_count: usize) -> Self {
         let (scratch, addrs) = (scratch(), free_addrs(addr_count));
-        let variables = [("STAND_INS".to_owned(), scripts().display().to_string())].into();
+        let paths = [("STAND_INS", scripts()), ("ROOT", scratch.path().to_owned())];
+        let variables = paths.map(|(name, path)| (name.to_owned(), path.display().to_string())).into();
         Self { node: Node::new(scratch.path(), "etc"), addrs, facts: Facts::new(), variables, scratch }
     }
 
