@@ -64,7 +64,8 @@ impl Promised {
     }
 
     fn check(&self, writer: &str, dir: &Path) {
-        let names = fs::read_dir(dir).expect("list the files").map(|entry| entry.expect("an entry").file_name());
+        let entries = fs::read_dir(dir).unwrap_or_else(|error| panic!("list {}: {error}", dir.display()));
+        let names = entries.map(|entry| entry.expect("an entry").file_name());
         let mut names: Vec<String> = names.map(|name| name.to_string_lossy().into_owned()).collect();
         names.retain(|name| name.starts_with(&format!("{writer}-")));
         names.sort();
@@ -169,6 +170,7 @@ impl Mounts {
     /// Reads everything through each mount, and checks the quotas. The writers must have stopped.
     fn check(&self, node: &Node) {
         for mount in MOUNTS.map(|name| self.root.join(name)) {
+            assert!(process::is_mounted(&mount), "{} is no longer mounted", mount.display());
             MOUNTS.iter().zip(&self.promised).for_each(|(name, promised)| promised.check(name, &mount.join(SHARED)));
             let refused = fs::write(mount.join(FULL).join("another"), "content").expect_err("the quota is reached");
             assert_eq!(refused.kind(), ErrorKind::QuotaExceeded, "{refused}");
@@ -184,6 +186,16 @@ impl Mounts {
             let quota = node.json(&["directory", "info", &format!("/{SHARED}")])["quota"].take();
             (quota["used_files"] == files && quota["used_bytes"] == bytes).then_some(())
         });
+    }
+
+    /// Leaves a third of the small files, so that the packs are mostly garbage.
+    fn delete_most_files(&mut self) {
+        let dir = self.root.join(MOUNTS[1]).join(SHARED);
+        for promised in &mut self.promised {
+            for (name, _) in promised.files.extract_if(.., |_, round| *round % 4 != 3) {
+                fs::remove_file(dir.join(name)).expect("delete a small file");
+            }
+        }
     }
 
     /// Checks the files, replaces one mount, and checks them again.
@@ -238,13 +250,16 @@ fn a_cluster_of_the_real_release_0_3_0_is_upgraded_under_old_and_new_mounts_and_
     wait_for_levels(&node, old.level, new.level);
     node.cairn(&["upgrade", "--finalize"]).must_fail("a mount is old", 1, "mount");
 
-    let compacted = wait_for_compaction(&node, 0);
     mounts.remount(&mut node, MOUNTS[1], new);
     finalize(&node, new, &load);
     mounts.go_on();
     // A new mount has cached nothing.
     mounts.remount(&mut node, MOUNTS[0], new);
     mounts.stop_writers();
+    mounts.check(&node);
+    // The files that stay must outlast a compaction by the new agent.
+    let compacted = wait_for_compaction(&node, 0);
+    mounts.delete_most_files();
     wait_for_compaction(&node, compacted);
     mounts.check(&node);
     let rounds: u64 = mounts.promised.iter().map(|promised| promised.rounds).sum();
