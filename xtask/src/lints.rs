@@ -14,8 +14,8 @@ pub fn quick(root: &Path) -> Outcome {
     })
 }
 
-/// The lints that need no executable: shellcheck, flake8, ruff and perlcritic. Clippy runs as a part of the build, which
-/// leaves only the one crate whose code differs without planted bugs.
+/// The lints that need no executable: shellcheck, flake8, ruff and perlcritic. Clippy runs as part of the build,
+/// which leaves only the one crate whose code differs without planted bugs.
 pub fn of_sources(root: &Path) -> Outcome {
     let mut clippy = steps::plain_cargo();
     clippy.args(["clippy", "--package", "cairn-stdx", "--quiet", "--", "-D", "warnings"]);
