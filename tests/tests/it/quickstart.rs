@@ -141,3 +141,21 @@ fn the_demo_volumes_are_exported_through_iscsi_and_nvme_and_keep_their_data() {
     assert!(said.contains("read 65536/65536") && !said.contains("verification failed"), "{said}");
     assert!(said.contains("demo-iscsi") && said.contains("demo-nvme"), "{said}");
 }
+
+#[test]
+fn a_single_metadata_server_outlasts_the_state_file_and_its_loss_is_explained() {
+    let scratch = scratch();
+    let dir = scratch.path().join("q");
+    let start = |count: &str, script: &str| {
+        let mut command = quickstart(&dir, "512M");
+        run(command.args(["--no-mount", "--mds-count", count, "--", "sh", "-ec", script]), HANGS)
+    };
+    start("2", "true").must_fail("two servers", 2, "1 or 3");
+    start("1", "cairn volume create kept 1G").must_succeed("the first start");
+    std::fs::remove_file(dir.join("quickstart.json")).expect("lose the state");
+    let again = start("3", "cairn volume show kept");
+    assert!(again.code == 0 && again.stderr.contains("created with --mds-count 1"), "{again:?}");
+    assert!(!dir.join("mds2").exists());
+    std::fs::remove_dir_all(dir.join("mds1")).expect("lose the metadata");
+    start("1", "true").must_fail("no metadata", 1, "the only copy of the metadata");
+}

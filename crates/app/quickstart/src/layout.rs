@@ -95,7 +95,7 @@ impl State {
         let state: Self = serde_json::from_str(&cairn_types::text::decode(text)?)?;
         let (mds, cs) = (state.mds_ports.len(), state.cs_ports.len());
         if ![1, MDS_COUNT].contains(&mds) || !(CS_COUNT..=CS_COUNT_MAX).contains(&cs) {
-            bail!("it names {mds} + {cs} servers, not {MDS_COUNT} + {CS_COUNT}");
+            bail!("it names {mds} + {cs} servers, not 1 or {MDS_COUNT} + {CS_COUNT} to {CS_COUNT_MAX}");
         }
         Ok(state)
     }

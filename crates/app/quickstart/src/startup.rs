@@ -205,6 +205,12 @@ impl Startup<'_, '_> {
         }
         let (mds, cs, all) = (self.running("mds"), self.running("cs"), self.layout.cs_count());
         let (members, quorum) = (self.layout.mds_count(), self.layout.mds_count() / 2 + 1);
+        if !self.fresh && members == 1 && mds == 0 {
+            bail!(
+                "mds1 has the only copy of the metadata, so no new server can replace it; fix the error above, or if \
+                 it is lost, see `cairn recover-metadata --help` or start a new cluster with another --dir"
+            );
+        }
         if !self.fresh && (mds < quorum || cs < CS_MIN) {
             bail!(
                 "{mds} of {members} metadata servers and {cs} of {all} chunk servers are running, but reads and \
