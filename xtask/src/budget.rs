@@ -56,6 +56,7 @@ impl Figures {
 
     fn parse(text: &str) -> Result<Self, String> {
         let mut figures = Self::default();
+        let text = text.trim_start_matches('\u{feff}');
         for line in text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#')) {
             let (name, number) = line.rsplit_once(char::is_whitespace).unwrap_or_default();
             let number = number.parse().map_err(|_| format!("{line:?} does not end with a whole number"))?;
@@ -196,7 +197,7 @@ mod tests {
 
     #[test]
     fn a_file_is_read_as_editors_save_it_and_a_bad_line_is_named() {
-        assert_eq!(figures("  limit\town-clusters   7 \r\n\r\n").get("limit own-clusters"), 7);
+        assert_eq!(figures("\u{feff}  limit\town-clusters   7 \r\n\r\n").get("limit own-clusters"), 7);
         assert!(Figures::parse("limit own-clusters 1.5").err().unwrap().contains("own-clusters 1.5"));
         assert!(Figures::parse("module a 1\nmodule a 2").err().unwrap().contains("twice"));
     }

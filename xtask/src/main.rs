@@ -95,6 +95,10 @@ fn rebuild_if_foreign(root: &Path) -> std::io::Result<()> {
 }
 
 fn main() -> ExitCode {
+    if std::env::var_os("CARGO_MANIFEST_DIR").is_none() {
+        eprintln!("run this as `cargo xtask`, which tells it the checkout");
+        return usage();
+    }
     let root = root();
     if let Err(error) = rebuild_if_foreign(&root) {
         eprintln!("cannot rebuild xtask in {}: {error}", root.display());

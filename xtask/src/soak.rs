@@ -45,7 +45,7 @@ pub fn run(root: &Path, arguments: &[String]) -> ExitCode {
     }
     steps::task(root, "the soak", || {
         let chosen = options.choose(root, &Passes::read(root)?)?;
-        let commit = tested_commit(root, &options);
+        let commit = tested_commit(root);
         crate::build::all(root)?;
         let soak = Soak { root, seed: options.seed, time: Duration::from_secs(options.minutes * 60) };
         steps::all(chosen.into_iter().map(|(shard, _)| run_shard(&soak, shard, &commit)))
@@ -60,7 +60,7 @@ fn list(root: &Path, options: &Options) -> Outcome {
     Ok(())
 }
 
-/// Runs a shard, and records its pass unless `commit` has a reason against that.
+/// Runs a shard, and records its pass if that is true of `commit`, which was checked out when the soak began.
 fn run_shard(soak: &Soak<'_>, shard: &Shard, commit: &Result<String, String>) -> Outcome {
     let (started, again) = (steps::now(), format!("cargo xtask soak {} --seed {}", shard.name, soak.seed));
     println!("repeat this shard with `{again}`");
@@ -69,6 +69,14 @@ fn run_shard(soak: &Soak<'_>, shard: &Shard, commit: &Result<String, String>) ->
     if minutes > SHARD_MINUTES_MAX && !is_search(shard) {
         println!("warning: {} took {minutes} minutes; split it in xtask/src/soak/shards.rs", shard.name);
     }
+    // Nextest compiles what was edited since the last shard.
+    let commit = match tested_commit(soak.root) {
+        _ if is_search(shard) && soak.time.as_secs() < SEARCH_MINUTES * 60 => {
+            Err(format!("--minutes is below {SEARCH_MINUTES}"))
+        }
+        Ok(present) if commit.as_ref() != Ok(&present) => Err("the checkout has changed meanwhile".to_owned()),
+        present => present,
+    };
     match commit {
         Ok(commit) => {
             Passes::record(soak.root, shard, Pass { commit: commit.clone(), minutes })?;
@@ -80,12 +88,9 @@ fn run_shard(soak: &Soak<'_>, shard: &Shard, commit: &Result<String, String>) ->
 }
 
 /// The commit of which a pass would be true, or why there is none.
-fn tested_commit(root: &Path, options: &Options) -> Result<String, String> {
+fn tested_commit(root: &Path) -> Result<String, String> {
     if let Some(name) = ["CAIRN_BIN", work::TABLE].into_iter().find(|name| std::env::var_os(name).is_some()) {
         return Err(format!("{name} is set"));
-    }
-    if options.minutes < SEARCH_MINUTES {
-        return Err(format!("--minutes is below {SEARCH_MINUTES}"));
     }
     if !crate::git(root, &["status", "--porcelain", "--", ".", &format!(":!{}", passes::FILE)])?.is_empty() {
         return Err("the working tree has changes that are not committed".to_owned());

@@ -12,7 +12,7 @@ use std::time::Instant;
 pub type Outcome = Result<(), String>;
 
 /// The Cargo profile of everything that is tested.
-const PROFILE: &str = "tested";
+pub const PROFILE: &str = "tested";
 /// Tests are built with the switch for planted bugs. A release never has it.
 pub const FEATURES: &str = "cairn-sim/planted,cairn-nbd/planted";
 /// Tests that run in addition to one per core. Most system tests spend their time waiting for timeouts and leases.

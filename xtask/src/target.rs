@@ -3,6 +3,7 @@
 //! Cargo judges a source by its time. That is wrong in both directions when another checkout built last: a fresh clone
 //! looks changed throughout, and an older checkout looks unchanged. [`Target::claim`] corrects the times by content.
 
+use crate::steps::PROFILE;
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -55,7 +56,8 @@ impl Target {
         }
         let previous = parse(&fs::read_to_string(dir.join(SOURCES)).unwrap_or_default());
         let checkout = identity(root);
-        let is_other = fs::read_to_string(dir.join(CHECKOUT)).map_or(true, |last| last != checkout);
+        let is_other =
+            fs::read_to_string(dir.join(CHECKOUT)).map_or(dir.join(PROFILE).exists(), |last| last != checkout);
         let _ = fs::remove_file(dir.join(SOURCES));
         // Builds in the checkout's own `target/` have seen only the present content of files that are older than it.
         let own_builds_from = modified(&root.join("target/CACHEDIR.TAG")).ok();
@@ -64,7 +66,9 @@ impl Target {
             let path = root.join(file);
             let found = modified(&path)?;
             let hash = hash(&fs::read(&path)?, root);
+            let is_restored = previous.get(file).is_some_and(|last| last.hash != hash && found <= last.modified);
             let wanted = match previous.get(file).filter(|source| source.hash == hash) {
+                _ if is_restored => now(),
                 _ if !is_other => found,
                 // It may have changed just before the last task, which need not have compiled it in every profile.
                 Some(same) if own_builds_from.is_none_or(|from| found <= from) => same.modified,
@@ -192,6 +196,16 @@ mod tests {
         let before = times(&first);
         drop(place.claim(&first));
         assert_eq!(times(&first), before);
+    }
+
+    #[test]
+    fn a_file_that_is_restored_with_an_old_time_is_compiled_again() {
+        let (place, first) = built();
+        assert_eq!(times(&first), [SystemTime::UNIX_EPOCH + Duration::from_secs(100); 3]);
+        let built_at = now();
+        write(&first.join("differs.rs"), b"a backup", 50);
+        drop(place.claim(&first));
+        assert!(times(&first)[1] >= built_at);
     }
 
     #[test]

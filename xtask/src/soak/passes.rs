@@ -31,7 +31,7 @@ impl Passes {
     /// The error is the first line that is malformed.
     fn parse(text: &str) -> Result<Self, &str> {
         let mut passes = Self::default();
-        for line in text.lines().filter(|line| !line.starts_with('#')) {
+        for line in text.trim_start_matches('\u{feff}').lines().filter(|line| !line.starts_with('#')) {
             match line.split_whitespace().collect::<Vec<_>>()[..] {
                 [] | [_, NEVER] => {}
                 [name, commit, minutes] if commit.bytes().all(|byte| byte.is_ascii_hexdigit()) => {
