@@ -119,40 +119,52 @@ assert.ok(!(events + (await shell("cairn -o json sso show"))).includes(SECRET));
 const token = await ann.request.post(`${api}/api/v1/tokens`, { data: { name: "anns", role: "viewer" } });
 assert.equal((await token.json()).user, null);
 
-// New keys of the provider need no step here.
-provider = newProvider(true);
-const bob = await logIn("bob");
-const { user, role } = await sessionOf(bob);
-assert.deepEqual([user, role], ["sso:%3Cb%3Ebob%20%C3%A9", "viewer"]);
-assert.equal((await bob.request.get(`${api}/api/v1/sso`)).status(), 403);
+/** Returns the page of a viewer who has logged in. */
+async function tryKeysRefusalsAndCodes() {
+  // New keys of the provider need no step here.
+  provider = newProvider(true);
+  const bob = await logIn("bob");
+  const { user, role } = await sessionOf(bob);
+  assert.deepEqual([user, role], ["sso:%3Cb%3Ebob%20%C3%A9", "viewer"]);
+  assert.equal((await bob.request.get(`${api}/api/v1/sso`)).status(), 403);
 
-assert.match(await refusal("eve"), /so:eve is in no group/);
-assert.match(await refusal(undefined), /it was cancelled/);
-publishedKeys = { keys: [key("publicKey")] };
-assert.match(await refusal("ann"), /ID token is not valid/);
-publishedKeys = undefined;
+  assert.match(await refusal("eve"), /so:eve is in no group/);
+  assert.match(await refusal(undefined), /it was cancelled/);
+  publishedKeys = { keys: [key("publicKey")] };
+  assert.match(await refusal("ann"), /ID token is not valid/);
+  publishedKeys = undefined;
 
-// A code works once, and only with the secret of the login that it belongs to.
-const start = async () => (await post("/session/sso", { redirect_uri: `${api}/login` })).json();
-const [own, other] = [await start(), await start()];
-const visitor = await newPage("/");
-person = "ann";
-const returned = visitor.waitForRequest((request) => request.url().startsWith(`${api}/login?`));
-await visitor.goto(own.url);
-const code = new URL((await returned).url()).searchParams.get("code");
-await visitor.getByRole("heading", { name: "Log in to Cairn" }).waitFor();
-const finish = async ({ url }, { secret }) => {
-  const state = new URL(url).searchParams.get("state");
-  return (await post("/session", { sso: { code, state, secret, redirect_uri: `${api}/login` } })).status;
-};
-const attempts = [await finish(own, other), await finish(other, other), await finish(own, own), await finish(own, own)];
-assert.deepEqual(attempts, [403, 403, 200, 403]);
+  // A code works once, and only with the secret of the login that it belongs to.
+  const start = async () => (await post("/session/sso", { redirect_uri: `${api}/login` })).json();
+  const [own, other] = [await start(), await start()];
+  const visitor = await newPage("/");
+  person = "ann";
+  const returned = visitor.waitForRequest((request) => request.url().startsWith(`${api}/login?`));
+  await visitor.goto(own.url);
+  const code = new URL((await returned).url()).searchParams.get("code");
+  await visitor.getByRole("heading", { name: "Log in to Cairn" }).waitFor();
+  const finish = async ({ url }, { secret }) => {
+    const state = new URL(url).searchParams.get("state");
+    return (await post("/session", { sso: { code, state, secret, redirect_uri: `${api}/login` } })).status;
+  };
+  const attempts = [
+    await finish(own, other),
+    await finish(other, other),
+    await finish(own, own),
+    await finish(own, own),
+  ];
+  assert.deepEqual(attempts, [403, 403, 200, 403]);
+  return bob;
+}
+
+// The gate runs only the main path and the loss of the provider.
+const bob = setting("CAIRN_TEST_STEPS") === "main" ? undefined : await tryKeysRefusalsAndCodes();
 
 // Roles follow the settings at once, also while the provider is down.
 server.close().closeAllConnections();
 await shell("cairn sso set --admin-group '' --operator-group CN=Storage,OU=IT --viewer-group auditors");
 assert.equal((await sessionOf(ann)).role, "operator");
-await bob.getByRole("heading", { name: "Log in to Cairn" }).waitFor();
+await bob?.getByRole("heading", { name: "Log in to Cairn" }).waitFor();
 assert.match(await refusal("ann"), /provider at .* cannot be used/);
 await act(admin, "Switch off");
 assert.equal((await sessionOf(ann)).status, 401);

@@ -182,6 +182,7 @@ impl Drop for Device {
 }
 
 #[test]
+#[ignore = "soak"]
 fn a_raw_disk_is_replaced_when_its_name_is_gone_and_erased_only_with_consent() {
     needs!("losetup");
     if !process::is_root() || !Path::new("/dev/loop-control").exists() {
@@ -238,6 +239,7 @@ fn an_address_that_can_merely_be_bound_is_not_taken_for_this_hosts() {
 }
 
 #[test]
+#[ignore = "soak"]
 fn a_reinstalled_host_rejoins_and_a_lost_one_is_removed() {
     let mut site = Site::new();
     run(&site.nodes[0], "node remove 127.0.38.3 -y").must_fail("three replicas", 1, "first let another host join");
@@ -295,6 +297,7 @@ fn hosts_get_new_addresses_alone_and_all_at_once() {
 }
 
 #[test]
+#[ignore = "soak"]
 fn a_host_that_has_missed_a_new_address_still_follows_the_move_of_all() {
     let mut site = Site::new();
     let change = |site: &Site, words: &str, number: usize| {

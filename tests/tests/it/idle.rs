@@ -48,6 +48,7 @@ fn add(cluster: &Cluster, handle: &Handle, numbers: Range<u32>) {
 }
 
 #[test]
+#[ignore = "soak"]
 fn commits_and_reads_of_an_idle_cluster_do_not_grow_with_its_volumes_and_files() {
     let cluster = Cluster::start_with_quorum(HANGS);
     let handle = Handle::spawn(cluster.client_config()).expect("connect");

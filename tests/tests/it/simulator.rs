@@ -24,9 +24,41 @@ fn simulate_range(offset: u64, count: u64, options: &[&str]) -> String {
     traces
 }
 
-#[test]
-fn regression_seeds_hold() {
-    assert_eq!(simulate(&["--regressions"]).0, cairn_sim::regressions(false).len() as u64);
+/// A module of tests that call `$run(index, count)`, so that none comes near its time limit.
+macro_rules! in_shares {
+    ($module:ident, $run:ident) => {
+        in_shares!($module, $run, share_1, share_2, share_3, share_4, share_5, share_6, share_7, share_8);
+    };
+    ($module:ident, $run:ident, $($share:ident),+) => {
+        mod $module {
+            const SHARES: &[&str] = &[$(stringify!($share)),+];
+            $(
+                #[test]
+                fn $share() {
+                    let index = SHARES.iter().position(|name| *name == stringify!($share));
+                    super::$run(index.expect("it is one of them"), SHARES.len());
+                }
+            )+
+        }
+    };
+}
+
+in_shares!(regression_seeds_hold, run_regression_seeds);
+in_shares!(planted_bugs_are_found, find_planted_bugs);
+
+fn run_regression_seeds(index: usize, count: usize) {
+    let seeds = cairn_sim::regressions(false);
+    assert!(seeds.len() >= count, "{seeds:?}");
+    for seed in seeds.iter().skip(index).step_by(count) {
+        let outcome = process::run(Command::new(process::binary()).args(["sim", "--seed", &seed.to_string()]), HANGS);
+        outcome.must_succeed(&format!("cairn sim --seed {seed}"));
+    }
+}
+
+/// By their known seeds only. The soak searches for them.
+fn find_planted_bugs(index: usize, count: usize) {
+    let missed = cairn_sim::planted::prove_by_known_seeds(index, count).map(|proven| proven.missed);
+    assert_eq!(missed, Ok(0), "see above; if a core or the simulator changed, run `cargo xtask reseed`");
 }
 
 #[test]
@@ -97,27 +129,4 @@ fn seeds_on_files_hold() {
 fn two_processes_leave_the_same_traces() {
     let count = size(8, 100);
     assert_eq!(simulate_range(0, count, &[]), simulate_range(0, count, &[]));
-}
-
-/// By their known seeds only; the soak searches for them. In shares, so that no test comes near its time limit.
-mod planted_bugs_are_found {
-    macro_rules! shares {
-        ($($name:ident),+) => {
-            const SHARES: &[&str] = &[$(stringify!($name)),+];
-            $(
-                #[test]
-                fn $name() {
-                    prove(stringify!($name));
-                }
-            )+
-        };
-    }
-
-    shares!(share_1, share_2, share_3, share_4, share_5, share_6, share_7, share_8);
-
-    fn prove(share: &str) {
-        let index = SHARES.iter().position(|name| *name == share).expect("it is one of them");
-        let missed = cairn_sim::planted::prove_by_known_seeds(index, SHARES.len()).map(|proven| proven.missed);
-        assert_eq!(missed, Ok(0), "see above; if a core or the simulator changed, run `cargo xtask reseed`");
-    }
 }

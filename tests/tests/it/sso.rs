@@ -33,6 +33,7 @@ fn people_log_in_through_a_provider_and_their_groups_give_the_role() {
         .env("CHROMIUM", process::find_tool("chromium").expect("it was found above"))
         .env("CAIRN_API", &api.url)
         .env("CAIRN_API_TOKEN", token.trim())
+        .env("CAIRN_TEST_STEPS", cairn_testkit::size("main", "all"))
         .env("CAIRN_TEST_DIR", &dir);
     process::die_with_test(&mut node, libc::SIGTERM);
     process::run(&mut node, HANGS).must_succeed("sso.js");

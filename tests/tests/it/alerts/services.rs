@@ -191,6 +191,7 @@ fn a_manager_logs_a_failed_login_with_its_address() {
 }
 
 #[test]
+#[ignore = "soak"]
 fn the_health_urls_fail_while_the_services_cannot_serve() {
     let mut cluster = Cluster::start_with_quorum(HANGS);
     let (api, s3) = (Api::of(&cluster), crate::s3::S3::first(&mut cluster));

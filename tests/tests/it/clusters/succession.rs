@@ -143,6 +143,7 @@ fn a_split_machine_raises_an_alert_and_the_command_that_explain_names_joins_it()
 }
 
 #[test]
+#[ignore = "soak"]
 fn a_rule_reverses_with_its_machine_and_no_disk_is_left_behind_silently() {
     let sites = Sites::start(2);
     let (a, b) = (sites.site(1), sites.site(2));

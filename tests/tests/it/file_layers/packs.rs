@@ -155,6 +155,7 @@ fn an_asynchronous_mount_that_is_killed_leaves_an_earlier_tree() {
 }
 
 #[test]
+#[ignore = "soak"]
 fn packs_take_little_space_and_give_back_that_of_deleted_files() {
     needs_fuse!();
     let mut cluster = Cluster::start(HANGS);

@@ -108,6 +108,7 @@ fn an_encrypted_directory_admits_no_plaintext_and_needs_its_key() {
 }
 
 #[test]
+#[ignore = "soak"]
 fn encrypted_cloned_and_sealed_files_leave_no_plaintext_and_are_recovered_with_a_backup() {
     needs_fuse!();
     let mut cluster = Cluster::start_with_quorum(HANGS);

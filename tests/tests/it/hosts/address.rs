@@ -69,6 +69,7 @@ impl Managed {
 }
 
 #[test]
+#[ignore = "soak"]
 fn the_api_moves_stopped_servers_to_a_new_address_and_keeps_its_quorum() {
     let mut it = Managed::new();
     let refusal = |reply: Reply, cause: &str| {

@@ -71,6 +71,7 @@ fn a_store_in_use_is_erasure_coded_survives_failures_and_returns_space() {
 }
 
 #[test]
+#[ignore = "soak"]
 fn the_encoding_of_a_template_applies_to_the_store_but_not_to_its_index() {
     let mut cluster = Cluster::start(4 * HANGS);
     cluster.cairn(&["template", "create", "cold", "encoding=2+1"]).must_succeed("a template");

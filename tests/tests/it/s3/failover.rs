@@ -99,6 +99,7 @@ fn segments(cluster: &Cluster) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "soak"]
 fn space_returns_after_overwrites_deletes_and_aborts() {
     let mut cluster = Cluster::start(4 * HANGS);
     let s3 = S3::first(&mut cluster);

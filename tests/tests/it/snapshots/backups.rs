@@ -385,6 +385,7 @@ fn backups_of_format_version_1_are_restored() {
 }
 
 #[test]
+#[ignore = "soak"]
 fn a_recovery_of_the_metadata_does_not_resume_a_restore_that_has_ended() {
     let (mut cluster, _) = with_directory();
     let mut disk = Disk::create(&mut cluster, "a", 4 * MIB);

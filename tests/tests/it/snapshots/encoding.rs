@@ -157,6 +157,7 @@ fn snapshots_clones_and_streams_work_on_sealed_layers() {
 }
 
 #[test]
+#[ignore = "soak"]
 fn the_scheme_of_a_volume_in_use_changes_and_bad_ones_are_refused() {
     let mut cluster = Cluster::shared();
     let mut disk = Disk::create(&mut cluster, "recoded", 4 * MIB);
@@ -242,6 +243,7 @@ fn the_scrub_finds_a_rotten_shard_that_nobody_reads() {
 }
 
 #[test]
+#[ignore = "soak"]
 fn sealed_layers_are_recovered_after_all_metadata_and_a_server_are_lost() {
     let mut cluster = Cluster::start(HANGS);
     let mut disk = create(&mut cluster, "saved", 4 * MIB, "--encoding 2+2 --chunk-size 1M");
