@@ -22,7 +22,7 @@ pub fn reports(handle: &Handle) -> BTreeMap<Source, Report> {
 
 #[test]
 fn every_process_reports_and_a_users_write_counts_once_across_a_snapshot() {
-    let cluster = Cluster::start(HANGS);
+    let cluster = Cluster::start_with_quorum(HANGS);
     let handle = Handle::spawn(cluster.client_config()).expect("connect");
     let demo = cluster.json(&["volume", "info", "demo"]).expect("info")["id"].as_u64().expect("an id");
     let mut nbd = cluster.nbd();
