@@ -14,9 +14,14 @@ pub fn print_screen_table(table: cairn_top::tables::Table) {
 
 /// As [`print_table`], for columns that are chosen at run time.
 pub fn print_rows<'a>(header: impl IntoIterator<Item = &'a str>, rows: impl IntoIterator<Item = Vec<String>>) {
+    print_erased(&mut header.into_iter(), &mut rows.into_iter());
+}
+
+/// Not generic, so that it is compiled once and not for each table.
+fn print_erased(header: &mut dyn Iterator<Item = &str>, rows: &mut dyn Iterator<Item = Vec<String>>) {
     let mut table = comfy_table::Table::new();
-    table.load_style(comfy_table::presets::NOTHING).set_header(header.into_iter().collect::<Vec<_>>());
-    table.add_rows(rows.into_iter().map(|row| row.iter().map(|cell| escape(cell).into_owned()).collect::<Vec<_>>()));
+    table.load_style(comfy_table::presets::NOTHING).set_header(header.collect::<Vec<_>>());
+    table.add_rows(rows.map(|row| row.iter().map(|cell| escape(cell).into_owned()).collect::<Vec<_>>()));
     table.column_iter_mut().for_each(|column| _ = column.set_padding((0, 2)));
     println!("{}", table.trim_fmt());
 }

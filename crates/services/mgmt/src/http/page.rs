@@ -4,6 +4,7 @@ use super::problem::{ApiResult, Problem};
 use cairn_admin::access::{hex, unhex};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use std::cmp::Ordering;
 use utoipa::{IntoParams, ToSchema};
 
 const LIMIT_DEFAULT: usize = 100;
@@ -91,9 +92,42 @@ impl PageQuery {
         if let Some(after) = self.after::<K>()? {
             items.retain(|item| key(item) > after);
         }
-        items.sort_by_cached_key(&key);
-        let next_cursor = (items.len() > limit).then(|| cursor(&key(&items[limit - 1])));
-        items.truncate(limit);
-        Ok(Page { items, next_cursor, total })
+        let keys: Vec<K> = items.iter().map(key).collect();
+        let order = sorted_indexes(keys.len(), &|a, b| keys[a].cmp(&keys[b]));
+        let next_cursor = (order.len() > limit).then(|| cursor(&keys[order[limit - 1]]));
+        Ok(Page { items: pick(items, &order[..limit.min(order.len())]), next_cursor, total })
+    }
+}
+
+/// Not generic, so that all lists share one instance of the sort.
+fn sorted_indexes(count: usize, compare: &dyn Fn(usize, usize) -> Ordering) -> Vec<usize> {
+    let mut indexes: Vec<usize> = (0..count).collect();
+    indexes.sort_by(|a, b| compare(*a, *b));
+    indexes
+}
+
+fn pick<T>(items: Vec<T>, indexes: &[usize]) -> Vec<T> {
+    let mut slots = Vec::with_capacity(items.len());
+    for item in items {
+        slots.push(Some(item));
+    }
+    let mut picked = Vec::with_capacity(indexes.len());
+    for index in indexes {
+        picked.push(slots[*index].take().expect("each index appears once"));
+    }
+    picked
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pages_follow_each_other_in_the_order_of_their_keys() {
+        let page = |cursor| PageQuery { limit: Some(2), cursor }.of(vec!["d", "a", "c", "b"], |it| it.to_string());
+        let first = page(None).unwrap();
+        assert_eq!((first.items, first.total), (vec!["a", "b"], Some(4)));
+        let last = page(first.next_cursor).unwrap();
+        assert_eq!((last.items, last.next_cursor), (vec!["c", "d"], None));
     }
 }
