@@ -8,7 +8,7 @@ const THREAD_COUNT: usize = 2;
 const ROUND_COUNT: usize = 5;
 const STEP_COUNT: u64 = 500_000;
 
-/// The median of some rounds on two threads, which takes about a second.
+/// The median of some rounds on two threads, which takes a few seconds.
 pub fn calibrate_ms() -> u64 {
     let mut rounds = [(); ROUND_COUNT].map(|()| {
         let started = crate::steps::now();
