@@ -70,6 +70,14 @@ pub fn listed_tree() -> Command {
 
 /// Reads a command line, whose first word is the program.
 pub fn parse(typed: &[OsString]) -> Result<Invocation, clap::Error> {
+    // Grafting takes longer than most commands. Help and errors come from the whole tree.
+    let verbs = Cli::command();
+    if !is_grafted(typed, &verbs)
+        && let Ok(matches) = verbs.try_get_matches_from(typed)
+    {
+        let (cli, words) = (Cli::from_arg_matches(&matches)?, typed.to_vec());
+        return Ok(Invocation { is_json: cli.output == crate::Output::Json, cli, words, matches, view: None });
+    }
     let root = listed_tree();
     let globals: Vec<Arg> = root.get_arguments().cloned().collect();
     let matches = help::with_overview(root).try_get_matches_from(typed)?;
@@ -86,6 +94,19 @@ pub fn parse(typed: &[OsString]) -> Result<Invocation, clap::Error> {
     };
     let matches = if words == typed { matches } else { Cli::command().try_get_matches_from(&words)? };
     Ok(Invocation { cli: Cli::from_arg_matches(&matches)?, words, matches, view, is_json })
+}
+
+/// Whether the line begins with a command of the tables.
+fn is_grafted(typed: &[OsString], verbs: &Command) -> bool {
+    let globals: Vec<Arg> = verbs.get_arguments().cloned().collect();
+    let words: Vec<_> = operands(typed, &globals).map(|index| typed[index].to_string_lossy()).collect();
+    let begins_with = |path: &str| path.split(' ').enumerate().all(|(at, it)| words.get(at).is_some_and(|w| w == it));
+    let views = |thing: &Thing| {
+        let verb = words.get(thing.noun.split(' ').count());
+        begins_with(thing.noun) && verb.is_some_and(|it| it == "show" || (it == "list" && !thing.columns.is_empty()))
+    };
+    let mut names = NOUNS.iter().chain(ALIASES).map(|it| it.0).chain(SHORTHANDS.iter().map(|it| it.name));
+    names.any(begins_with) || THINGS.iter().any(views)
 }
 
 /// The words of the command, such as `volume list`, and its arguments.

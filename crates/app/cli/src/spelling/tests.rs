@@ -25,6 +25,14 @@ fn the_tree_is_consistent() {
 }
 
 #[test]
+fn only_the_commands_that_verb_lacks_need_the_whole_tree() {
+    let verbs = Cli::command();
+    for (path, _) in walk("", &tree()) {
+        assert_eq!(is_grafted(&words(&format!("-c a {path}")), &verbs), find(&verbs, &path).is_none(), "{path}");
+    }
+}
+
+#[test]
 fn a_command_is_translated_wherever_its_options_stand() {
     for (typed, expected) in [
         ("cs delete 1025 -f", "rm-cs 1025 -f"),
