@@ -46,6 +46,16 @@ impl Default for DiskOptions {
     }
 }
 
+impl DiskOptions {
+    /// The options for a server's store or log: `CAIRN_ZERO_FILL=off` leaves its unused part unwritten.
+    pub fn from_environment() -> Self {
+        match std::env::var_os("CAIRN_ZERO_FILL").is_some_and(|value| value == "off") {
+            true => Self { fill_ahead: 0, ..Self::default() },
+            false => Self::default(),
+        }
+    }
+}
+
 /// A disk that could not be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenDiskError {

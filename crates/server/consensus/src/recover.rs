@@ -25,6 +25,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 const READ_SIZE: u64 = 1 << 20;
 const READS_MAX: usize = 8;
+static ZERO_PAGE: [u8; DISK_ALIGNMENT as usize] = [0; DISK_ALIGNMENT as usize];
 
 /// The operations that make a new log, to be carried out one after the other. The whole region is written, which
 /// preallocates it and leaves nothing of an older log.
@@ -77,9 +78,17 @@ pub fn format(config: &Config, initial: &Initial) -> Vec<DiskOp> {
     operations
 }
 
+/// The content of the whole ring.
+#[derive(Default)]
+pub(crate) struct RingBytes {
+    bytes: Vec<u8>,
+    /// Only zeros follow. Their memory is never touched, so a young log opens at little cost.
+    used: usize,
+}
+
 /// The reads of an opening log.
 pub(crate) struct Reader {
-    bytes: Vec<u8>,
+    found: RingBytes,
     reads: BTreeMap<IoId, u64>,
     next_offset: u64,
     pub next_io: u64,
@@ -87,12 +96,12 @@ pub(crate) struct Reader {
 
 impl Reader {
     pub fn new(config: &Config) -> Self {
-        let bytes = vec![0; config.log_size_bytes as usize];
-        Self { bytes, reads: BTreeMap::new(), next_offset: 0, next_io: 0 }
+        let found = RingBytes { bytes: vec![0; config.log_size_bytes as usize], used: 0 };
+        Self { found, reads: BTreeMap::new(), next_offset: 0, next_io: 0 }
     }
 
     pub fn issue(&mut self, disk: &mut Vec<DiskRequest>) {
-        let size = self.bytes.len() as u64;
+        let size = self.found.bytes.len() as u64;
         while self.reads.len() < READS_MAX && self.next_offset < size {
             let (offset, len) = (self.next_offset, READ_SIZE.min(size - self.next_offset));
             self.next_io += 1;
@@ -103,12 +112,15 @@ impl Reader {
     }
 
     /// Takes a completion. Returns the whole ring when it was the last one.
-    pub fn done(&mut self, done: DiskDone, disk: &mut Vec<DiskRequest>) -> Result<Option<Vec<u8>>, DiskError> {
+    pub fn done(&mut self, done: DiskDone, disk: &mut Vec<DiskRequest>) -> Result<Option<RingBytes>, DiskError> {
         let offset = self.reads.remove(&done.io).expect("a completion nobody waits for") as usize;
         let buf = done.result?;
-        self.bytes[offset..offset + buf.len()].copy_from_slice(&buf);
+        if buf.chunks(ZERO_PAGE.len()).any(|page| page != ZERO_PAGE) {
+            self.found.bytes[offset..offset + buf.len()].copy_from_slice(&buf);
+            self.found.used = self.found.used.max(offset + buf.len());
+        }
         self.issue(disk);
-        Ok(self.reads.is_empty().then(|| std::mem::take(&mut self.bytes)))
+        Ok(self.reads.is_empty().then(|| std::mem::take(&mut self.found)))
     }
 }
 
@@ -152,11 +164,11 @@ fn check_owner(config: &Config, header: &GroupHeader) -> Result<(), OpenError> {
 /// Between them lie pieces of old groups, and in these what users gave to be kept: bytes that may be made to look like
 /// a group. Only the instance, which no user knows, tells that a header is one. Strangers are reported where nothing
 /// is of this log.
-fn scan(config: &Config, bytes: &[u8]) -> Result<Scan, OpenError> {
+fn scan(config: &Config, RingBytes { bytes, used }: &RingBytes) -> Result<Scan, OpenError> {
     let mut found = Scan { groups: BTreeMap::new(), torn: BTreeMap::new() };
     let mut stranger = None;
     let mut offset = 0;
-    while offset < bytes.len() {
+    while offset < *used {
         let at = offset as u64;
         let header = match read_header(&bytes[offset..], at) {
             Some(header) if header.instance.get() == config.instance => header,
@@ -219,8 +231,8 @@ fn chain(scan: &Scan) -> Result<Vec<GroupHeader>, OpenError> {
 }
 
 /// Rebuilds the log from the bytes of the whole ring.
-pub(crate) fn recover(config: &Config, bytes: &[u8], next_io: u64) -> Result<Recovered, OpenError> {
-    let scan = scan(config, bytes)?;
+pub(crate) fn recover(config: &Config, ring: &RingBytes, next_io: u64) -> Result<Recovered, OpenError> {
+    let (scan, bytes) = (scan(config, ring)?, &ring.bytes);
     let chain = chain(&scan)?;
     let mut store = LogStore::new();
     let mut intent = None;

@@ -218,14 +218,6 @@ fn report_metrics(reactor: &Reactor<CsServer>, is_direct: bool, memory_bytes: Rc
     });
 }
 
-/// `CAIRN_ZERO_FILL=off` leaves the unused part of a store file unwritten.
-fn store_options() -> DiskOptions {
-    match std::env::var_os("CAIRN_ZERO_FILL").is_some_and(|value| value == "off") {
-        true => DiskOptions { fill_ahead: 0, ..DiskOptions::default() },
-        false => DiskOptions::default(),
-    }
-}
-
 /// The disk may have been moved here from another machine, or this one got a new identity with its system disk. Copies
 /// are kept apart by where their servers are now.
 fn follow_machine(repository: &mut Repository, machine: HostId) {
@@ -246,7 +238,7 @@ fn follow_machine(repository: &mut Repository, machine: HostId) {
 async fn open_disk(path: &Path) -> Result<Disk, OpenDiskError> {
     let began = cairn_env_real::clock::monotonic();
     loop {
-        match Disk::open_file(path, store_options()) {
+        match Disk::open_file(path, DiskOptions::from_environment()) {
             Err(OpenDiskError::InUse { .. } | OpenDiskError::DeviceInUse { .. })
                 if cairn_env_real::clock::monotonic().saturating_since(began) < RING_PATIENCE =>
             {

@@ -199,7 +199,15 @@ pub fn create(dir: &Path, identity: &Identity, initial: &cairn_consensus::Initia
     let file = File::create(&path).map_err(io("create", &path))?;
     let config = log_config(identity);
     // All of the log is written, not only reserved: unwritten extents make every later write a journalled conversion.
-    for op in cairn_consensus::Consensus::format(&config, initial) {
+    let mut operations = cairn_consensus::Consensus::format(&config, initial);
+    if cairn_env_real::DiskOptions::from_environment().fill_ahead == 0
+        && cairn_env_real::reserve_range(&file, 0, LOG_SIZE).is_ok()
+        && file.set_len(LOG_SIZE).is_ok()
+    {
+        // The zeros come before the first flush.
+        operations.drain(..operations.iter().position(|op| matches!(op, cairn_env::DiskOp::Flush)).unwrap_or(0));
+    }
+    for op in operations {
         match op {
             cairn_env::DiskOp::Write { mut offset, bufs } => {
                 for buf in bufs {

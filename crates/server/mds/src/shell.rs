@@ -156,7 +156,7 @@ fn run_core(
         Err(error) if error.no_room => return Err(RunError::NoRoom(error, dir)),
         Err(error) => return Err(RunError::Image(error)),
     };
-    let options = DiskOptions { write_through: true, ..DiskOptions::default() };
+    let options = DiskOptions { write_through: true, ..DiskOptions::from_environment() };
     let path = dir.join("log");
     if !path.try_exists().unwrap_or(true) {
         return Err(RunError::NoLog { path, id: identity.id });
