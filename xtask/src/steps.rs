@@ -16,7 +16,7 @@ pub const PROFILE: &str = "tested";
 /// Tests are built with the switch for planted bugs. A release never has it.
 pub const FEATURES: &str = "cairn-sim/planted,cairn-nbd/planted";
 /// Tests that run in addition to one per core. Most system tests spend their time waiting for timeouts and leases.
-const WAITING_TESTS: usize = 5;
+const WAITING_TESTS: usize = 7;
 /// A wait of a system test fails after this time, so that it can say what it waited for before nextest ends the test.
 const WAIT_SECONDS: &str = "150";
 

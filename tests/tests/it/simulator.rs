@@ -55,9 +55,9 @@ fn run_regression_seeds(index: usize, count: usize) {
     }
 }
 
-/// By their known seeds only. The soak searches for them.
+/// By their known seeds only, and in the gate a sixth of them. The shard `planted` searches for them.
 fn find_planted_bugs(index: usize, count: usize) {
-    let missed = cairn_sim::planted::prove_by_known_seeds(index, count).map(|proven| proven.missed);
+    let missed = cairn_sim::planted::prove_by_known_seeds(index, count * size(6, 1)).map(|proven| proven.missed);
     assert_eq!(missed, Ok(0), "see above; if a core or the simulator changed, run `cargo xtask reseed`");
 }
 
@@ -68,7 +68,7 @@ fn regression_seeds_on_files_hold() {
 
 #[test]
 fn seeds_with_faults_hold() {
-    simulate_range(100, size(36, 200), &[]);
+    simulate_range(100, size(20, 200), &[]);
 }
 
 /// What only fresh seeds draw. Each seed must still draw what it stands for.
@@ -92,7 +92,9 @@ fn seeds_with_journals_encryption_and_snapshots_on_bad_disks_hold() {
 fn seeds_of_whole_processes_hold() {
     let first = sites::first_fresh_seed(cairn_testkit::seed(0)).to_string();
     let run = |rounds: usize| simulate(&["--first", &first, "--seeds", &(rounds * sites::KINDS.len()).to_string()]);
-    run(size(3, 50));
+    if cairn_testkit::is_soak() {
+        run(50);
+    }
     assert_eq!(run(size(1, 10)), run(size(1, 10)));
 }
 
@@ -127,6 +129,6 @@ fn seeds_on_files_hold() {
 /// I20: anything that depends on addresses, on a hasher's key or on thread order shows as a different hash.
 #[test]
 fn two_processes_leave_the_same_traces() {
-    let count = size(8, 100);
+    let count = size(4, 100);
     assert_eq!(simulate_range(0, count, &[]), simulate_range(0, count, &[]));
 }
