@@ -486,7 +486,7 @@ fn a_bad_spot_behind_what_was_flushed_keeps_no_store_from_opening() {
     let written = before.written_pages();
     let after = world.disk.written_pages();
     // The gate takes the pages of the last group, and a sample of those that nothing has touched.
-    let is_tried = |page: &u64| after.binary_search(page).is_ok() || page % cairn_testkit::size(7, 1) == 0;
+    let is_tried = |page: &u64| after.binary_search(page).is_ok() || page.is_multiple_of(cairn_testkit::size(7, 1));
     for page in (0..before.size() / BLOCK as u64).filter(|page| written.binary_search(page).is_err()).filter(is_tried) {
         let mut disk = world.disk.clone();
         disk.spoil(page * BLOCK as u64);
