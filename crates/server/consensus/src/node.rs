@@ -337,9 +337,11 @@ impl Node {
         for message in messages {
             self.send(message, needs, out);
         }
-        let needs = self.sync_needed;
         for message in promises {
-            self.send(message, Some(needs), out);
+            // It promises no entry, so it waits only for its term. Otherwise a slow disk would depose the leader.
+            let is_sign_of_life = message.get_msg_type() == MessageType::MsgHeartbeatResponse
+                && !planted!("raft_heartbeat_waits_for_disk");
+            self.send(message, if is_sign_of_life { needs } else { Some(self.sync_needed) }, out);
         }
         for entry in early {
             if entry.index == self.emitted + 1 && entry.context.is_empty() {

@@ -186,7 +186,8 @@ impl<B: Base> MdsCore<B> {
         }
         // A server that is leaving must still hear of the change before the group forgets it.
         let changes = out.committed.iter().any(|committed| !matches!(committed.kind, CommittedKind::Command(_)));
-        if changes {
+        // Applying may take long. Only the answer to a single call is worth sending first.
+        if changes || !self.leading || out.committed.len() > 1 {
             self.send_raft(&mut out, effects);
         }
         if let Some(back) = out.went_back.take() {
