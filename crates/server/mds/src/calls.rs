@@ -5,13 +5,13 @@ use crate::core::MdsCore;
 use crate::directory_leases;
 use cairn_consensus::ProposeError;
 use cairn_meta::{Command, Recipient};
-use cairn_stdx::FixedMap;
+use cairn_stdx::{FixedMap, planted};
 use cairn_types::{ClientId, CsId, Level, MdsId, NodeId};
 use cairn_wire::mds::quotas::QuotaNews;
 use cairn_wire::mds::services::ServiceRequest;
 use cairn_wire::mds::{Call, ClusterHealth, CsOrder, MdsError, MdsReply, MdsRequest, ORDERS_MAX, Push};
 use cairn_wire::{Effects, FrameKind, LinkId, Now};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// Calls under way at most, over all links; beyond it a caller is told to come again.
 const CALLS_MAX: usize = 65_536;
@@ -40,6 +40,10 @@ pub(crate) struct Calls {
     peers: BTreeMap<LinkId, (NodeId, Level)>,
     sessions: BTreeMap<ClientId, LinkId>,
     servers: BTreeMap<CsId, LinkId>,
+    /// The inverse of `servers`.
+    server_links: BTreeMap<LinkId, CsId>,
+    /// Who has asked to register over a link. It may yet be turned away.
+    joining: BTreeMap<LinkId, CsId>,
 }
 
 impl Calls {
@@ -74,8 +78,9 @@ impl Calls {
     /// Forgets a link; gives the chunk server that spoke over it.
     pub fn forget_link(&mut self, link: LinkId) -> Option<CsId> {
         self.peers.remove(&link);
+        self.joining.remove(&link);
         self.sessions.retain(|_, other| *other != link);
-        let server = self.servers.iter().find(|(_, other)| **other == link).map(|(cs, _)| *cs)?;
+        let server = self.server_links.remove(&link)?;
         self.servers.remove(&server);
         Some(server)
     }
@@ -87,7 +92,20 @@ impl Calls {
     }
 
     pub fn bind_server(&mut self, cs: CsId, link: LinkId) {
-        self.servers.insert(cs, link);
+        if let Some(other) = self.server_links.insert(link, cs) {
+            self.servers.remove(&other);
+        }
+        if let Some(earlier) = self.servers.insert(cs, link) {
+            self.server_links.remove(&earlier);
+        }
+        assert_eq!(self.servers.len(), self.server_links.len(), "each chunk server has one link");
+    }
+
+    /// The chunk servers that wait for an answer, and so send no heartbeat.
+    pub fn waiting_servers(&self) -> BTreeSet<CsId> {
+        let asked = self.writes.values().chain(self.reads.values().map(|(asked, _)| asked));
+        let of = |asked: &Asked| self.server_links.get(&asked.link).or(self.joining.get(&asked.link)).copied();
+        asked.filter_map(of).collect()
     }
 
     pub fn answer(&mut self, token: u64, answer: &Answer, effects: &mut Effects) -> Option<Asked> {
@@ -121,6 +139,8 @@ impl Calls {
             effects.net.push(cairn_wire::NetEffect::Close { link });
             self.peers.remove(&link);
         }
+        self.server_links.clear();
+        self.joining.clear();
         for (_, link) in std::mem::take(&mut self.servers) {
             effects.net.push(cairn_wire::NetEffect::Close { link });
             self.peers.remove(&link);
@@ -156,6 +176,7 @@ impl<B: Base> MdsCore<B> {
                 return;
             }
         };
+        self.note_caller(now, link, &call);
         // Before all that refuses: whoever reports expects no answer, and would close its only link to this server.
         if let MdsRequest::MdsReport { mds, short, free, state_wanted, stopping, repository } = call.request {
             let report = crate::free_space::Report { heard: now.mono, short, free, state_wanted, stopping, repository };
@@ -170,7 +191,9 @@ impl<B: Base> MdsCore<B> {
             return self.member_metrics(now, source, body);
         }
         let waiting = self.calls.removals.len() + self.directory_leases.parked();
-        if self.calls.writes.len() + self.calls.reads.len() + waiting >= CALLS_MAX {
+        let call_count = self.calls.writes.len() + self.calls.reads.len() + waiting;
+        assert!(call_count <= CALLS_MAX, "{call_count} calls are under way");
+        if call_count == CALLS_MAX {
             let error = MdsError::Unavailable("too many calls are in progress".to_owned());
             return send_answer(asked, &Err(error), effects);
         }
@@ -178,6 +201,27 @@ impl<B: Base> MdsCore<B> {
             return send_answer(asked, &Err(refused), effects);
         }
         directory_leases::admit(self, now, asked, call, effects);
+    }
+
+    /// A call is a sign of life as soon as it arrives, however long its answer takes.
+    fn note_caller(&mut self, now: Now, link: LinkId, call: &Call) {
+        if !self.leading {
+            return;
+        }
+        match &call.request {
+            MdsRequest::SessionRenew if self.meta.session_alive(call.session) => {
+                self.leader_tasks.heard_session(call.session, now.mono);
+            }
+            MdsRequest::CsJoin { server, .. } => self.calls.joining.extend(server.cs.map(|cs| (link, cs))),
+            _ => {}
+        }
+        self.hear_server_at(now, link);
+    }
+
+    fn hear_server_at(&mut self, now: Now, link: LinkId) {
+        if let Some(cs) = self.calls.server_links.get(&link).filter(|_| !planted!("only_heartbeats_are_heard")) {
+            self.leader_tasks.server_is_alive(*cs, now.mono);
+        }
     }
 
     /// Carries out a call that no directory lease holds back.
@@ -331,7 +375,10 @@ impl<B: Base> MdsCore<B> {
 
     /// Answers a call that was proposed.
     pub(crate) fn answer_call(&mut self, now: Now, token: u64, answer: &Answer, effects: &mut Effects) {
+        self.leader_tasks.verdicts.retain(|_, proposal| *proposal != token);
         if let Some(asked) = self.calls.answer(token, answer, effects) {
+            // Its silence counts from now: it could not send a heartbeat while it waited.
+            self.hear_server_at(now, asked.link);
             self.directory_leases.end(now.mono, asked, answer);
         }
     }
@@ -409,6 +456,7 @@ impl<B: Base> MdsCore<B> {
                         answer
                     }
                 };
+                self.hear_server_at(now, asked.link);
                 send_answer(asked, &answer, effects);
             }
         }

@@ -80,6 +80,9 @@ pub(crate) struct LeaderTasks {
     sessions: BTreeMap<ClientId, Instant>,
     ended: BTreeMap<ClientId, Ended>,
     servers: BTreeMap<CsId, Server>,
+    /// The tokens of verdicts of silence that are proposed and not yet applied. A second one could outlast the
+    /// server's return.
+    pub verdicts: BTreeMap<CsId, u64>,
     looked: Option<Instant>,
     pub ticks: Ticks,
     /// The topology has changed since everybody was told, and when they may be told again.
@@ -154,6 +157,13 @@ impl LeaderTasks {
         news
     }
 
+    /// A server has shown by something else than a heartbeat that it runs.
+    pub fn server_is_alive(&mut self, cs: CsId, now: Instant) {
+        if let Some(server) = self.servers.get_mut(&cs) {
+            (server.heard, server.link_lost) = (now, None);
+        }
+    }
+
     pub fn lost_server(&mut self, cs: CsId, now: Instant) {
         if let Some(server) = self.servers.get_mut(&cs) {
             server.link_lost = Some(now);
@@ -203,6 +213,7 @@ impl<B: Base> MdsCore<B> {
         let ended = ended.into_iter().map(|(client, _)| (client, Ended { renewed, fences: Some(BTreeMap::new()) }));
         self.leader_tasks.ended = ended.collect();
         self.leader_tasks.servers.clear();
+        self.leader_tasks.verdicts.clear();
         self.leader_tasks.leaving.clear();
         self.leader_tasks.ticks = Ticks::default();
         for info in self.meta.cs_infos() {
@@ -327,6 +338,7 @@ impl<B: Base> MdsCore<B> {
                 self.leader_tasks.servers.entry(info.cs).or_insert(Server::new(now.mono, 0, info.stats, info.stats));
             }
         }
+        let mut waiting = None;
         for (cs, state) in self.meta.servers().collect::<Vec<_>>() {
             let server = &self.leader_tasks.servers[&cs];
             let link_gone = server.link_lost.is_some_and(|at| now.mono > at + SERVER_LINK_GRACE);
@@ -338,7 +350,14 @@ impl<B: Base> MdsCore<B> {
                 CsState::Inactive if long_silent => CsState::Offline,
                 _ => continue,
             };
-            self.propose_own(&Command::CsSilent { cs, state, wall_ns: now.wall_ns });
+            let is_waiting = waiting.get_or_insert_with(|| self.calls.waiting_servers()).contains(&cs);
+            if self.leader_tasks.verdicts.contains_key(&cs) || (is_waiting && !planted!("only_heartbeats_are_heard")) {
+                continue;
+            }
+            let (token, verdict) = (self.calls.next_token(), Command::CsSilent { cs, state, wall_ns: now.wall_ns });
+            if self.consensus.propose(token, verdict.encode()).is_ok() {
+                self.leader_tasks.verdicts.insert(cs, token);
+            }
         }
     }
 
