@@ -52,8 +52,15 @@ const HOT_EVERY: Duration = Duration::from_secs(60);
 pub const TOPOLOGY_EVERY: Duration = Duration::from_millis(500);
 /// Addresses of metadata servers that are kept; a cluster has at most seven.
 const SERVERS_MAX: usize = 64;
-/// A metadata server that does not answer for this long is left for another.
+/// A metadata server that owes an answer and sends nothing for this long is left for another.
 const ANSWER_PATIENCE: Duration = Duration::from_secs(3);
+/// Meanwhile it is asked this often for its status, which needs neither its log nor its state.
+const PING_EVERY: Duration = Duration::from_secs(1);
+/// A single call may take so long while it answers those.
+const CALL_MAX: Duration = Duration::from_secs(30);
+/// So many calls in a row may be put off before the link is given up.
+const PUT_OFF_MAX: u32 = 8;
+const _: () = assert!(2 * PING_EVERY.as_millis() < ANSWER_PATIENCE.as_millis());
 /// First and longest pause between attempts.
 const BACKOFF: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(2)];
 /// How long copies just made are collected before they are reported, so that many make one call, and how often those
@@ -159,7 +166,16 @@ pub(super) struct MdsLink {
     swept: VolumeId,
     sweep_at: Instant,
     next_id: u64,
+    /// The call that is waited for, and when it was sent.
     outstanding: Option<(u64, Asked, Instant)>,
+    /// When the last frame came, or that call was sent; and when the last ping was.
+    heard: Instant,
+    pinged: Instant,
+    /// Calls in a row that could not be served for now, and when the next may be sent.
+    put_off: u32,
+    ask_at: Instant,
+    /// Where the link goes.
+    addr: Option<SocketAddr>,
     heartbeat_at: Instant,
     report_at: Instant,
     /// Copies still to be reported, ascending; and the highest id reported so far.
@@ -206,6 +222,11 @@ impl MdsLink {
             sweep_at: Instant(0),
             next_id: 1,
             outstanding: None,
+            heard: Instant(0),
+            pinged: Instant(0),
+            put_off: 0,
+            ask_at: Instant(0),
+            addr: None,
             heartbeat_at: Instant(0),
             report_at: Instant(0),
             report: None,
@@ -321,13 +342,18 @@ impl MdsLink {
             Phase::Starting => None,
             Phase::Pause { until } | Phase::Connecting { until, .. } => Some(*until),
             Phase::Up { .. } => Some(match &self.outstanding {
-                Some((_, _, deadline)) => *deadline,
+                Some(_) => self.ping_at().min(self.heard + ANSWER_PATIENCE),
                 // Here too.
                 None if self.labelling => self.heartbeat_at,
+                None if self.put_off > 0 => self.ask_at,
                 None if self.urgent => Instant(0),
                 None => self.comparison.wake_at().map_or(self.heartbeat_at, |at| at.min(self.heartbeat_at)),
             }),
         }
+    }
+
+    fn ping_at(&self) -> Instant {
+        self.heard.max(self.pinged) + PING_EVERY
     }
 
     fn is_link(&self, link: LinkId) -> bool {
@@ -368,15 +394,23 @@ impl CsCore {
             return;
         };
         let link = self.new_link();
+        self.mds.addr = Some(addr);
         self.mds.phase = Phase::Connecting { link, until: now.mono + 2 * ANSWER_PATIENCE };
         out.net.push(NetEffect::Connect { link, addr });
     }
 
     fn mds_ask(&mut self, now: Now, link: LinkId, out: &mut Effects) {
-        if let Some((_, _, deadline)) = &self.mds.outstanding {
-            if now.mono >= *deadline {
+        if let Some((_, _, sent)) = self.mds.outstanding {
+            let call_max = if planted!("cs_leaves_a_busy_leader") { ANSWER_PATIENCE } else { CALL_MAX };
+            if now.mono >= self.mds.heard + ANSWER_PATIENCE || now.mono >= sent + call_max {
                 self.mds_give_up(now, "no answer in time", out);
+            } else if now.mono >= self.mds.ping_at() {
+                self.mds.pinged = now.mono;
+                self.mds_send(now, link, MdsRequest::MdsStatus, out);
             }
+            return;
+        }
+        if now.mono < self.mds.ask_at {
             return;
         }
         if self.mds.labelling {
@@ -424,7 +458,7 @@ impl CsCore {
             },
         };
         let id = self.mds_send(now, link, request, out);
-        self.mds.outstanding = Some((id, asked, now.mono + ANSWER_PATIENCE));
+        (self.mds.outstanding, self.mds.heard) = (Some((id, asked, now.mono)), now.mono);
     }
 
     /// What came with a level is said only to a cluster at that level (I15).
@@ -638,7 +672,13 @@ impl CsCore {
         if !self.mds.is_link(link) {
             return false;
         }
+        // A link that was reset says nothing against its leader, unlike one that fell silent.
+        self.mds.leader = self.mds.addr.filter(|_| self.mds.registered);
         self.mds_pause(now, &reason.to_string(), out);
+        if self.mds.leader.is_some() {
+            self.mds.phase = Phase::Pause { until: now.mono };
+            self.mds.backoff = BACKOFF[0];
+        }
         let is_stranger =
             matches!(reason, LinkError::Auth(AuthError::ClusterId { .. } | AuthError::ClusterName { .. }));
         if is_stranger && !self.mds.ever_registered {
@@ -682,9 +722,21 @@ impl CsCore {
         self.mds.backoff = (self.mds.backoff * 2).min(BACKOFF[1]);
         self.mds.registered = false;
         self.mds.outstanding = None;
+        (self.mds.put_off, self.mds.ask_at) = (0, Instant(0));
         self.mds.last_mark = None;
         self.mds.periodic_mark = None;
         self.mds.report = None;
+    }
+
+    /// The leader is busy. Closing the link would cost it a handshake, and this server its grace.
+    fn mds_ask_later(&mut self, now: Now, asked: &Asked, put_off: u32) {
+        let pause = (BACKOFF[0] * (1 << put_off)).min(PING_EVERY);
+        let jitter = Duration::from_nanos(self.rng.below(pause.as_nanos() as u64 / 2));
+        (self.mds.put_off, self.mds.ask_at) = (put_off + 1, now.mono + pause / 2 + jitter);
+        self.mds.urgent = true;
+        if matches!(asked, Asked::Report { .. }) {
+            (self.mds.report, self.mds.report_at) = (None, now.mono);
+        }
     }
 
     /// Leaves for the leader a follower named, at once unless the servers send us round in circles.
@@ -709,6 +761,7 @@ impl CsCore {
         if !self.mds.is_link(link) {
             return false;
         }
+        self.mds.heard = now.mono;
         let problem = match frame.kind {
             FrameKind::MdsPush => match cairn_wire::decode::<Push>("push", &frame.prefix) {
                 Ok(Push::OrdersWaiting) => {
@@ -748,6 +801,7 @@ impl CsCore {
     }
 
     fn mds_answered(&mut self, now: Now, asked: Asked, reply: Result<MdsReply, MdsError>, out: &mut Effects) {
+        let put_off = std::mem::take(&mut self.mds.put_off);
         match (asked, reply) {
             (Asked::Register, Ok(MdsReply::CsRegistered { cs, cluster, disk })) => {
                 if cluster != self.config.cluster || self.mds.cs.is_some_and(|own| own != cs) {
@@ -823,6 +877,9 @@ impl CsCore {
             (Asked::Register, Err(MdsError::Refused(reason))) if !self.mds.ever_registered => {
                 let reason = format!("the metadata servers refuse this chunk server: {reason}");
                 self.stop(reason, out);
+            }
+            (asked, Err(MdsError::Unavailable(_) | MdsError::Unknown)) if put_off < PUT_OFF_MAX => {
+                self.mds_ask_later(now, &asked, put_off);
             }
             (_, Err(error)) => self.mds_give_up(now, &error.to_string(), out),
             (asked, Ok(other)) => {
