@@ -18,6 +18,7 @@ use cairn_wire::cs::{CsError, CsReply, CsRequest};
 use cairn_wire::mds::{MdsError, MdsReply, MdsRequest};
 use std::collections::BTreeSet;
 
+const SOON: Duration = Duration::from_millis(50);
 const LATER: Duration = Duration::from_secs(1);
 /// How long other servers may take to say that they are there. It is shorter than the time after which a server counts
 /// as failed ([`RECONNECT_WITHIN`](crate::config::RECONNECT_WITHIN)): who answers has outlived every server that fails
@@ -319,12 +320,18 @@ impl Volume {
             Some(index) => {
                 let chunk = self.chunk(index);
                 chunk.failing = false;
-                if changed.contains(&index) {
-                    self.drive(ctx, index);
-                } else {
-                    // The last current copy stays where it is; perhaps the map has moved on otherwise.
-                    chunk.fetch = true;
-                    self.delay_chunk(ctx, index, LATER);
+                let has_left = chunk.entry.as_ref().is_none_or(|entry| entry.rep(slot).is_none());
+                let is_planted = planted!("dropped_replica_pauses_writer");
+                if changed.contains(&index) || (has_left && !is_planted) {
+                    return self.drive(ctx, index);
+                }
+                // The replica was deleted, and the map has moved on. Or it is the last current one, and stays.
+                chunk.fetch = true;
+                chunk.vain_reports = chunk.vain_reports.saturating_add(1);
+                match chunk.vain_reports {
+                    _ if is_planted => self.delay_chunk(ctx, index, LATER),
+                    1 => self.drive(ctx, index),
+                    count => self.delay_chunk(ctx, index, (SOON * (1 << (count - 2).min(5))).min(LATER)),
                 }
             }
             None => {

@@ -92,6 +92,8 @@ pub(super) struct Chunk {
     pub raise: bool,
     /// A failed copy is being reported.
     pub failing: bool,
+    /// Such reports that brought no newer entry.
+    pub vain_reports: u8,
     /// A new place is being asked for, because a server has no room.
     pub room_asked: bool,
     calls: u32,
@@ -255,6 +257,7 @@ impl Volume {
         chunk.absent = None;
         chunk.seems_lost_since = None;
         chunk.loss_logged = false;
+        chunk.vain_reports = 0;
         chunk.known = true;
         chunk.ready = false;
         chunk.want = false;
