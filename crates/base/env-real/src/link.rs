@@ -24,6 +24,7 @@ use crate::tls::Session;
 use crate::trust::Admission;
 use cairn_env::{Buf, Output};
 use cairn_wire::auth::{AuthError, Challenge, Initiator, Peer, Responder, Verdict};
+use cairn_wire::flow::Transfer;
 use cairn_wire::frame::{Frame, FrameKind, write_frame, write_frame_head};
 use cairn_wire::{Event, LinkError, LinkId, NetEffect, NetEvent, Now, Process};
 use std::collections::{BTreeMap, BTreeSet};
@@ -180,6 +181,17 @@ impl Links {
         self.count_frame(link, kind);
         self.count_load(link, kind);
         true
+    }
+
+    /// The counters of a TCP link.
+    pub(crate) fn transfer(&self, link: LinkId) -> Option<Transfer> {
+        let entry = self.table.get(&link)?;
+        let transfer = match entry.socket.as_deref()? {
+            WriteHalf::Tcp(half) => half.transfer(),
+            WriteHalf::Tls(half) => half.socket.transfer(),
+            WriteHalf::Unix(_) | WriteHalf::Local(_) => None,
+        }?;
+        Some(Transfer { unacknowledged: transfer.unacknowledged + entry.unsent_size() as u64, ..transfer })
     }
 
     /// Ends a link without a word; what was sent before is written if the socket takes it.
@@ -408,6 +420,8 @@ impl<P: Process + 'static> Inner<P> {
                 }
             });
             self.handshakes.borrow_mut().insert(number, task.abort_handle());
+            let (count, count_max) = (self.handshakes.borrow().len(), self.state().options.unauthenticated_max);
+            assert!(count <= count_max.max(1), "{count} handshakes are unfinished");
         }
     }
 

@@ -76,7 +76,7 @@ impl Default for ReactorOptions {
             unauthenticated_max: 64,
             handshake_deadline: Duration::from_secs(5),
             connect_deadline: Duration::from_secs(3),
-            output_max: 64 << 20,
+            output_max: cairn_wire::flow::OUTPUT_MAX,
             send_first: false,
             log: stderr_sink(),
         }
@@ -365,6 +365,11 @@ impl<P: Process + 'static> Reactor<P> {
     /// Counters since the start.
     pub fn stats(&self) -> Stats {
         self.0.state.borrow().stats
+    }
+
+    /// The counters of a link to another host; none for any other.
+    pub fn transfer(&self, link: cairn_wire::LinkId) -> Option<cairn_wire::flow::Transfer> {
+        self.0.state.borrow().links.transfer(link)
     }
 
     /// How many of its links use rings in shared memory.
@@ -658,6 +663,8 @@ impl<P: Process + 'static> Inner<P> {
             }
             if state.wake_at.is_some_and(|at| at <= now.mono) {
                 state.wake_at = None;
+                let State { process, links, .. } = &mut *state;
+                process.observe_links(now, &|link| links.transfer(link));
                 state.step(now, Event::Timer);
             }
             // The turn carries out what was asked and sets the timer anew.

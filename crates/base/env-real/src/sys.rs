@@ -101,6 +101,32 @@ fn set_option(fd: BorrowedFd<'_>, level: libc::c_int, name: libc::c_int, value: 
     check(unsafe { libc::setsockopt(fd.as_raw_fd(), level, name, (&raw const value).cast(), size) })
 }
 
+/// The kernel's counters of a TCP socket. None before Linux 4.1.
+pub fn tcp_transfer(fd: BorrowedFd<'_>) -> Option<cairn_wire::flow::Transfer> {
+    /// `struct tcp_info` as far as `tcpi_bytes_received`; that of libc may end earlier.
+    #[repr(C)]
+    #[derive(Default)]
+    struct TcpInfo {
+        earlier: [u64; 15],
+        bytes_acked: u64,
+        bytes_received: u64,
+    }
+    let (mut info, mut size, mut queued) =
+        (TcpInfo::default(), size_of::<TcpInfo>() as libc::socklen_t, 0 as libc::c_int);
+    let fd = fd.as_raw_fd();
+    // SAFETY: the pointers and the size describe `info` and `size`, which live through the call.
+    check(unsafe { libc::getsockopt(fd, libc::IPPROTO_TCP, libc::TCP_INFO, (&raw mut info).cast(), &raw mut size) })
+        .ok()?;
+    // SAFETY: on a socket this request is SIOCOUTQ, which writes one int.
+    check(unsafe { libc::ioctl(fd, libc::TIOCOUTQ, &raw mut queued) }).ok()?;
+    let (acknowledged, unacknowledged, received) = (info.bytes_acked, u64::try_from(queued).ok()?, info.bytes_received);
+    (size as usize == size_of::<TcpInfo>()).then_some(cairn_wire::flow::Transfer {
+        acknowledged,
+        unacknowledged,
+        received,
+    })
+}
+
 /// Reads a range of a file if all of it is in the page cache; never waits for the disk.
 pub fn read_cached(file: &File, offset: u64, out: &mut [u8]) -> bool {
     let Ok(offset) = libc::off_t::try_from(offset) else { return false };

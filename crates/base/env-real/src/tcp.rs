@@ -69,6 +69,11 @@ impl TcpWrite {
         sys::watch_tcp(Arc::new(self.stream().try_clone()?), Interest::WRITABLE)?.writable().await.map(drop)
     }
 
+    /// How far the kernel has come, in both directions.
+    pub fn transfer(&self) -> Option<cairn_wire::flow::Transfer> {
+        sys::tcp_transfer(std::os::fd::AsFd::as_fd(self.stream()))
+    }
+
     /// Says that nothing more will be sent.
     pub fn shutdown(&self) -> io::Result<()> {
         self.stream().shutdown(Shutdown::Write)

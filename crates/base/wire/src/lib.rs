@@ -13,6 +13,7 @@ pub mod auth;
 pub mod cs;
 pub mod data;
 mod describe;
+pub mod flow;
 pub mod frame;
 pub mod hex;
 pub mod layer_header;

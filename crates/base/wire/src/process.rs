@@ -9,6 +9,7 @@
 //! the last event at hand, with [`Event::Turn`]: a process batches its disk writes there.
 
 use crate::auth::AuthError;
+use crate::flow::Transfer;
 use crate::frame::{Frame, FrameKind};
 use cairn_env::{Buf, DiskDone, DiskRequest};
 use cairn_types::{Instant, Level, NodeId};
@@ -183,4 +184,8 @@ impl Effects {
 pub trait Process {
     /// Applies one event. All consequences leave through `out`.
     fn step(&mut self, now: Now, event: Event, out: &mut Effects);
+
+    /// Comes before each [`Event::Timer`], so that time-outs can follow the progress of a frame that is partly through.
+    /// `transfer` costs a system call. It knows nothing of links within a host, which are never the bottleneck.
+    fn observe_links(&mut self, _now: Now, _transfer: &dyn Fn(LinkId) -> Option<Transfer>) {}
 }

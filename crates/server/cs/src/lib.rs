@@ -23,6 +23,7 @@ mod signature;
 pub mod tag;
 
 pub use self::core::{CsConfig, CsCore, StartReport};
+pub use links::OUTPUT_MAX;
 pub use repository::{CsIdentity, FREE_SHARE_PERCENT, MakeCs, Repository, RepositoryError, make_cs, read_identity};
 pub use server::CsServer;
 pub use shell::{CsRunConfig, CsRunError, RunningCs, run, start};

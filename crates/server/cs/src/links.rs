@@ -1,13 +1,19 @@
 //! Accepted links: who is at the other end, how much it has outstanding, and which link of a session is the newest.
 //!
-//! Bounds: a peer may have [`LINK_WINDOW`](cairn_wire::data::LINK_WINDOW) requests outstanding on one link and is cut
+//! Bounds: a peer may have [`LINK_WINDOW`] requests outstanding on one link and is cut
 //! off when it sends more, so all that can wait here is `links * LINK_WINDOW` requests of at most 1 MiB. The shell
 //! bounds the number of links.
 
 use cairn_stdx::FixedMap;
-use cairn_types::NodeId;
+use cairn_types::{BLOCK_SIZE, NodeId};
 use cairn_wire::LinkId;
+use cairn_wire::data::{DATA_BLOCKS_MAX, LINK_WINDOW};
 use std::collections::BTreeMap;
+
+/// Unsent bytes at which a link is closed: above the answers to a whole window of reads, which clients of release 0.3
+/// ask for at once.
+pub const OUTPUT_MAX: usize = LINK_WINDOW * (DATA_BLOCKS_MAX as usize * (BLOCK_SIZE + 32) + 4096);
+const _: () = assert!(OUTPUT_MAX >= cairn_wire::flow::OUTPUT_MAX);
 
 /// Most sessions whose newest link is remembered; sessions without a link go first.
 pub const SESSIONS_MAX: usize = 4096;
@@ -85,6 +91,7 @@ impl Links {
     pub(crate) fn answered(&mut self, link: LinkId) -> bool {
         let Some(link) = self.links.get_mut(&link.0) else { return false };
         assert!(link.outstanding > 0, "each request is answered once");
+        assert!(link.outstanding <= LINK_WINDOW, "a link beyond its window is closed");
         link.outstanding -= 1;
         true
     }

@@ -183,7 +183,7 @@ pub async fn start(config: &CsRunConfig) -> Result<RunningCs, CsRunError> {
         },
         listen: vec![listener],
         disks: [disk].into_iter().chain(log).collect(),
-        options: ReactorOptions::default(),
+        options: ReactorOptions { output_max: crate::OUTPUT_MAX, ..ReactorOptions::default() },
     };
     let reactor = Reactor::start(reactor_config, core).map_err(CsRunError::Reactor)?;
     keep_what_is_told(&reactor, repository);

@@ -18,8 +18,13 @@ pub(crate) const RECONNECT_WITHIN: Duration = Duration::from_millis(500);
 pub(crate) const CONNECT_WITHIN: Duration = Duration::from_millis(1000);
 /// A server that owes answers and says nothing for this long has failed.
 pub(crate) const SILENCE_MAX: Duration = Duration::from_secs(3);
-/// A single request may take so long while its server answers others.
+/// Both of these, while another link of the client is backlogged.
+pub(crate) const CONGESTED_PATIENCE: Duration = Duration::from_secs(8);
+/// The oldest request may take so long, once it has arrived, while its server answers others.
 pub(crate) const REQUEST_MAX: Duration = Duration::from_secs(15);
+const _: () = assert!(RECONNECT_WITHIN.as_millis() < CONNECT_WITHIN.as_millis());
+const _: () = assert!(SILENCE_MAX.as_millis() < CONGESTED_PATIENCE.as_millis());
+const _: () = assert!(CONGESTED_PATIENCE.as_millis() < REQUEST_MAX.as_millis());
 /// Unsettled writes of one volume; beyond it writes wait for a flush.
 pub(crate) const UNSETTLED_MAX: usize = 16_384;
 /// Settled writes of one volume that stay in the tails until they are reported. Beyond it the oldest leave all the

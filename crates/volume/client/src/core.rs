@@ -20,8 +20,9 @@ use cairn_stdx::{Rng, Slab};
 use cairn_types::{BLOCK_SIZE, ClientId, ClusterId, CsId, Duration, Epoch, Instant, VolumeId};
 use cairn_wire::auth::AuthError;
 use cairn_wire::data::DATA_BLOCKS_MAX;
+use cairn_wire::flow::Transfer;
 use cairn_wire::mds::{HeardLog, LeaseGrant, LeaseMode, MdsError, MdsReply, MdsRequest, Push};
-use cairn_wire::{Effects, Event, NetEvent, Now, Process};
+use cairn_wire::{Effects, Event, LinkId, NetEvent, Now, Process};
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
@@ -877,7 +878,7 @@ impl ClientCore {
         while let Some(timer) = self.timers.due(now.mono) {
             let (mut ctx, _) = self.ctx(now, out);
             match timer {
-                Timer::Session => ctx.session.tick(&mut ctx.io, slept),
+                Timer::Session => ctx.session.tick(&mut ctx.io, slept, ctx.servers.is_congested(now.mono)),
                 Timer::Server(number) => ctx.servers.tick(&mut ctx.io, number, slept),
                 Timer::Volume(key) => self.with_volume(now, out, key, |v, ctx| v.on_tick(ctx)),
                 Timer::Acquire(key) => self.with_volume(now, out, key, |v, ctx| v.on_acquire_timer(ctx)),
@@ -953,5 +954,9 @@ impl Process for ClientCore {
             Event::Disk(..) | Event::Turn => {}
         }
         self.settle(now, out);
+    }
+
+    fn observe_links(&mut self, now: Now, transfer: &dyn Fn(LinkId) -> Option<Transfer>) {
+        self.servers.observe(now.mono, transfer);
     }
 }

@@ -9,7 +9,6 @@ use crate::servers::{Answer, Ask, Owner, Packet, ServerEvent};
 use cairn_env::Buf;
 use cairn_stdx::Slab;
 use cairn_types::{BLOCK_SIZE, Epoch, Sequence, VolumeId};
-use cairn_wire::FrameKind;
 use cairn_wire::cs::{CsError, CsReply, CsRequest};
 use cairn_wire::data::{DataOp, DataRequest, DataStatus, FLAG_FROZEN, FLAG_ZERO};
 use cairn_wire::mds::{ChunkEntry, ReplicaRole};
@@ -193,7 +192,7 @@ impl Pending {
         let (first_block, block_count) = (blocks.start, blocks.len() as u32);
         if extents {
             let request = CsRequest::FrozenExtents { chunk, volume, epoch, since, version, first_block, block_count };
-            return Packet { kind: FrameKind::CsCall, prefix: cairn_wire::encode(&request), payload: Vec::new() };
+            return Packet::call(&request);
         }
         let request = DataRequest {
             op: DataOp::Read,
@@ -208,9 +207,7 @@ impl Pending {
             block_count,
             checksums: Vec::new(),
         };
-        let mut prefix = Vec::with_capacity(64);
-        request.encode(&mut prefix);
-        Packet { kind: FrameKind::Data, prefix, payload: Vec::new() }
+        Packet::data(&request, Vec::new())
     }
 
     /// The outcome when every replica has failed.

@@ -1,11 +1,12 @@
 //! Links to chunk servers: pipelined requests, resending after a broken link, failure detection.
 //!
-//! A request stays in its server's window until it is answered or cancelled, and is sent again, with the same number
-//! and the same bytes, when the link was lost and came back. A new link begins with `Hello` and a higher generation,
+//! Requests wait for room in their server's window, which counts requests and bytes; no clock runs while they do. A
+//! request stays there until it is answered or cancelled, and is sent again, with the same bytes and in the same order,
+//! when the link was lost and came back. A new link begins with `Hello` and a higher generation,
 //! which ends the older link at the server: no packet of the old one can be executed after one of the new.
 //!
 //! A server is *unreachable* when its link has been down for [`RECONNECT_WITHIN`] (an attempt under way may take
-//! [`CONNECT_WITHIN`]), or it owes answers and was silent for [`SILENCE_MAX`]. It is reported again every second while
+//! [`CONNECT_WITHIN`]), or it owes answers and was silent for [`SILENCE_MAX`] without [`progress`]. It is reported again every second while
 //! somebody waits for it, and within a moment when somebody else begins to. Who waits decides what to do; the link is
 //! tried on as long as the window holds anything.
 //!
@@ -14,17 +15,24 @@
 //! of it: what is settled is not kept here any more, and could not be sent again. A process other than the one a lease
 //! names is judged, too: it may lack what earlier holders have settled, and not have heard yet that it is turned away.
 
-use crate::config::{CONNECT_WITHIN, RECONNECT_WITHIN, REQUEST_MAX, SILENCE_MAX};
+mod progress;
+mod request;
+
+pub(crate) use request::{Answer, Ask, CallFor, Owner, Packet};
+
+use crate::config::{CONGESTED_PATIENCE, CONNECT_WITHIN, RECONNECT_WITHIN, REQUEST_MAX, SILENCE_MAX};
 use crate::io::{Io, LinkUse};
 use crate::read_pace::{Asked, ReadPace};
 use crate::timers::Timer;
-use cairn_env::Buf;
-use cairn_stdx::planted;
+use cairn_stdx::{limit, planted};
 use cairn_types::{ClientId, CsId, Duration, HostId, Instant};
 use cairn_wire::cs::{CsError, CsReply, CsRequest};
 use cairn_wire::data::{DataReply, DataStatus, LINK_WINDOW};
+use cairn_wire::flow::{Ticket, Window};
+use cairn_wire::frame::FRAME_HEADER_SIZE;
 use cairn_wire::mds::{CsInfo, CsState, HeardLog, MdsError, MdsReply};
 use cairn_wire::{Frame, FrameKind, LinkId, NetEffect};
+use progress::{Congestion, Look};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -42,71 +50,9 @@ const SPAN_MAX: usize = 8 * LINK_WINDOW;
 /// Frame id of the hello; requests count from 1.
 const HELLO: u64 = 0;
 
-/// A request as it travels; shared by all replicas it goes to.
-pub(crate) struct Packet {
-    pub kind: FrameKind,
-    pub prefix: Vec<u8>,
-    pub payload: Vec<Buf>,
-}
-
-/// What a rare call was for.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum CallFor {
-    Fence,
-    /// Create or raise of a chunk, with the round of preparation it belongs to.
-    Prepare {
-        index: u64,
-        round: u32,
-    },
-    Tail,
-    Settle,
-    /// Whether it is still there.
-    RollCall,
-    Extents {
-        part: u64,
-    },
-}
-
-/// What a request is for.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Ask {
-    Write { part: u64 },
-    Read { part: u64 },
-    Confirm { part: u64, attempt: u32 },
-    Flush { op: u64 },
-    Call(CallFor),
-}
-
-impl Ask {
-    /// The part it belongs to, if any.
-    pub(crate) fn part(&self) -> Option<u64> {
-        match *self {
-            Self::Write { part } => Some(part),
-            _ => self.read_part(),
-        }
-    }
-
-    /// The part it belongs to, if that is a read, which can be asked elsewhere.
-    pub(crate) fn read_part(&self) -> Option<u64> {
-        match *self {
-            Self::Read { part } | Self::Confirm { part, .. } | Self::Call(CallFor::Extents { part }) => Some(part),
-            _ => None,
-        }
-    }
-}
-
-/// Who waits for an answer: the key of the volume, and its slot of the server.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Owner {
-    pub volume: u64,
-    pub slot: u16,
-    pub ask: Ask,
-}
-
-/// An answer to hand on.
-pub(crate) enum Answer {
-    Data(DataReply, Buf),
-    Call(Result<CsReply, CsError>),
+/// The window in bytes of a new server: at first, and at least.
+fn new_window() -> Window {
+    Window::new(limit!(256 << 10, 8 << 10), limit!(2 << 20, 8 << 10))
 }
 
 /// News of a server for the volumes.
@@ -131,6 +77,10 @@ struct Sent {
     at: Instant,
     /// [`ReadPace::delivered`] when it was sent.
     delivered: u64,
+    /// `Server::sent_bytes` with its last byte.
+    end: u64,
+    /// Its place in the window of bytes, once it is sent.
+    ticket: Option<Ticket>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -185,7 +135,13 @@ struct Server {
     base: u64,
     window: VecDeque<Option<Sent>>,
     in_flight: usize,
+    bytes: Window,
     waiting: VecDeque<Sent>,
+    /// Of all frames to it.
+    sent_bytes: u64,
+    look: Option<Look>,
+    /// Since when the oldest request has been the oldest, and was not seen on its way.
+    oldest_since: Instant,
     heard: Instant,
     /// When its last frame came; `heard` is also moved by pauses of our own.
     last_frame: Instant,
@@ -239,12 +195,26 @@ impl Server {
     /// Takes what nobody waits for out of the window.
     fn bury(&mut self) {
         for place in &mut self.window {
-            if place.as_ref().is_some_and(|sent| sent.owner.is_none()) {
-                *place = None;
+            if let Some(sent) = place.take_if(|sent| sent.owner.is_none()) {
+                sent.ticket.into_iter().for_each(|ticket| self.bytes.cancel(ticket));
                 self.in_flight -= 1;
             }
         }
         self.trim();
+    }
+
+    fn oldest(&self) -> Option<&Sent> {
+        self.window.front()?.as_ref()
+    }
+
+    /// Puts what is unanswered back in front of what waits.
+    fn requeue(&mut self) {
+        self.base += self.window.len() as u64;
+        for mut sent in self.window.drain(..).rev().flatten() {
+            sent.ticket.take().into_iter().for_each(|ticket| self.bytes.cancel(ticket));
+            self.waiting.push_front(sent);
+        }
+        self.in_flight = 0;
     }
 
     fn trim(&mut self) {
@@ -263,6 +233,7 @@ pub(crate) struct Servers {
     /// The hosts that have a server.
     hosts: BTreeSet<HostId>,
     session: Option<ClientId>,
+    congestion: Congestion,
     /// News for the volumes, drained by the core.
     pub(crate) events: VecDeque<ServerEvent>,
     /// A needed server has no known address: the topology is to be fetched.
@@ -285,7 +256,11 @@ impl Servers {
             base: 1,
             window: VecDeque::new(),
             in_flight: 0,
+            bytes: new_window(),
             waiting: VecDeque::new(),
+            sent_bytes: 0,
+            look: None,
+            oldest_since: Instant(0),
             heard: Instant(0),
             last_frame: Instant(0),
             down_since: None,
@@ -463,7 +438,7 @@ impl Servers {
     pub(crate) fn send(&mut self, io: &mut Io<'_>, number: u32, packet: Rc<Packet>, owner: Owner) {
         let now = io.now;
         let server = self.at(number);
-        server.waiting.push_back(Sent { packet, owner: Some(owner), at: now, delivered: 0 });
+        server.waiting.push_back(Sent { packet, owner: Some(owner), at: now, delivered: 0, end: 0, ticket: None });
         match server.state {
             State::Up { .. } => self.fill(io, number),
             State::Idle => self.connect(io, number),
@@ -474,21 +449,27 @@ impl Servers {
 
     /// Sends a rare call.
     pub(crate) fn call(&mut self, io: &mut Io<'_>, number: u32, request: &CsRequest, owner: Owner) {
-        let packet = Packet { kind: FrameKind::CsCall, prefix: cairn_wire::encode(request), payload: Vec::new() };
-        self.send(io, number, Rc::new(packet), owner);
+        self.send(io, number, Rc::new(Packet::call(request)), owner);
     }
 
     fn fill(&mut self, io: &mut Io<'_>, number: u32) {
         let server = self.at(number);
         let State::Up { link } = server.state else { return };
-        while server.in_flight < LINK_WINDOW && server.window.len() < SPAN_MAX {
-            let Some(mut sent) = server.waiting.pop_front() else { return };
-            (sent.at, sent.delivered) = (io.now, server.reads.delivered);
+        while server.in_flight < LINK_WINDOW && server.window.len() < SPAN_MAX && server.bytes.is_open() {
+            let Some(mut sent) = server.waiting.pop_front() else { break };
+            let Packet { ref prefix, reply_size, .. } = *sent.packet;
+            let payload_size = sent.packet.payload_size();
+            server.sent_bytes += (FRAME_HEADER_SIZE + prefix.len() + payload_size) as u64;
+            let size = if planted!("window_counts_requests") { 0 } else { payload_size + reply_size };
+            (sent.at, sent.delivered, sent.end) = (io.now, server.reads.delivered, server.sent_bytes);
+            sent.ticket = Some(server.bytes.take(io.now, size));
             let id = server.base + server.window.len() as u64;
             transmit(io, link, id, &sent.packet);
             server.window.push_back(Some(sent));
             server.in_flight += 1;
         }
+        assert!(server.in_flight <= LINK_WINDOW, "{} requests are unanswered", server.in_flight);
+        assert!(server.window.len() <= SPAN_MAX, "the unanswered requests span {}", server.window.len());
     }
 
     /// Forgets the requests of a volume that `doomed` names: an answer, if one comes, is for nobody. One that was sent
@@ -577,6 +558,9 @@ impl Servers {
             server.refused = Some(io.now);
         }
         server.down_since.get_or_insert(io.now);
+        if was_up && server.in_flight > 0 {
+            server.bytes.collapse();
+        }
         server.bury();
         let wanted = server.is_wanted();
         // Whoever begins to need a server that was found out of reach hears soon whether it is so still.
@@ -591,6 +575,7 @@ impl Servers {
         };
         if !wanted {
             server.down_since = None;
+            server.attempts = if was_up { 0 } else { server.attempts };
         }
         if was_up {
             io.out.log.push(format!("link to {} lost: {reason}", server.cs));
@@ -608,6 +593,10 @@ impl Servers {
     /// Time passed. `slept`: nobody looked for a while, so the silence is ours.
     pub(crate) fn tick(&mut self, io: &mut Io<'_>, number: u32, slept: bool) {
         let now = io.now;
+        let (silence_max, connect_max) = match self.is_congested(now) {
+            true => (CONGESTED_PATIENCE, CONGESTED_PATIENCE),
+            false => (SILENCE_MAX, CONNECT_WITHIN),
+        };
         let server = self.at(number);
         server.armed = false;
         if slept {
@@ -617,10 +606,9 @@ impl Servers {
         let wanted = server.is_wanted();
         match server.state {
             State::Up { link } => {
-                let oldest = server.window.iter().flatten().map(|sent| sent.at).next();
-                let silent = oldest.is_some_and(|at| {
-                    now.saturating_since(at.max(server.heard)) > SILENCE_MAX
-                        || (!slept && now.saturating_since(at) > REQUEST_MAX)
+                let silent = server.oldest().is_some_and(|&Sent { at, .. }| {
+                    now.saturating_since(at.max(server.heard)) > silence_max
+                        || (!slept && now.saturating_since(at.max(server.oldest_since)) > REQUEST_MAX)
                 });
                 if silent && !planted!("client_waits_for_stuck_server") {
                     io.close(link);
@@ -632,7 +620,7 @@ impl Servers {
                 }
             }
             State::Connecting { link, since } | State::Greeting { link, since }
-                if now.saturating_since(since) > CONNECT_WITHIN =>
+                if now.saturating_since(since) > connect_max =>
             {
                 io.close(link);
                 self.lost(io, number, "the connection attempt timed out");
@@ -651,7 +639,7 @@ impl Servers {
         {
             let hoping =
                 matches!(server.state, State::Connecting { .. } | State::Greeting { .. } | State::Judged { .. })
-                    && now.saturating_since(since) < CONNECT_WITHIN;
+                    && now.saturating_since(since) < connect_max;
             let due = server.reported.is_none_or(|at| now.saturating_since(at) >= REPORT_EVERY);
             let is_overdue = now.saturating_since(since) >= RECONNECT_WITHIN && due;
             if (is_overdue || server.is_gone_still(now)) && !hoping {
@@ -706,7 +694,13 @@ impl Servers {
         };
         server.heard_lsn = server.heard_lsn.max(durable.unwrap_or(0));
         let place = usize::try_from(frame.id.checked_sub(server.base)?).ok()?;
-        let sent = server.window.get_mut(place)?.take()?;
+        let mut sent = server.window.get_mut(place)?.take()?;
+        server.bytes.answered(io.now, sent.ticket.take().expect("what is in the window was sent"));
+        // A link that only greets must back off, and be reported.
+        server.attempts = 0;
+        if place == 0 {
+            server.oldest_since = io.now;
+        }
         server.written |= durable.is_some() && matches!(sent.owner, Some(Owner { ask: Ask::Write { .. }, .. }));
         if matches!(sent.owner, Some(Owner { ask: Ask::Read { .. }, .. })) {
             let bytes = if let Answer::Data(_, data) = &answer { data.len() } else { 0 };
@@ -753,7 +747,6 @@ impl Servers {
         server.state = State::Greeted { link };
         server.down_since = None;
         server.reported = None;
-        server.attempts = 0;
         self.events.push_back(ServerEvent::Up(number, boot));
     }
 
@@ -803,13 +796,8 @@ impl Servers {
         let server = self.at(number);
         let State::Greeted { link } = server.state else { return };
         server.bury();
-        server.state = State::Up { link };
-        for (place, sent) in server.window.iter_mut().enumerate() {
-            if let Some(sent) = sent {
-                sent.at = io.now;
-                transmit(io, link, server.base + place as u64, &sent.packet);
-            }
-        }
+        server.requeue();
+        (server.state, server.look) = (State::Up { link }, None);
         self.fill(io, number);
         self.arm(io, number);
     }

@@ -29,6 +29,10 @@ const TICK_BUSY: Duration = Duration::from_millis(100);
 /// files then go back in one call.
 const REMOVED_RECALL_DELAY: Duration = Duration::from_millis(50);
 const ADDRESSES_MAX: usize = 64;
+/// Calls on the link without an answer, reads included.
+const IN_FLIGHT_MAX: usize = 4 * CALL_WINDOW as usize;
+const _: () = assert!(IN_FLIGHT_MAX <= CALLS_MAX);
+const _: () = assert!(RENEW_EVERY.as_millis() + 2 * SILENCE_MAX.as_millis() < SESSION_TERM.as_millis());
 
 /// Called with the answer of a user's call.
 pub type CallDone = Box<dyn FnOnce(Result<MdsReply, MdsError>)>;
@@ -409,7 +413,7 @@ impl Session {
             if call.sent_at.is_some() {
                 continue;
             }
-            if !self.may_send(call, io.now) || self.in_flight >= 4 * CALL_WINDOW as usize {
+            if !self.may_send(call, io.now) || self.in_flight >= IN_FLIGHT_MAX {
                 kept.push_back(id);
                 continue;
             }
@@ -438,6 +442,8 @@ impl Session {
             self.in_flight += 1;
         }
         self.ready = kept;
+        assert!(self.in_flight <= IN_FLIGHT_MAX, "{} calls are unanswered", self.in_flight);
+        assert!(self.unanswered.len() as u64 <= CALL_WINDOW, "{} calls have a number", self.unanswered.len());
     }
 
     fn arm(&mut self, io: &mut Io<'_>) {
@@ -450,11 +456,13 @@ impl Session {
         }
     }
 
-    /// Time passed. `slept`: nobody looked for a while, and a pause of our own is not the server's silence.
-    pub(crate) fn tick(&mut self, io: &mut Io<'_>, slept: bool) {
+    /// Time passed. `slept`: nobody looked for a while, and a pause of our own is not the server's silence. Nor
+    /// is a queue on this host's port, which `is_congested`.
+    pub(crate) fn tick(&mut self, io: &mut Io<'_>, slept: bool, is_congested: bool) {
+        let patience = if is_congested { 2 } else { 1 };
         self.tick_at = None;
         match self.link {
-            Link::Connecting { link, since } if io.now.saturating_since(since) > CONNECT_MAX => {
+            Link::Connecting { link, since } if io.now.saturating_since(since) > patience * CONNECT_MAX => {
                 io.close(link);
                 self.has_timed_out = true;
                 self.unlinked(io, "the connection attempt timed out".into());
@@ -467,7 +475,7 @@ impl Session {
                         .values()
                         .filter_map(|call| call.sent_at)
                         .min()
-                        .is_some_and(|oldest| io.now.saturating_since(oldest.max(heard)) > SILENCE_MAX);
+                        .is_some_and(|oldest| io.now.saturating_since(oldest.max(heard)) > patience * SILENCE_MAX);
                 if owed {
                     io.close(link);
                     self.has_timed_out = true;

@@ -16,7 +16,6 @@ use crate::{Workers, checksums};
 use cairn_env::Buf;
 use cairn_env::block::{BlockError, Extent};
 use cairn_types::{BLOCK_SIZE, BLOCK_SIZE_U64, ChunkId, ChunkVersion, Duration, Sequence};
-use cairn_wire::FrameKind;
 use cairn_wire::cs::{CsError, CsReply, CsRequest};
 use cairn_wire::data::{DataOp, DataReply, DataRequest, DataStatus, FLAG_ZERO};
 use cairn_wire::mds::LeaseMode;
@@ -129,12 +128,9 @@ impl Volume {
 
     pub(super) fn send_data(&mut self, ctx: &mut Ctx<'_>, slot: u16, request: &DataRequest, ask: Ask) {
         let owner = Owner { volume: self.key, slot, ask };
-        let mut prefix = Vec::with_capacity(64);
-        request.encode(&mut prefix);
         let server = self.server_mut(slot);
         server.told = server.told.max(request.settled.0);
-        let packet = Packet { kind: FrameKind::Data, prefix, payload: Vec::new() };
-        ctx.servers.send(&mut ctx.io, server.number, Rc::new(packet), owner);
+        ctx.servers.send(&mut ctx.io, server.number, Rc::new(Packet::data(request, Vec::new())), owner);
     }
 
     fn ask_confirms(&mut self, ctx: &mut Ctx<'_>, id: u64, attempt: u32, slots: &[u16]) {

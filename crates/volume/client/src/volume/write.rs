@@ -11,7 +11,6 @@ use cairn_env::block::BlockError;
 use cairn_stdx::checksum::crc64;
 use cairn_stdx::planted;
 use cairn_types::{BLOCK_SIZE, ChunkVersion, Duration, Instant, Sequence};
-use cairn_wire::FrameKind;
 use cairn_wire::data::{DataOp, DataReply, DataRequest, DataStatus, FLAG_DURABLE};
 use std::ops::Range;
 use std::rc::Rc;
@@ -416,11 +415,8 @@ impl Volume {
                 block_count: part.count,
                 checksums: std::mem::take(&mut write.checksums),
             };
-            let mut prefix = Vec::with_capacity(64 + 8 * request.checksums.len());
-            request.encode(&mut prefix);
+            write.packet = Some((entry.version, Rc::new(Packet::data(&request, write.data.clone()))));
             write.checksums = request.checksums;
-            let packet = Packet { kind: FrameKind::Data, prefix, payload: write.data.clone() };
-            write.packet = Some((entry.version, Rc::new(packet)));
         }
         let packet = write.packet.as_ref().expect("just made").1.clone();
         for target in write.targets.iter_mut().filter(|target| target.at == At::Unsent) {
