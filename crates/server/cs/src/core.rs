@@ -31,6 +31,7 @@ use cairn_stdx::{FixedMap, Rng, Slab};
 use cairn_store::{Notice, OpenError, OpenReport, Store, StoreError, StoreOutput, StoreReply, StoreRequest};
 use cairn_types::{ChunkId, ClusterId, CsId, Duration, Epoch, Instant, Level, Sequence, VolumeId, format_size};
 use cairn_wire::data::LINK_WINDOW;
+use cairn_wire::flow::Transfer;
 use cairn_wire::mds::{CsFlags, CsStats, Location};
 use cairn_wire::{DiskIndex, Effects, Event, Frame, FrameKind, LinkId, NetEffect, NetEvent, Now, Process};
 use data::DataCall;
@@ -799,6 +800,12 @@ impl Process for CsCore {
             }
         }
         self.pump(now, out);
+    }
+
+    fn observe_links(&mut self, now: Now, transfer: &dyn Fn(LinkId) -> Option<Transfer>) {
+        for source in self.peers.observe(now.mono, transfer) {
+            self.rebuilds.note_progress(now.mono, source);
+        }
     }
 }
 

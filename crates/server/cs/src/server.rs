@@ -134,4 +134,8 @@ impl Process for CsServer {
             (event, Some(_)) => self.with_core(now, out, |core, out| core.step(now, event, out)),
         }
     }
+
+    fn observe_links(&mut self, now: Now, transfer: &dyn Fn(cairn_wire::LinkId) -> Option<cairn_wire::flow::Transfer>) {
+        self.core.observe_links(now, transfer);
+    }
 }

@@ -191,9 +191,9 @@ impl<B: Base> MdsCore<B> {
             return self.member_metrics(now, source, body);
         }
         let waiting = self.calls.removals.len() + self.directory_leases.parked();
-        let call_count = self.calls.writes.len() + self.calls.reads.len() + waiting;
+        let call_count = self.calls.writes.len() + self.calls.reads.len();
         assert!(call_count <= CALLS_MAX, "{call_count} calls are under way");
-        if call_count == CALLS_MAX {
+        if call_count + waiting >= CALLS_MAX {
             let error = MdsError::Unavailable("too many calls are in progress".to_owned());
             return send_answer(asked, &Err(error), effects);
         }

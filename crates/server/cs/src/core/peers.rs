@@ -1,9 +1,11 @@
 //! Links this server opens to other chunk servers, to copy chunks from them.
 
 use super::CsCore;
-use cairn_types::{ChunkId, Duration, Epoch, Instant, Sequence};
+use cairn_stdx::planted;
+use cairn_types::{BLOCK_SIZE, ChunkId, Duration, Epoch, Instant, Sequence};
 use cairn_wire::cs::CsRequest;
-use cairn_wire::data::DataRequest;
+use cairn_wire::data::{DataRequest, LINK_WINDOW};
+use cairn_wire::flow::{Ticket, Transfer, Window};
 use cairn_wire::{Effects, Frame, FrameKind, LinkId, NetEffect, Now};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -13,6 +15,12 @@ const IDLE: Duration = Duration::from_secs(60);
 
 /// A link that has not come up after this time was not refused: nothing answers there.
 const OPENS_WITHIN: Duration = Duration::from_secs(2);
+
+/// Bytes that may be asked of a source: at least, and at first.
+const WINDOW_MIN: usize = 256 << 10;
+const WINDOW_START: usize = 2 << 20;
+/// How often the counters of a link that owes answers are read, at most.
+const LOOK_EVERY: Duration = Duration::from_millis(250);
 
 /// The unsettled write that blocks come from, if any.
 pub(super) type Tail = Option<(Epoch, Sequence)>;
@@ -33,6 +41,11 @@ struct Peer {
     next_id: u64,
     /// Chunk, attempt of its rebuild, what was asked.
     calls: BTreeMap<u64, (ChunkId, u64, Asked)>,
+    window: Window,
+    /// Of the calls that ask for blocks.
+    tickets: BTreeMap<u64, Ticket>,
+    /// The bytes received at the last look, and `heard` then.
+    seen: Option<(u64, Option<Instant>)>,
     used: Instant,
     /// When it last answered anything.
     heard: Option<Instant>,
@@ -45,9 +58,31 @@ pub(super) struct Peers {
     links: BTreeMap<LinkId, Peer>,
     /// Servers that were waited for in vain, and when; until a link to them comes up.
     silent: BTreeMap<SocketAddr, Instant>,
+    looked: Instant,
 }
 
 impl Peers {
+    /// True when a source may be asked for more blocks. Room is left for a listing of each rebuild.
+    pub(super) fn has_room(&self, addr: SocketAddr) -> bool {
+        let peer = self.by_addr.get(&addr).map(|link| &self.links[link]);
+        peer.is_none_or(|peer| peer.window.is_open() && peer.calls.len() < LINK_WINDOW / 2)
+    }
+
+    /// The sources from which a part of an answer has arrived since the last look: they are slow, not silent.
+    pub(super) fn observe(&mut self, now: Instant, transfer: &dyn Fn(LinkId) -> Option<Transfer>) -> Vec<SocketAddr> {
+        if now < self.looked + LOOK_EVERY || planted!("rebuild_ignores_progress") {
+            return Vec::new();
+        }
+        self.looked = now;
+        let is_receiving = |(link, peer): (&LinkId, &mut Peer)| {
+            let before = peer.seen.take();
+            let received = (!peer.calls.is_empty()).then(|| transfer(*link))??.received;
+            peer.seen = Some((received, peer.heard));
+            before.filter(|before| received > before.0 && peer.heard == before.1).map(|_| peer.addr)
+        };
+        self.links.iter_mut().filter_map(is_receiving).collect()
+    }
+
     /// When the server last answered anything over its present link.
     pub(super) fn heard(&self, addr: SocketAddr) -> Option<Instant> {
         self.links[self.by_addr.get(&addr)?].heard
@@ -76,7 +111,8 @@ impl CsCore {
         }
         let link = self.new_link();
         let (begun, used) = (now.mono, now.mono);
-        let peer = Peer { addr, begun, up: false, next_id: 1, calls: BTreeMap::new(), used, heard: None };
+        let (calls, tickets, window) = (BTreeMap::new(), BTreeMap::new(), Window::new(WINDOW_MIN, WINDOW_START));
+        let peer = Peer { addr, begun, up: false, next_id: 1, calls, window, tickets, seen: None, used, heard: None };
         self.peers.by_addr.insert(addr, link);
         self.peers.links.insert(link, peer);
         out.net.push(NetEffect::Connect { link, addr });
@@ -103,9 +139,19 @@ impl CsCore {
         out.send(link, FrameKind::CsCall, id, cairn_wire::encode(request));
     }
 
-    pub(super) fn ask_blocks(&mut self, link: LinkId, attempt: u64, request: &DataRequest, out: &mut Effects) {
+    pub(super) fn ask_blocks(
+        &mut self,
+        now: Now,
+        link: LinkId,
+        attempt: u64,
+        request: &DataRequest,
+        out: &mut Effects,
+    ) {
         let asked = Asked::Blocks { first_block: request.first_block, block_count: request.block_count };
         let id = self.peer_call(link, request.chunk, attempt, asked);
+        let peer = self.peers.links.get_mut(&link).expect("the call was just noted");
+        peer.tickets.insert(id, peer.window.take(now.mono, request.block_count as usize * BLOCK_SIZE));
+        assert!(peer.tickets.len() <= LINK_WINDOW / 2, "{} reads of one source are unanswered", peer.tickets.len());
         let mut prefix = Vec::with_capacity(cairn_wire::data::DATA_HEADER_SIZE);
         request.encode(&mut prefix);
         out.send(link, FrameKind::Data, id, prefix);
@@ -134,6 +180,9 @@ impl CsCore {
         let Some(peer) = self.peers.links.get_mut(&link) else { return };
         peer.used = now.mono;
         peer.heard = Some(now.mono);
+        if let Some(ticket) = peer.tickets.remove(&frame.id) {
+            peer.window.answered(now.mono, ticket);
+        }
         let result = match (peer.calls.remove(&frame.id), frame.kind) {
             (Some((chunk, attempt, Asked::Call)), FrameKind::CsReply) => {
                 let reply = cairn_wire::decode("chunk server reply", &frame.prefix).map_err(|error| error.to_string());

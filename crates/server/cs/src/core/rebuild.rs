@@ -40,6 +40,8 @@ use tails::Tails;
 pub const REBUILDS_MAX: usize = 32;
 /// Rebuilds that wait for their turn; the metadata servers repeat what does not fit.
 pub const REBUILDS_WAITING_MAX: usize = 1024;
+// Each may have a listing under way beside the reads that fill half of a link's window.
+const _: () = assert!(REBUILDS_MAX + BLOCKED_COPIES_EXTRA as usize <= cairn_wire::data::LINK_WINDOW / 2);
 /// Reads under way for one rebuild.
 const READS_MAX: u32 = 4;
 /// Damaged blocks of one source that are left for the next; beyond it the source is left as a whole.
@@ -147,6 +149,8 @@ struct Job {
     writes: u32,
     /// It would read if there were room in the window.
     starved: bool,
+    /// The same for the window of the link to its source.
+    queued: bool,
     /// A client write failed after its blocks were taken for fresh: list once more before the end.
     recheck: bool,
     retry_at: Option<Instant>,
@@ -171,6 +175,10 @@ impl Job {
     /// True when more blocks are to be listed, and nothing is asked for or being stored.
     fn awaits_nothing(&self) -> bool {
         self.list_from.is_some() && !self.listing && self.work.is_empty() && self.reads == 0 && self.writes == 0
+    }
+
+    fn source_addr(&self) -> Option<SocketAddr> {
+        self.order.sources.get(self.source).map(|source| source.1)
     }
 
     /// How long a source may give nothing.
@@ -253,6 +261,18 @@ impl Rebuilds {
         (priority, job.number)
     }
 
+    /// An answer is on its way from this source, so the rebuilds that wait for it make progress.
+    pub(super) fn note_progress(&mut self, now: Instant, source: SocketAddr) {
+        let waits = |job: &&mut Job| job.source_addr() == Some(source) && (job.reads > 0 || job.listing || job.queued);
+        self.jobs.values_mut().filter(waits).for_each(|job| (job.progress, job.given) = (now, now));
+    }
+
+    /// True when a job that comes before this one waits for the link to the same source.
+    fn is_queued_behind(&self, job: &Job) -> bool {
+        let is_ahead = |other: &Job| other.source_addr() == job.source_addr() && self.rank(other) < self.rank(job);
+        self.jobs.values().any(|other| other.queued && other.retry_at.is_none() && is_ahead(other))
+    }
+
     /// True when a job that comes before this one waits for room.
     fn is_outranked(&self, chunk: ChunkId) -> bool {
         let Some(own) = self.jobs.get(&chunk).map(|job| self.rank(job)) else { return false };
@@ -314,6 +334,7 @@ impl CsCore {
         } else if self.rebuilds.waiting.len() < REBUILDS_WAITING_MAX {
             self.rebuilds.waiting.push_back(order);
         }
+        assert!(self.rebuilds.waiting.len() <= REBUILDS_WAITING_MAX, "too many rebuilds wait");
         self.start_rebuilds(now, out);
     }
 
@@ -348,6 +369,7 @@ impl CsCore {
                 asked: 0,
                 writes: 0,
                 starved: false,
+                queued: false,
                 recheck: false,
                 retry_at: None,
                 progress: now.mono,
@@ -356,6 +378,8 @@ impl CsCore {
                 reason: "no source answered".to_owned(),
             };
             self.rebuilds.jobs.insert(chunk, job);
+            let count = self.rebuilds.jobs.len();
+            assert!(count <= REBUILDS_MAX + BLOCKED_COPIES_EXTRA as usize, "{count} rebuilds are running");
             self.control(now, volume, Control::Rebuild(Box::new(order)), out);
         }
     }
@@ -435,6 +459,9 @@ impl CsCore {
             if job.writes > 0 || job.starved {
                 job.progress = now.mono;
             }
+            if let Some(heard) = job.source_addr().filter(|_| job.queued).and_then(|addr| self.peers.heard(addr)) {
+                (job.progress, job.given) = (job.progress.max(heard), job.given.max(heard));
+            }
             if now.mono >= job.progress + job.patience() {
                 let addr = job.order.sources.get(job.source).map(|source| source.1);
                 let heard = addr.and_then(|addr| self.peers.heard(addr)).filter(|heard| *heard > job.progress);
@@ -443,7 +470,7 @@ impl CsCore {
                     job.progress = heard;
                 } else if heard.is_some() {
                     self.next_source(now, chunk, None, out);
-                } else if let Some(addr) = addr.filter(|_| job.reads > 0 || job.listing) {
+                } else if let Some(addr) = addr.filter(|_| job.reads > 0 || job.listing || job.queued) {
                     self.drop_peer(now, addr, out);
                     self.source_down(now, addr, "it is unreachable", false, out);
                 } else {
@@ -510,7 +537,7 @@ impl CsCore {
                 block_count,
                 checksums: Vec::new(),
             };
-            self.ask_blocks(link, attempt, &request, out);
+            self.ask_blocks(now, link, attempt, &request, out);
         }
         // Holes cost no read; they may have been the last of the work.
         if self.finish_copying(chunk) {
@@ -601,8 +628,10 @@ impl CsCore {
         loop {
             let (under_way, window) = (self.rebuilds.under_way(), self.repair_window(now));
             let full = under_way >= window || self.rebuilds.is_outranked(chunk);
+            let job = self.rebuilds.jobs.get(&chunk)?;
+            let is_link_full = !self.peers.has_room(job.source_addr()?) || self.rebuilds.is_queued_behind(job);
             let job = self.rebuilds.jobs.get_mut(&chunk)?;
-            job.starved = false;
+            (job.starved, job.queued) = (false, false);
             if job.phase != Phase::Copying || job.reads >= READS_MAX || job.writes >= 2 * READS_MAX {
                 return None;
             }
@@ -616,7 +645,8 @@ impl CsCore {
                 continue;
             };
             job.starved = range.mapped && full && under_way > 0;
-            if job.starved {
+            job.queued = range.mapped && is_link_full && !job.starved;
+            if job.starved || job.queued {
                 return None;
             }
             let done = first + count - range.first_block;
@@ -902,7 +932,7 @@ impl CsCore {
         job.asked = 0;
         job.writes = 0;
         job.retry_at = retry_at;
-        job.starved = false;
+        (job.starved, job.queued) = (false, false);
         (job.progress, job.busy) = (now.mono, 0);
         self.relist(chunk);
         self.advance(now, chunk, out);
