@@ -2,6 +2,7 @@
 
 use crate::attachment::{Inner, Phase, completion};
 use crate::route::{self, Opened, Route};
+use crate::unflushed::take_batch;
 use crate::{Baseline, OnLoss, Stage};
 use cairn_admin::locks::{self, Mark};
 use cairn_admin::{Error, Result, cluster};
@@ -361,7 +362,7 @@ impl Inner {
 
     /// Writes again what no flush has covered (A3).
     async fn replay(&self, route: &Route) -> Result<(), BlockError> {
-        let operations = self.unflushed.borrow().operations();
+        let mut operations = self.unflushed.borrow().operations();
         if operations.is_empty() || planted!("resume_forgets_unflushed_writes") {
             return Ok(());
         }
@@ -370,7 +371,16 @@ impl Inner {
             Ok(_) | Err(BlockError::LostWrites) => {}
             Err(error) => return Err(error),
         }
-        let written = futures::stream::iter(operations).map(|op| completion(|done| route.submit(op, done)));
-        written.buffered(REPLAY_DEPTH).try_for_each(async |_| Ok(())).await
+        loop {
+            let batch = take_batch(&mut operations);
+            let written = futures::stream::iter(batch).map(|op| completion(|done| route.submit(op, done)));
+            written.buffered(REPLAY_DEPTH).try_for_each(async |_| Ok(())).await?;
+            if operations.is_empty() {
+                return Ok(());
+            }
+            // If the lease is lost again, the next attempt goes on from here.
+            completion(|done| route.submit(BlockOp::Flush, done)).await?;
+            self.unflushed.borrow_mut().keep_only(&operations);
+        }
     }
 }

@@ -8,6 +8,8 @@ use std::ops::Range;
 
 /// A flush starts in the background when the kept writes take so many bytes.
 const SIZE_MAX: usize = 32 << 20;
+/// Bytes of data that are written again between two flushes.
+const BATCH_SIZE: usize = 4 << 20;
 /// What a kept operation is taken to cost besides its data, in bytes.
 const OPERATION_SIZE: usize = 1024;
 
@@ -44,7 +46,34 @@ fn part_of(change: &BlockOp, Range { start, end }: Range<u64>) -> BlockOp {
     }
 }
 
+/// Takes the next changes to write again from the end of `parts`, which do not overlap. A large write is divided.
+pub(crate) fn take_batch(parts: &mut Vec<BlockOp>) -> Vec<BlockOp> {
+    let (mut batch, mut room) = (Vec::new(), cairn_stdx::limit!(BATCH_SIZE, 16 << 10));
+    while room > 0
+        && let Some(mut part) = parts.pop()
+    {
+        if let BlockOp::Write { data, .. } = &part {
+            let (Range { start, end }, size) = (range_of(&part), data.len().min(room));
+            room -= size;
+            if size < data.len() {
+                parts.push(part_of(&part, start..end - size as u64));
+                part = part_of(&part, end - size as u64..end);
+            }
+        }
+        batch.push(part);
+    }
+    batch.reverse();
+    batch
+}
+
 impl Unflushed {
+    /// All of [`Unflushed::operations`] but `parts` are durable now.
+    pub fn keep_only(&mut self, parts: &[BlockOp]) {
+        self.forget_before(self.end());
+        self.size = parts.iter().map(size_of).sum();
+        self.operations = parts.iter().cloned().collect();
+    }
+
     /// The position that a flush which begins now will cover.
     pub fn end(&self) -> u64 {
         self.flushed_count + self.operations.len() as u64
@@ -130,6 +159,20 @@ mod tests {
                 }
             }
         }
+    }
+
+    #[test]
+    fn a_replay_that_is_interrupted_goes_on_with_what_it_had_not_flushed() {
+        let mut kept = Unflushed::default();
+        kept.completed(BlockOp::Write { offset: 0, data: cairn_env::Buf::zeroed(9 << 20), fua: false }, 0);
+        kept.completed(discard(20 << 20), 0);
+        let mut batches = Vec::new();
+        while kept.size > 0 {
+            let mut parts = kept.operations();
+            batches.push(take_batch(&mut parts).iter().map(|it| range_of(it).start >> 20).collect::<Vec<_>>());
+            kept.keep_only(&parts);
+        }
+        assert_eq!(batches, [vec![5, 20], vec![1], vec![0]]);
     }
 
     #[test]
