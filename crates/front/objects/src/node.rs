@@ -25,7 +25,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 /// How long a call waits for its shard to have an owner. The session of a dead owner expires after 10 s.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
-/// How long a call waits for a gateway that is registered but does not answer.
+/// How long a call waits for a gateway that is registered but does not answer, unless its link is backlogged.
 const CALL_MAX: Duration = Duration::from_secs(60);
 pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(50);
 const CHECK_PERIOD: Duration = Duration::from_secs(1);
@@ -274,10 +274,13 @@ impl Inner {
     }
 
     async fn forward(&self, addr: SocketAddr, call: &Call, data: Buf) -> Outcome {
-        let (begun, mut reply) = (Instant::now(), std::pin::pin!(self.links.call(addr, call, data)));
+        let (mut begun, mut reply) = (Instant::now(), std::pin::pin!(self.links.call(addr, call, data)));
         loop {
             if let Ok(outcome) = timeout(CHECK_PERIOD, &mut reply).await {
                 return outcome;
+            }
+            if self.links.is_backlogged(addr) {
+                begun = Instant::now();
             }
             if begun.elapsed() > CALL_MAX || !self.plan.borrow().gateways.contains(&addr) {
                 self.links.disconnect(addr);

@@ -10,16 +10,25 @@ use crate::roles::HolderRecord;
 use cairn_env::Buf;
 use cairn_env_real::clock::monotonic;
 use cairn_types::{Duration, Instant, VolumeId};
+use cairn_wire::flow::{Ticket, WINDOW_MAX, Window};
 use cairn_wire::{Frame, LinkId, NetEvent};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-/// Bytes of data in flight in both directions together. It keeps the link below the limit of its output buffer.
-const WINDOW_MAX: usize = 16 << 20;
+/// The first and smallest window, in bytes of both directions together. On a link of 0.3 Mbit/s it still arrives within
+/// [`TRANSIT_MAX`](crate::holder::TRANSIT_MAX).
+const WINDOW_MIN: usize = 64 << 10;
 /// While it waits for an answer, a forwarder pings a holder that has been quiet for this long, and then gives it up.
 const PING_AFTER: Duration = Duration::from_secs(1);
 const SILENCE_MAX: Duration = Duration::from_secs(8);
+
+struct Sent {
+    pending: Pending,
+    at: Instant,
+    /// None if it has no data, or is known to wait at the holder.
+    ticket: Option<Ticket>,
+}
 
 pub(crate) struct Forwarder {
     gateway: Rc<Shared>,
@@ -27,8 +36,13 @@ pub(crate) struct Forwarder {
     holder: u64,
     attach: ForwardRequest,
     is_attached: Cell<bool>,
-    sent: RefCell<BTreeMap<u64, Pending>>,
-    window: Cell<usize>,
+    sent: RefCell<BTreeMap<u64, Sent>>,
+    /// Of the commands that may still be on the link.
+    window: RefCell<Window>,
+    /// Bytes of all unanswered commands, in both directions.
+    unanswered: Cell<usize>,
+    /// When the oldest unanswered ping was sent.
+    pinged: Cell<Option<Instant>>,
     /// When the holder was last heard, and its clock then.
     heard: Cell<(Instant, u64)>,
     /// When it was last heard or owed nothing.
@@ -45,14 +59,25 @@ impl Forwarder {
             holder: holder.gateway,
             is_attached: Cell::new(false),
             sent: RefCell::default(),
-            window: Cell::new(0),
+            window: RefCell::new(Window::new(WINDOW_MIN, WINDOW_MIN)),
+            unanswered: Cell::new(0),
+            pinged: Cell::new(None),
             heard: Cell::new((now, 0)),
             quiet_since: Cell::new(now),
         }
     }
 
     pub fn has_room(&self) -> bool {
-        self.is_attached.get() && self.window.get() < WINDOW_MAX
+        self.is_attached() && self.window.borrow().is_open() && self.unanswered.get() < WINDOW_MAX
+    }
+
+    pub fn is_attached(&self) -> bool {
+        self.is_attached.get()
+    }
+
+    /// Larger reads and writes are sent in pieces, so that each arrives before the holder would drop it as late.
+    pub fn piece_size(&self) -> usize {
+        self.window.borrow().size() / 2
     }
 
     pub fn send(&self, pending: Pending) {
@@ -66,8 +91,10 @@ impl Forwarder {
             &ForwardRequest::Run { nexus, sent_ns, action, checksum },
             payload,
         );
-        self.window.set(self.window.get() + pending.action.size());
-        self.sent.borrow_mut().insert(pending.id, pending);
+        let (at, size) = (monotonic(), pending.action.size());
+        let ticket = (size > 0).then(|| self.window.borrow_mut().take(at, size));
+        self.unanswered.set(self.unanswered.get() + size);
+        self.sent.borrow_mut().insert(pending.id, Sent { pending, at, ticket });
     }
 
     /// Handles an event of the link, and returns news for an initiator, or why the link is of no more use.
@@ -90,17 +117,27 @@ impl Forwarder {
         self.quiet_since.set(now);
         match reply.answer {
             ForwardAnswer::Attached => self.is_attached.set(true),
-            ForwardAnswer::Pong => {}
+            ForwardAnswer::Pong => self.release_arrived(),
             ForwardAnswer::Attention(nexus, attention) => return Ok(Some((nexus, attention))),
             answer if !answer.is_intact(&frame.payload) => return Err("its answer arrived damaged".to_owned()),
             answer => {
-                let pending = self.sent.borrow_mut().remove(&frame.id).ok_or("it answered an unknown command")?;
-                self.window.set(self.window.get() - pending.action.size());
+                let sent = self.sent.borrow_mut().remove(&frame.id);
+                let Sent { pending, ticket, .. } = sent.ok_or("it answered an unknown command")?;
+                ticket.into_iter().for_each(|ticket| self.window.borrow_mut().answered(now, ticket));
+                self.unanswered.set(self.unanswered.get() - pending.action.size());
                 let outcome = answer.decode(pending.action.encode().0, frame.payload);
                 pending.finish(outcome);
             }
         }
         Ok(None)
+    }
+
+    /// What was sent before an answered ping waits for the volume, not for the link, and must not hold up the rest.
+    fn release_arrived(&self) {
+        let Some(pinged) = self.pinged.take() else { return };
+        for sent in self.sent.borrow_mut().values_mut().filter(|sent| sent.at < pinged) {
+            sent.ticket.take().into_iter().for_each(|ticket| self.window.borrow_mut().cancel(ticket));
+        }
     }
 
     /// False when the holder has owed an answer for too long without a sign of life.
@@ -110,6 +147,7 @@ impl Forwarder {
         }
         let quiet = now.saturating_since(self.quiet_since.get());
         if self.is_attached.get() && quiet >= PING_AFTER {
+            self.pinged.set(self.pinged.get().or(Some(now)));
             self.gateway.links.send(self.link, 0, &ForwardRequest::Ping, Buf::default());
         }
         quiet < SILENCE_MAX
@@ -119,6 +157,6 @@ impl Forwarder {
     pub fn close(&self) -> BTreeMap<u64, Pending> {
         self.gateway.close(self.link);
         self.is_attached.set(false);
-        self.sent.take()
+        self.sent.take().into_iter().map(|(id, sent)| (id, sent.pending)).collect()
     }
 }

@@ -4,7 +4,7 @@ use crate::forwarder::Forwarder;
 use crate::gateway::Shared;
 use crate::holder::{Holder, HolderEvents, TRANSIT_MAX, read_reservations};
 use crate::message::Action;
-use crate::pending::{Pending, Waiter};
+use crate::pending::{ID_STEP, Pending, Waiter};
 use crate::reach::{Prober, Reach};
 use crate::reservations::{Attention, Command, Reservations};
 use crate::unit::Watchers;
@@ -47,6 +47,8 @@ pub(crate) struct Path {
     users: Cell<usize>,
     waiting: RefCell<BTreeMap<u64, Pending>>,
     last_id: Cell<u64>,
+    /// When it last had a holder to forward to. Commands that only queue for that link do not wait for a route.
+    forwarded: Cell<Instant>,
     watchers: Watchers,
 }
 
@@ -67,6 +69,7 @@ impl Path {
             users: Cell::new(0),
             waiting: RefCell::default(),
             last_id: Cell::new(0),
+            forwarded: Cell::new(Instant(0)),
             watchers: Watchers::default(),
         }
     }
@@ -96,11 +99,17 @@ impl Path {
     }
 
     fn add(self: &Rc<Self>, nexus: &Rc<Nexus>, action: Action, abort: Abort, waiter: Waiter) {
-        self.last_id.set(self.last_id.get() + 1);
+        self.last_id.set(self.last_id.get() + ID_STEP);
         let (id, nexus, arrived) = (self.last_id.get(), Rc::clone(nexus), self.gateway.now());
         let pending = Pending { id, nexus, action, abort, arrived, interrupted: None, waiter };
-        match self.open_route().filter(|_| self.waiting.borrow().is_empty()) {
-            Some(route) => self.start(route, pending),
+        // Flushes and reservations need no room on the link, and depend on no command that has not been answered.
+        let may_overtake = !matches!(&pending.action, Action::Block(op) if !matches!(op, BlockOp::Flush));
+        let overtaking = self.forwarder().filter(|forwarder| may_overtake && forwarder.is_attached());
+        match overtaking.map(Route::Remote).or_else(|| self.open_route().filter(|_| self.waiting.borrow().is_empty())) {
+            Some(route) => {
+                self.start(route, pending);
+                self.start_waiting();
+            }
             None => drop(self.waiting.borrow_mut().insert(id, pending)),
         }
     }
@@ -127,7 +136,12 @@ impl Path {
         }
         assert!(pending.interrupted.is_none() || pending.action.is_repeatable(), "rule 3: a command runs twice");
         match route {
-            Route::Remote(forwarder) => forwarder.send(pending),
+            Route::Remote(forwarder) => {
+                let size_max = if pending.is_within(self.size.get()) { forwarder.piece_size() } else { usize::MAX };
+                let (piece, rest) = pending.split(size_max);
+                self.waiting.borrow_mut().extend(rest.map(|rest| (rest.id, rest)));
+                forwarder.send(piece);
+            }
             Route::Local(holder) => {
                 let (path, nexus) = (Rc::clone(self), Rc::clone(&pending.nexus));
                 holder.run(&nexus, pending.action.clone(), move |attempt| match attempt {
@@ -179,6 +193,10 @@ impl Path {
         if self.forwarder().is_some_and(|forwarder| !forwarder.is_alive(now)) {
             self.stop_forwarding("it does not answer");
         }
+        // Other initiators give a command up by themselves, and must hear of it before that.
+        if self.gateway.protocol == "nbd" && self.forwarder().is_some_and(|forwarder| forwarder.is_attached()) {
+            self.forwarded.set(now);
+        }
         let (before, is_served) = (self.prober.reach.get(), self.gateway.site.local.client.is_served());
         if let Some(read) = self.prober.tick(now, is_served, self.gateway.has_other_paths()) {
             self.probe(read);
@@ -209,7 +227,7 @@ impl Path {
     pub fn expire(&self, now: Instant, wait_max: Duration) {
         let is_over = |_: &u64, pending: &mut Pending| {
             let may_still_begin = pending.interrupted.is_some_and(|at| now.saturating_since(at) <= TRANSIT_MAX);
-            let is_overdue = now.saturating_since(pending.arrived) > wait_max;
+            let is_overdue = now.saturating_since(pending.arrived.max(self.forwarded.get())) > wait_max;
             !may_still_begin && (is_overdue || pending.abort.is_aborted())
         };
         let over: Vec<_> = self.waiting.borrow_mut().extract_if(.., is_over).collect();

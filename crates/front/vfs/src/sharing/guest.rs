@@ -5,16 +5,19 @@
 
 use super::Holder;
 use super::message::{FileAction, FileAnswer, FileRequest};
-use super::peers::Lost;
+use super::peers::{Lost, Peers, TRANSIT_MAX};
 use super::record::{key, prefix};
 use crate::core::{Core, Done, Handle, Stat};
 use crate::file::table::{File, Lease};
 use crate::{Errno, completion};
 use cairn_env::Buf;
+use cairn_env_real::clock::monotonic;
+use cairn_env_real::runtime::{since, sleep};
 use cairn_service::Store;
 use cairn_stdx::checksum::crc32c;
-use cairn_types::{InodeId, VolumeId};
+use cairn_types::{BLOCK_SIZE, InodeId, VolumeId};
 use cairn_wire::mds::{LeaseMode, MdsRequest};
+use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -61,7 +64,7 @@ impl Core {
             };
             let mut pause = SEARCH_PAUSE_MIN;
             let found = loop {
-                cairn_env_real::runtime::sleep(pause).await;
+                sleep(pause).await;
                 pause = (2 * pause).min(SEARCH_PAUSE_MAX);
                 if !is_wanted() {
                     break None;
@@ -81,8 +84,11 @@ impl Core {
         for record in self.backend.store()?.list::<Holder>(&prefix(inode)).await.ok()? {
             let (peers, request) =
                 (self.listen().await?, FileRequest { inode, action: FileAction::Size, checksum: crc32c(&[]) });
-            let answer =
-                cairn_env_real::runtime::timeout(CHECK_PERIOD, peers.ask(record.value, request, Buf::default())).await;
+            let answer = cairn_env_real::runtime::timeout(
+                CHECK_PERIOD,
+                peers.ask(record.value, request, Buf::default(), &|| true),
+            )
+            .await;
             if matches!(answer, Ok(Ok((FileAnswer::Done { .. }, _)))) {
                 let ask = |done: Done<bool>| {
                     self.backend.may_forward(VolumeId::of_inode(inode), Box::new(|may| done(Ok(may))))
@@ -140,10 +146,24 @@ impl Core {
             return answer.err().filter(|errno| *errno != Errno::EIO).map(Err);
         }
         let (holder, peers, store) = (file.holder.get()?, self.peers.get()?, self.backend.store()?);
-        let asked = peers.ask(holder, FileRequest { inode, action, checksum: crc32c(&data) }, data);
+        // The holder cannot see how long a change waits here. Its writer keeps its locks for as long as the session is
+        // seen to stand, without a pause in which another could have taken its place.
+        let served = Cell::new(Some(monotonic()));
+        let may_send = || {
+            let stands = served.get().is_some_and(|at| since(at) <= TRANSIT_MAX) && self.backend.is_served();
+            served.set(stands.then(monotonic));
+            stands || !action.changes()
+        };
+        let watched = async {
+            while may_send() {
+                sleep(TRANSIT_MAX / 3).await;
+            }
+            std::future::pending().await
+        };
         let answer = tokio::select! {
             biased;
-            answer = asked => answer,
+            answer = ask_in_pieces(peers, holder, (inode, action), data, &may_send) => answer,
+            never = watched => never,
             () = until_withdrawn(&store, key(inode, holder.mount)) => {
                 peers.disconnect(holder.mount);
                 Err(Lost::Unknown)
@@ -193,9 +213,39 @@ impl Core {
     }
 }
 
+/// Asks the holder. A write that is too large for the link goes in pieces, one after the other.
+async fn ask_in_pieces(
+    peers: &Peers,
+    holder: Holder,
+    (inode, whole): (InodeId, FileAction),
+    data: Buf,
+    may_send: &dyn Fn() -> bool,
+) -> Result<(FileAnswer, Buf), Lost> {
+    let written = |count: usize| Ok((FileAnswer::Done { number: count as u64, checksum: crc32c(&[]) }, Buf::default()));
+    let FileAction::Write { offset } = whole else {
+        return peers.ask(holder, FileRequest { inode, action: whole, checksum: crc32c(&data) }, data, may_send).await;
+    };
+    let mut sent = 0;
+    loop {
+        let start = offset + sent as u64;
+        // No block is divided.
+        let size_max = peers.piece_size(holder) - start as usize % BLOCK_SIZE;
+        let (piece, action) = (data.slice(sent, size_max.min(data.len() - sent)), FileAction::Write { offset: start });
+        let (size, request) = (piece.len(), FileRequest { inode, action, checksum: crc32c(&piece) });
+        match peers.ask(holder, request, piece, may_send).await {
+            answer if size == data.len() => return answer,
+            Ok((FileAnswer::Done { .. }, _)) if sent + size == data.len() => return written(data.len()),
+            Ok((FileAnswer::Done { .. }, _)) => sent += size,
+            // As write(2) does.
+            Ok((FileAnswer::Failed(_), _)) if sent > 0 => return written(sent),
+            answer => return answer,
+        }
+    }
+}
+
 async fn until_withdrawn(store: &Store, key: String) {
     loop {
-        cairn_env_real::runtime::sleep(CHECK_PERIOD).await;
+        sleep(CHECK_PERIOD).await;
         if matches!(store.get::<Holder>(&key).await, Ok(None)) {
             return;
         }

@@ -1,28 +1,32 @@
 //! The links between mounts. They are those of the block gateways, authenticated with the cluster key.
 
 use super::Holder;
-use super::message::{FileAnswer, FileRequest};
+use super::message::{FileAction, FileAnswer, FileRequest};
 use crate::core::Core;
 use cairn_env::Buf;
 use cairn_env_real::clock::monotonic;
 use cairn_env_real::runtime::since;
+use cairn_stdx::checksum::crc32c;
 use cairn_stdx::planted;
 use cairn_target::{Links, node_of};
 use cairn_types::{Duration, Instant, Level};
+use cairn_wire::flow::{Ticket, Window};
 use cairn_wire::{Frame, LinkId, NetEvent};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
-use tokio::sync::{Semaphore, oneshot};
+use tokio::sync::{Mutex, Notify, oneshot};
 
-/// Requests in flight on one link. At 1 MiB each, they stay below the limit of its output buffer.
-const WINDOW_MAX: usize = 12;
+/// The first and smallest window of a link, in bytes.
+const WINDOW_MIN: usize = 64 << 10;
 /// A holder refuses a change that took longer than this to arrive (S4).
-const TRANSIT_MAX: Duration = Duration::from_secs(3);
+pub(super) const TRANSIT_MAX: Duration = Duration::from_secs(3);
 /// A link takes no new requests after this long, so that the clocks of its ends cannot drift apart.
 const LINK_AGE_MAX: Duration = Duration::from_secs(30);
 /// The id of a request has a counter in these low bits, and above them the age of its link in milliseconds.
 const COUNTER_BITS: u32 = 32;
+/// Holders of this level keep the data of a late append, so that its guest can repeat it without them.
+const KEPT_APPENDS: Level = Level(5);
 
 /// Why a request has no answer.
 pub(super) enum Lost {
@@ -36,9 +40,31 @@ struct Peer {
     mount: u64,
     /// When the link came up, or until then when it was asked for.
     since: Cell<Instant>,
-    /// Has no permits until the link is up.
-    window: Semaphore,
-    sent: RefCell<BTreeMap<u64, oneshot::Sender<Frame>>>,
+    /// None until the link is up, and false once it has ended.
+    is_up: Cell<Option<bool>>,
+    window: RefCell<Window>,
+    /// Held by the first of the requests that wait for the window.
+    turn: Mutex<()>,
+    /// The window has room, or the link has come up or ended.
+    changed: Notify,
+    /// It keeps the data of an append that came too late.
+    keeps_appends: Cell<bool>,
+    sent: RefCell<BTreeMap<u64, Unanswered>>,
+}
+
+type Unanswered = (oneshot::Sender<Frame>, Option<Ticket>);
+
+impl Peer {
+    /// Waits until the link is up and `is_ready`.
+    async fn until(&self, is_ready: impl Fn() -> bool) -> Result<(), Lost> {
+        loop {
+            match self.is_up.get() {
+                Some(false) => return Err(Lost::NotSent),
+                Some(true) if is_ready() => return Ok(()),
+                _ => self.changed.notified().await,
+            }
+        }
+    }
 }
 
 pub(crate) struct Peers {
@@ -46,6 +72,8 @@ pub(crate) struct Peers {
     holders: RefCell<Vec<Rc<Peer>>>,
     /// When each link of a guest came up. Those of release 0.2 are missing, since they do not date their requests.
     guests: RefCell<BTreeMap<LinkId, Instant>>,
+    /// For each such link, the last append that came too late, with its data.
+    late_appends: RefCell<BTreeMap<LinkId, (FileRequest, Buf)>>,
     last_id: Cell<u32>,
 }
 
@@ -57,7 +85,8 @@ impl Core {
             let links = self.backend.listen(self.id).await?;
             let core = Rc::downgrade(self);
             links.on_event(move |event| core.upgrade().map_or((), |core| core.link_event(event)));
-            Ok(Rc::new(Peers { links, holders: RefCell::default(), guests: RefCell::default(), last_id: Cell::new(0) }))
+            let (holders, guests, late_appends, last_id) = Default::default();
+            Ok(Rc::new(Peers { links, holders, guests, late_appends, last_id }))
         };
         self.peers.get_or_try_init(start).await.inspect_err(failed).ok().cloned()
     }
@@ -68,19 +97,26 @@ impl Core {
         match (event, holder) {
             (NetEvent::Frame { frame, .. }, None) if link.is_accepted() => self.serve_guest(peers, link, frame),
             (NetEvent::Frame { frame, .. }, Some(holder)) => {
-                if let Some(waiter) = holder.sent.borrow_mut().remove(&frame.id) {
+                if let Some((waiter, ticket)) = holder.sent.borrow_mut().remove(&frame.id) {
+                    ticket.into_iter().for_each(|ticket| holder.window.borrow_mut().answered(monotonic(), ticket));
+                    holder.changed.notify_waiters();
                     let _ = waiter.send(frame);
                 }
             }
-            (NetEvent::Up { peer, .. }, Some(holder)) if peer == node_of(holder.mount) => {
+            (NetEvent::Up { peer, level, .. }, Some(holder)) if peer == node_of(holder.mount) => {
+                holder.keeps_appends.set(level >= KEPT_APPENDS);
                 holder.since.set(monotonic());
-                holder.window.add_permits(WINDOW_MAX);
+                holder.is_up.set(Some(true));
+                holder.changed.notify_waiters();
             }
             (_, Some(holder)) => peers.disconnect(holder.mount),
             (NetEvent::Up { level, .. }, None) if level > Level::SERVICES => {
                 peers.guests.borrow_mut().insert(link, monotonic());
             }
-            (_, None) => _ = peers.guests.borrow_mut().remove(&link),
+            (_, None) => {
+                peers.guests.borrow_mut().remove(&link);
+                peers.late_appends.borrow_mut().remove(&link);
+            }
         }
     }
 }
@@ -88,6 +124,8 @@ impl Core {
 impl Peers {
     fn connect(&self, holder: Holder) -> Rc<Peer> {
         let is_old = |peer: &Peer| since(peer.since.get()) > LINK_AGE_MAX;
+        let earlier =
+            self.holders.borrow().iter().rfind(|it| it.mount == holder.mount).map(|it| it.window.borrow().size());
         let is_spent = |peer: &mut Rc<Peer>| is_old(peer) && Rc::strong_count(peer) == 1;
         let spent: Vec<Rc<Peer>> = self.holders.borrow_mut().extract_if(.., is_spent).collect();
         spent.iter().for_each(|peer| self.links.close(peer.link));
@@ -99,7 +137,11 @@ impl Peers {
             link,
             mount: holder.mount,
             since: Cell::new(monotonic()),
-            window: Semaphore::new(0),
+            is_up: Cell::new(None),
+            window: RefCell::new(Window::new(WINDOW_MIN, earlier.unwrap_or(WINDOW_MIN))),
+            turn: Mutex::new(()),
+            changed: Notify::new(),
+            keeps_appends: Cell::new(false),
             sent: RefCell::default(),
         });
         self.holders.borrow_mut().push(Rc::clone(&peer));
@@ -112,28 +154,81 @@ impl Peers {
         self.guests.borrow().get(&link).is_some_and(|up| since(*up) > limit) && !planted!("holder_serves_late_changes")
     }
 
+    /// Keeps the data of a change that has come too late, if it is an append.
+    pub(super) fn keep_late(&self, link: LinkId, request: FileRequest, data: Buf) {
+        if request.action == FileAction::Append && !data.is_empty() && self.guests.borrow().contains_key(&link) {
+            self.late_appends.borrow_mut().insert(link, (request, data));
+        }
+    }
+
+    /// The data of a request. An append that repeats a late one has none of its own. None if they are not kept.
+    pub(super) fn data_of(&self, link: LinkId, request: &FileRequest, data: Buf) -> Option<Buf> {
+        if request.action != FileAction::Append || !data.is_empty() || request.checksum == crc32c(&[]) {
+            return Some(data);
+        }
+        let (late, data) = self.late_appends.borrow_mut().remove(&link)?;
+        ((late.inode, late.checksum) == (request.inode, request.checksum)).then_some(data)
+    }
+
     /// Closes the link to a holder. Its requests end without an answer.
     pub(super) fn disconnect(&self, mount: u64) {
         let closed: Vec<Rc<Peer>> = self.holders.borrow_mut().extract_if(.., |peer| peer.mount == mount).collect();
         for peer in closed {
-            peer.window.close();
+            peer.is_up.set(Some(false));
+            peer.changed.notify_waiters();
             peer.sent.borrow_mut().clear();
             self.links.close(peer.link);
         }
     }
 
-    pub(super) async fn ask(&self, holder: Holder, request: FileRequest, data: Buf) -> Result<(FileAnswer, Buf), Lost> {
-        let (peer, begun) = (self.connect(holder), monotonic());
-        let _permit = peer.window.acquire().await.map_err(|_| Lost::NotSent)?;
-        // The holder cannot see this wait, in which the writer may have lost its locks.
-        if request.action.changes() && since(begun) > TRANSIT_MAX {
+    /// The most bytes of a write to send in one request, so that it arrives within [`TRANSIT_MAX`].
+    pub(super) fn piece_size(&self, holder: Holder) -> usize {
+        self.connect(holder).window.borrow().size() / WINDOW_MIN * (WINDOW_MIN / 2)
+    }
+
+    /// Sends a request when its turn comes, if `may_send` then, and waits for the answer.
+    pub(super) async fn ask(
+        &self,
+        holder: Holder,
+        request: FileRequest,
+        data: Buf,
+        may_send: &dyn Fn() -> bool,
+    ) -> Result<(FileAnswer, Buf), Lost> {
+        let peer = self.connect(holder);
+        let size = if let FileAction::Read { len, .. } = request.action { len as usize } else { data.len() };
+        let mut turn = if size > 0 { Some(peer.turn.lock().await) } else { None };
+        peer.until(|| size == 0 || peer.window.borrow().is_open()).await?;
+        // An append is never divided. One that fills the window keeps its turn, so that it can be repeated at once.
+        let is_large_append = request.action == FileAction::Append && size >= peer.window.borrow().size();
+        drop(turn.take_if(|_| !is_large_append));
+        let begun = monotonic();
+        let answer = self.exchange(&peer, &request, (data, size), may_send).await?;
+        let was_late =
+            request.action == FileAction::Append && answer.0 == FileAnswer::NotHolder && since(begun) > TRANSIT_MAX;
+        if was_late && peer.keeps_appends.get() && request.checksum != crc32c(&[]) {
+            return self.exchange(&peer, &request, (Buf::default(), 0), may_send).await;
+        }
+        Ok(answer)
+    }
+
+    /// Sends a request that takes `size` bytes of the window.
+    async fn exchange(
+        &self,
+        peer: &Peer,
+        request: &FileRequest,
+        (data, size): (Buf, usize),
+        may_send: &dyn Fn() -> bool,
+    ) -> Result<(FileAnswer, Buf), Lost> {
+        if peer.is_up.get() != Some(true) || !may_send() {
             return Err(Lost::NotSent);
         }
+        let size = size.min(cairn_wire::flow::REQUEST_MAX);
+        let ticket = (size > 0).then(|| peer.window.borrow_mut().take(monotonic(), size));
         self.last_id.set(self.last_id.get().wrapping_add(1));
         let age_ms = since(peer.since.get()).as_millis() as u64;
         let (id, (waiter, answer)) = (age_ms << COUNTER_BITS | u64::from(self.last_id.get()), oneshot::channel());
-        peer.sent.borrow_mut().insert(id, waiter);
-        self.links.send(peer.link, id, &request, data);
+        peer.sent.borrow_mut().insert(id, (waiter, ticket));
+        self.links.send(peer.link, id, request, data);
         let frame = answer.await.map_err(|_| Lost::Unknown)?;
         Ok((cairn_wire::decode("answer", &frame.prefix).map_err(|_| Lost::Unknown)?, frame.payload))
     }
