@@ -269,6 +269,13 @@ groups:
         annotations:
           summary: "A chunk server keeps disconnecting and returning."
           command: "cairn -c {{ $labels.cluster }} explain {{ $labels.alert }}"
+      # chunk-server-slow
+      - alert: CairnChunkServerSlow
+        expr: max by (cluster, disk, host) (cairn_disk_probation{cause="slow"}) == 1
+        labels: {severity: warning}
+        annotations:
+          summary: "CS#{{ $labels.disk }} on {{ $labels.host }} is slow, and on probation."
+          command: "cairn -c {{ $labels.cluster }} explain {{ $labels.disk }}"
       # metadata-server-lagging
       - alert: CairnMetadataServerLagging
         expr: max by (cluster, alert, severity, subject, host) (cairn_alert_active{rule="metadata-server-lagging"})

@@ -684,6 +684,22 @@ tests:
             exp_annotations:
               summary: "A chunk server keeps disconnecting and returning."
               command: "cairn -c bad explain chunk-server-flapping"
+  - name: CairnChunkServerSlow
+    interval: 1m
+    input_series:
+      - series: 'cairn_disk_probation{cluster="bad",instance="a",disk="1025",host="h",cause="slow"}'
+        values: 0 1+0x5
+      - series: 'cairn_disk_probation{cluster="good",instance="c",disk="1025",host="h",cause="slow"}'
+        values: 0+0x6
+    alert_rule_test:
+      - {alertname: CairnChunkServerSlow, eval_time: 0m, exp_alerts: []}
+      - alertname: CairnChunkServerSlow
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: "bad", disk: "1025", host: "h"}
+            exp_annotations:
+              summary: "CS#1025 on h is slow, and on probation."
+              command: "cairn -c bad explain 1025"
   - name: CairnMetadataServerLagging
     interval: 1m
     input_series:

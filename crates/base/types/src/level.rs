@@ -37,6 +37,8 @@ impl Level {
     pub const FEED_FILTERS: Self = Self(4);
     /// Directories have quotas.
     pub const QUOTAS: Self = Self(4);
+    /// Slow and flapping chunk servers are put on probation.
+    pub const PROBATION: Self = Self(5);
     /// Of this release.
     pub const CURRENT: Self = Self(5);
     /// The oldest level of a process that this release exchanges messages with.

@@ -50,6 +50,7 @@ struct Server {
 impl Server {
     /// One that is heard just now. `logged`: its figures in the log.
     fn new(now: Instant, boot: u64, stats: CsStats, logged: CsStats) -> Self {
+        let [stats, logged] = [stats, logged].map(|stats| CsStats { flags: stats.flags.of_disk(), ..stats });
         Self { heard: now, link_lost: None, boot, missed: false, stats, logged, logged_at: None }
     }
 }

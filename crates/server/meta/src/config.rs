@@ -158,6 +158,13 @@ pub const PARAMETERS: &[Parameter] = &[
         doc: "Seconds after which an unreachable chunk server is offline and its replicas are rebuilt elsewhere.",
     },
     Parameter {
+        key: crate::redundancy::probation::TERM_MAX,
+        default: 1800,
+        min: 0,
+        max: 86_400,
+        doc: "Seconds for which a slow or flapping chunk server is on probation at most; 0: none ever is.",
+    },
+    Parameter {
         key: "mds.wd.rebuilds_per_cs",
         default: 32,
         min: 1,
@@ -178,6 +185,7 @@ fn known(level: Level) -> impl Iterator<Item = &'static Parameter> {
     let since = |key: &str| match key {
         _ if key.starts_with("gen.forward_port") => Level::FORWARD_PORTS,
         crate::packs::ENABLED => Level::PACKS,
+        crate::redundancy::probation::TERM_MAX => Level::PROBATION,
         crate::redundancy::locality::ENABLED => cairn_wire::mds::locality::LEVEL,
         safeguards::TRASH_DEFAULT | safeguards::TRASH_RETENTION => safeguards::LEVEL,
         _ if key.starts_with("gen.") => Level::SERVICES,

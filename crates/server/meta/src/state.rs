@@ -5,6 +5,7 @@ use crate::config;
 use crate::directory_quotas::{self, DirectoryQuotas};
 use crate::redundancy::orders::OrderIndex;
 use crate::redundancy::placement::{Domains, Slot};
+use crate::redundancy::probation::{self, Probation};
 use crate::redundancy::queue::QueueHeads;
 use crate::storage::keys;
 use crate::storage::kv::{BaseKv, Kv, Memtable, Overlay, Pairs};
@@ -78,6 +79,7 @@ pub struct Meta<K> {
     /// Where the orders to chunk servers are.
     pub(crate) orders: OrderIndex,
     pub(crate) quotas: DirectoryQuotas,
+    pub(crate) probation: Probation,
     effects: Vec<MetaEffect>,
     /// What the last command changed.
     pub(crate) changes: BTreeSet<Change>,
@@ -124,6 +126,7 @@ impl<K: Kv> Meta<K> {
             queue_heads: QueueHeads::default(),
             orders: OrderIndex::default(),
             quotas: DirectoryQuotas::default(),
+            probation: Probation::default(),
             effects: Vec::new(),
             changes: BTreeSet::new(),
             map_pushes: BTreeSet::new(),
@@ -154,6 +157,7 @@ impl<K: Kv> Meta<K> {
         self.queue_heads = QueueHeads::default();
         self.load_orders();
         self.quotas = DirectoryQuotas::load(&self.kv);
+        self.probation = Probation::load(&self.kv);
         for (key, value) in self.kv.scan(&[keys::SERVER], &[keys::SERVER + 1], usize::MAX) {
             let cs = CsId(u32::from_be_bytes(key[1..5].try_into().expect("four bytes")));
             let server = match planted!("newer_state_read_as_old") && self.level() > self.reads {
@@ -359,6 +363,9 @@ impl<K: Kv> Meta<K> {
             ChunksFollow { chunks } => crate::redundancy::locality::follow(self, client, &chunks),
             ReplicaFailed { volume, epoch, cs, chunks, answering } => {
                 self.replica_failed(client, volume, epoch, cs, &chunks, answering)
+            }
+            ReplicaSlow { volume, epoch, cs, index, lag_ms } => {
+                probation::replica_slow(self, (client, volume, epoch), (cs, index), lag_ms)
             }
             ReplicaFull { volume, epoch, cs, chunk } => self.replica_full(client, volume, epoch, cs, chunk),
             ChunkDrop { volume, epoch, index, count } => self.chunk_drop(client, volume, epoch, index, count),

@@ -47,6 +47,8 @@ pub struct Server {
     pub chunks: u64,
     /// One letter for each fault of its disk, as in `cairn stat`.
     pub flags: String,
+    /// Why it is on probation, if it is: `slow` or `flapping`.
+    pub probation: Option<&'static str>,
     /// Its directory on its host.
     pub repository: String,
 }
@@ -70,6 +72,7 @@ impl From<&CsInfo> for Server {
             used: cs.stats.used,
             chunks: cs.stats.chunks,
             flags: cs.stats.flags.to_string(),
+            probation: cs.stats.flags.probation(),
             repository: cs.repository.clone(),
         }
     }

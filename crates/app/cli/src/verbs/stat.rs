@@ -125,6 +125,12 @@ fn print_members(stat: &ClusterStat) {
             println!("{letter}: {what}");
         }
     }
+    for cs in &stat.cs {
+        if let Some(cause) = cs.stats.flags.probation() {
+            let host = escape(&cs.location.host_name);
+            println!("{} on {host} is {cause}, and on probation; see `cairn explain {}`", cs.cs, cs.cs.0);
+        }
+    }
     println!("\n{:<8} {:<16} {:>7}  PURPOSE", "CLIENT", "HOST", "LEASES");
     for client in &stat.clients {
         let (host, purpose) = (escape(&client.host_name), escape(&client.purpose));

@@ -589,6 +589,20 @@ pub enum MdsRequest {
         /// [`locality::FOLLOW_MAX`].
         chunks: Vec<(VolumeId, u64)>,
     },
+    /// A server keeps holding up the writes of the holder. It is put on probation, and its replicas of the volume are
+    /// replaced where another server can take them. Of [`Level::PROBATION`].
+    ReplicaSlow {
+        /// The volume.
+        volume: VolumeId,
+        /// The holder's epoch.
+        epoch: Epoch,
+        /// The server.
+        cs: CsId,
+        /// The chunk of the last such write. A call handles only so many chunks, from this one on.
+        index: u64,
+        /// By how many milliseconds the server trailed the other replicas in that write.
+        lag_ms: u32,
+    },
 }
 
 /// What [`MdsRequest::CreateUnnamed`] creates.
@@ -632,6 +646,7 @@ impl MdsRequest {
             Self::SmallFile(_) => Level::PACKS,
             Self::Quota(_) => Level::QUOTAS,
             Self::ChunksFollow { .. } => locality::LEVEL,
+            Self::ReplicaSlow { .. } => Level::PROBATION,
             Self::SessionOpen { .. }
             | Self::SessionRenew
             | Self::SessionClose

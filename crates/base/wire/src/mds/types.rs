@@ -307,6 +307,21 @@ impl CsFlags {
     /// [`CsFlags::ALL`] and the flag of the journal.
     pub const KNOWN: [(Self, char, &str); 5] =
         [Self::ALL[0], Self::ALL[1], Self::ALL[2], Self::ALL[3], (Self::JOURNAL, 'S', "the journal is lost")];
+    /// It is on probation, because it held up writes. This is no fault of its disk, and has no letter.
+    pub const SLOW: Self = Self(32);
+    /// It is on probation, because it failed again and again.
+    pub const FLAPPING: Self = Self(64);
+
+    /// Without the flags of probation.
+    #[must_use]
+    pub fn of_disk(self) -> Self {
+        self.without(Self::SLOW).without(Self::FLAPPING)
+    }
+
+    /// Why the server is on probation, if it is: `slow`, or else `flapping`.
+    pub fn probation(self) -> Option<&'static str> {
+        [(Self::SLOW, "slow"), (Self::FLAPPING, "flapping")].into_iter().find(|it| self.has(it.0)).map(|it| it.1)
+    }
 
     /// True when all of `other` are set.
     pub fn has(self, other: Self) -> bool {

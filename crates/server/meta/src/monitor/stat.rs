@@ -13,7 +13,9 @@ use std::collections::BTreeMap;
 impl<K: Kv> Meta<K> {
     /// The chunk servers as callers see them, removed ones included.
     pub fn cs_infos(&self) -> Vec<CsInfo> {
-        self.servers.iter().map(|(cs, server)| server.info(*cs)).collect()
+        let mut infos: Vec<CsInfo> = self.servers.iter().map(|(cs, server)| server.info(*cs)).collect();
+        infos.iter_mut().for_each(|info| info.stats.flags = info.stats.flags.with(self.probation.flags(info.cs)));
+        infos
     }
 
     /// The sessions that have not ended.
@@ -61,6 +63,7 @@ impl<K: Kv> Meta<K> {
             ClusterHealth::Failed
         } else if self.servers.values().any(|server| ill(server.state()))
             || !self.ailing.is_empty()
+            || self.probation.is_any_ailing(self.globals.clock_ns)
             || !self.kv.scan(&[keys::UNHEALTHY], &[keys::UNHEALTHY + 1], 1).is_empty()
             || counts.offline + counts.blocked + counts.urgent + counts.degraded + counts.standby > 0
         {

@@ -386,6 +386,9 @@ impl<K: Kv> Meta<K> {
     }
 
     pub(crate) fn cs_silent(&mut self, cs: CsId, offline: bool) {
+        if !offline {
+            crate::redundancy::probation::note_failure(self, cs);
+        }
         let presence = if offline { Presence::Offline } else { Presence::Inactive };
         let Some(server) = self.servers.get_mut(&cs).filter(|server| !server.dropped && server.presence != presence)
         else {

@@ -50,6 +50,7 @@ impl<K: Kv> Meta<K> {
         self.digest(&self.globals.clock_ns.to_le_bytes());
         self.changed();
         self.update_brake();
+        super::probation::tick(self);
         self.clear_sessions();
         self.clear_abandoned();
         self.run_sweeps(chunks);

@@ -131,6 +131,7 @@ impl Home {
             coming(cs).is_some_and(|count| fits(count) && can_grow(count))
         };
         let slots = meta.slots().iter().filter(|slot| self.has(meta, slot.cs) && has_space(slot.cs));
+        let slots = slots.filter(|slot| !meta.probation.has(slot.cs));
         let request = PlacementRequest { count: 1, strict_tier: true, ..*request };
         placement::choose(&request, &slots.copied().collect::<Vec<_>>()).pop()
     }

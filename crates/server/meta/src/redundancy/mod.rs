@@ -7,6 +7,7 @@ pub(crate) mod locality;
 pub(crate) mod orders;
 pub(crate) mod out_of_space;
 pub mod placement;
+pub(crate) mod probation;
 pub(crate) mod queue;
 pub(crate) mod rebalance;
 pub(crate) mod relocate;

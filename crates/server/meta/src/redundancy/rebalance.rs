@@ -141,7 +141,7 @@ impl<K: Kv> Meta<K> {
     /// The servers that take part, with how full they are.
     fn filled_servers(&self) -> impl Iterator<Item = (u64, CsId, u8)> {
         let part = self.servers.iter().filter(|(_, server)| server.standing() == Standing::Good);
-        part.filter(|(_, server)| server.stats.capacity > 0)
+        part.filter(|(cs, server)| server.stats.capacity > 0 && !self.probation.has(**cs))
             .map(|(cs, server)| (filled(&server.stats), *cs, server.tier))
     }
 
@@ -279,7 +279,8 @@ impl<K: Kv> Meta<K> {
         let barred = self.barred_for(chunk);
         let home = Home::of_chunk(self, chunk)
             .filter(|home| home.kept(self, &chunk.servers().collect::<Vec<_>>()) == Some(source));
-        let is_allowed = |cs: &CsId| !barred.contains(cs) && home.is_none_or(|home| home.has(self, *cs));
+        let is_allowed =
+            |cs: &CsId| !barred.contains(cs) && !self.probation.has(*cs) && home.is_none_or(|home| home.has(self, *cs));
         let place = candidates.iter().map(|(_, cs)| *cs).filter(is_allowed).find(|target| {
             let server = &self.servers[target];
             let coming = size.saturating_mul(u64::from(server.rebuilding) + 1);

@@ -103,7 +103,8 @@ impl<K: Kv> Meta<K> {
             return Step::Unsettled;
         }
         let holders: Vec<CsId> = chunk.servers().chain(self.barred_for(chunk)).collect();
-        let is_busy = |cs: &&CsId| u64::from(self.servers[*cs].rebuilding) >= self.config(MOVES).max(1);
+        let moves_max = self.config(MOVES).max(1);
+        let is_busy = |cs: &&CsId| u64::from(self.servers[*cs].rebuilding) >= moves_max || self.probation.has(**cs);
         let unavailable: Vec<CsId> = self.servers.keys().filter(is_busy).chain(&holders).copied().collect();
         let target = |excluded: &[CsId]| {
             misplaced.iter().find_map(|source| {

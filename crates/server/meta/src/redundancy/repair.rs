@@ -8,6 +8,7 @@
 
 use crate::redundancy::locality::Home;
 use crate::redundancy::placement::{self, PlacementRequest};
+use crate::redundancy::probation;
 use crate::state::{Meta, short};
 use crate::storage::keys;
 use crate::storage::kv::Kv;
@@ -298,10 +299,16 @@ impl<K: Kv> Meta<K> {
         let mut returning = self.returning(chunk);
         returning.retain(|cs| !barred.contains(cs));
         let full_ones_last = priority == PRIORITY_BLOCKED || returning.is_empty();
+        // A server on probation is passed over only for one that is as good, and for which it is worth waiting.
+        let may_shun =
+            |cs: &CsId| priority != PRIORITY_BLOCKED && self.globals.brake.is_none() && !returning.contains(cs);
+        let has_spare = |cs: &CsId| probation::spare_for(self, chunk, *cs, &members, policy).is_some();
+        let shunned: Vec<CsId> = self.probation.servers().filter(may_shun).filter(has_spare).collect();
+        let is_shunned = |cs: CsId| shunned.contains(&cs);
         // A returned server needs only what changed since it went.
         let mut last_ones = Vec::new();
         for stale in chunk.stale.iter().filter(|stale| !stale.deleting && !self.on_hold()) {
-            if stale.failed || (full_ones_last && !self.has_room(stale.cs)) {
+            if stale.failed || is_shunned(stale.cs) || (full_ones_last && !self.has_room(stale.cs)) {
                 last_ones.push(stale.cs);
                 continue;
             }
@@ -318,7 +325,8 @@ impl<K: Kv> Meta<K> {
         if targets.len() == missing || busy {
             return (targets, RETRY_BUSY_NS);
         }
-        let is_awaited = chunk.stale.iter().any(|stale| !stale.deleting && self.standing(stale.cs) == Standing::Silent);
+        let may_come = |cs: CsId| self.standing(cs) == Standing::Silent && !is_shunned(cs);
+        let is_awaited = chunk.stale.iter().any(|stale| !stale.deleting && may_come(stale.cs));
         if self.globals.brake.is_some() || (is_awaited && priority != PRIORITY_BLOCKED) {
             return (targets, RETRY_WAIT_NS);
         }
@@ -326,14 +334,19 @@ impl<K: Kv> Meta<K> {
         let unavailable = excluded.len();
         excluded.extend(self.servers.iter().filter(|(_, server)| server.rebuilding >= busy_at).map(|(cs, _)| cs));
         let any_busy = excluded.len() > unavailable;
+        if any_busy {
+            // Waiting for a busy server is better than a replica that would hold up writes again.
+            excluded.extend(&shunned);
+            last_ones.retain(|cs| !is_shunned(*cs));
+        }
         // An old copy needs room for what changed only: it comes before new ones that may not fit, and fail in turn.
-        if last_ones.iter().any(|cs| !chunk.has_failed(*cs) && may_return(*cs, &members)) {
+        if last_ones.iter().any(|cs| !chunk.has_failed(*cs) && !is_shunned(*cs) && may_return(*cs, &members)) {
             excluded.extend(self.servers.keys().filter(|cs| self.is_tight(**cs, policy)));
         }
         let count = missing - targets.len();
         let wish =
             PlacementRequest { count, members: &members, excluded: &excluded, ..self.wish(chunk.id, policy, true) };
-        let found = placement::choose(&wish, slots);
+        let found = probation::choose(self, &wish);
         targets.extend(&found);
         members.extend(&found);
         // With nowhere else to go a full server is tried, and one that failed before: below the minimum nobody could
@@ -366,8 +379,8 @@ impl<K: Kv> Meta<K> {
     }
 
     /// Takes out the current replicas beyond the normal number: those on departing servers first, then those that share
-    /// a domain, then those on another tier, on silent servers and on the fullest. Does nothing until enough others are
-    /// current.
+    /// a domain, then those on another tier, on silent servers, on those on probation and on the fullest. Does
+    /// nothing until enough others are current.
     fn drop_surplus(&self, chunk: &mut Chunk, policy: &Policy) {
         if self.is_torn(chunk) {
             return self.drop_covered(chunk);
@@ -431,6 +444,7 @@ impl<K: Kv> Meta<K> {
             (
                 shares,
                 self.standing(*cs) == Standing::Silent,
+                self.probation.has(*cs),
                 self.is_off_tier(*cs, policy),
                 Some(*cs) != local,
                 fill / slack,

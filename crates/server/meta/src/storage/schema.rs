@@ -8,6 +8,7 @@ use crate::moves::Move;
 use crate::nodes::{lineage::Known, removal::Survey};
 use crate::packs::{Pack, PackSums};
 use crate::redundancy::out_of_space::Usage;
+use crate::redundancy::probation::Conduct;
 use crate::volume::exclusion::Exclusion;
 use cairn_types::{ChunkId, ChunkVersion, ClientId, LayerId, MdsId, VolumeId};
 use cairn_wire::mds::catalog::Settings;
@@ -96,4 +97,5 @@ records! {
     Quota,
     // The cursor of the first count of a quota.
     (QuotaId, Vec<u8>),
+    Conduct,
 }

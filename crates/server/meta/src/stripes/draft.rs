@@ -5,7 +5,7 @@
 use super::{reply, server_failed};
 use crate::command::Answer;
 use crate::layers::changed;
-use crate::redundancy::placement::{self, PlacementRequest};
+use crate::redundancy::placement::PlacementRequest;
 use crate::state::Meta;
 use crate::storage::keys;
 use crate::storage::kv::Kv;
@@ -85,7 +85,8 @@ impl<K: Kv> Meta<K> {
     pub(super) fn place_group(&self, form: SealedForm) -> Result<Vec<CsId>, String> {
         let policy = crate::record::Policy { domain: form.domain, tier: form.tier, ..Default::default() };
         let (usual, count) = (self.wish(ChunkId(self.globals.next_chunk), &policy, false), form.encoding.shards());
-        let chosen = placement::choose(&PlacementRequest { count, strict_domain: true, ..usual }, self.slots());
+        let chosen =
+            crate::redundancy::probation::choose(self, &PlacementRequest { count, strict_domain: true, ..usual });
         if chosen.len() < count {
             return Err(format!(
                 "encoding={} needs {count} {}s with an active chunk server and free space, but the cluster has {}",

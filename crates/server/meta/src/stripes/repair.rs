@@ -3,7 +3,7 @@
 use super::health::LoadedGroup;
 use super::{GroupId, group_id, group_key, own_family, reply};
 use crate::command::Answer;
-use crate::redundancy::placement::{self, PlacementRequest};
+use crate::redundancy::placement::PlacementRequest;
 use crate::redundancy::repair::SECOND_NS;
 use crate::state::Meta;
 use crate::storage::keys;
@@ -43,7 +43,7 @@ impl<K: Kv> Meta<K> {
             let chunk = ChunkId(self.globals.next_chunk + chosen.len() as u64);
             let request =
                 PlacementRequest { excluded: &excluded, ..self.wish(chunk, &group.sealed.shard_policy(), true) };
-            chosen.extend(placement::choose(&request, self.slots()).pop().map(|cs| (position, cs)));
+            chosen.extend(crate::redundancy::probation::choose(self, &request).pop().map(|cs| (position, cs)));
         }
         if chosen.is_empty() {
             return Err(format!(

@@ -426,7 +426,7 @@ impl<K: Kv> Meta<K> {
         let local = Home::of(self, volume).and_then(|home| home.choose(self, &wish, policy, coming));
         let mut chosen = Vec::from_iter(local);
         let others = PlacementRequest { count: wish.count - chosen.len(), members: local.as_slice(), ..wish };
-        chosen.extend(placement::choose(&others, self.slots()));
+        chosen.extend(crate::redundancy::probation::choose(self, &others));
         let needed = policy.minimum as usize;
         if chosen.len() < needed {
             let refusal = placement::explain(&wish, needed, chosen.len(), self.slots());

@@ -106,6 +106,7 @@ impl<K: Kv> Meta<K> {
         // What does not fit into the answer is to be fetched: the caller gets news of the map as the others do.
         let is_told = !was_begun && exclusion.next.is_none() && step.complete;
         if step.changed {
+            self.in_steps(|meta| crate::redundancy::probation::note_failure(meta, cs));
             self.push_map_changed(volume, inode, Some(client).filter(|_| is_told));
         }
         if exclusion.next.is_some() {

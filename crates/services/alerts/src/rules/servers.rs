@@ -7,6 +7,8 @@ use crate::{Finding, Subject, View, utc};
 use cairn_types::text::shell_quote;
 use cairn_wire::mds::{ClusterHealth, CsFlags, CsInfo, CsState, MdsInfo, MdsLag};
 
+const PROBATION: &str = "It is on probation, and gets no replica that another server can take.";
+
 /// The systemd unit of the server in a directory, as a shell word.
 pub(super) fn unit(template: &str, directory: &str) -> String {
     format!("\"{template}@$(systemd-escape --path {})\"", shell_quote(directory))
@@ -106,23 +108,45 @@ pub(super) fn replace(finding: Finding, cs: &CsInfo, when: &str) -> Finding {
 pub(super) fn flapping(view: &View) -> Vec<Condition> {
     let condition = |cs: &CsInfo| {
         let host = &cs.location.host_name;
-        let finding = Finding::new(
-            Warning,
-            format!("{} on {host} disconnected and returned more than three times in 10 minutes.", cs.cs),
-            "Writes to its chunks pause for up to 3 seconds each time, and its replicas must catch up.",
-        )
-        .run(format!("journalctl -u {} -n 200", unit("cairn-csd", &cs.repository)), format!("On {host}, read its log"))
-        .run("ip -s link", format!("On {host}, look for network errors"));
+        let effect = "Writes to its chunks pause for up to 3 seconds each time, and its replicas must catch up.";
+        let (cause, effect) = match cs.stats.flags.has(CsFlags::FLAPPING) {
+            true => ("has stopped answering again and again", format!("{effect} {PROBATION}")),
+            false => ("disconnected and returned more than three times in 10 minutes", effect.to_owned()),
+        };
+        let finding = Finding::new(Warning, format!("{} on {host} {cause}.", cs.cs), effect)
+            .run(
+                format!("journalctl -u {} -n 200", unit("cairn-csd", &cs.repository)),
+                format!("On {host}, read its log"),
+            )
+            .run("ip -s link", format!("On {host}, look for network errors"));
         Condition::of_server(cs, "is flapping", finding)
     };
-    view.servers().filter(|cs| view.timeline.is_flapping(cs)).map(condition).collect()
+    let is_flapping = |cs: &&CsInfo| view.timeline.is_flapping(cs) || cs.stats.flags.has(CsFlags::FLAPPING);
+    view.servers().filter(is_flapping).map(condition).collect()
+}
+
+pub(super) fn slow(view: &View) -> Vec<Condition> {
+    let condition = |cs: &CsInfo| {
+        let host = &cs.location.host_name;
+        let finding = Finding::new(
+            Warning,
+            format!("{} on {host} answered writes over 100 ms later than the other replicas, for 15 seconds.", cs.cs),
+            format!("{PROBATION} Volumes that it held up go on without it where a spare server exists."),
+        )
+        .run("cairn get-event --code MDS-4015", "Show which client it held up, and by how much")
+        .run("vmstat 1 5", format!("On {host}, look for swapping and a lack of CPU"))
+        .run("ip -s link", format!("On {host}, look for network errors"))
+        .run("journalctl -k -p warning -n 100", format!("On {host}, read the kernel log"));
+        Condition::of_server(cs, "is slow", replace(finding, cs, "If its disk is the cause"))
+    };
+    view.servers().filter(|cs| cs.stats.flags.has(CsFlags::SLOW)).map(condition).collect()
 }
 
 pub(super) fn disk_errors(view: &View) -> Vec<Condition> {
     let condition = |cs: &CsInfo| {
         let flags = || CsFlags::KNOWN.into_iter().filter(|(flag, ..)| cs.stats.flags.has(*flag));
         let causes: Vec<String> = flags().map(|(_, letter, what)| format!("{what} (flag {letter})")).collect();
-        let severity = if cs.stats.flags == CsFlags::DAMAGED { Warning } else { Critical };
+        let severity = if cs.stats.flags.of_disk() == CsFlags::DAMAGED { Warning } else { Critical };
         let cause = format!("On {} on {}, {}.", cs.cs, cs.location.host_name, causes.join(", and "));
         let mut finding = flags().fold(Finding::new(severity, cause, ""), |it, (flag, ..)| flag_remedy(it, cs, flag));
         finding.effect += "The flags clear when the server restarts.";
@@ -130,7 +154,7 @@ pub(super) fn disk_errors(view: &View) -> Vec<Condition> {
         let finding = finding.run(restart, "When the cause is fixed, restart the server");
         Condition::of_server(cs, &format!("has disk errors (flags {})", cs.stats.flags), finding)
     };
-    view.servers().filter(|cs| cs.stats.flags != CsFlags::default()).map(condition).collect()
+    view.servers().filter(|cs| cs.stats.flags.of_disk() != CsFlags::default()).map(condition).collect()
 }
 
 fn flag_remedy(mut finding: Finding, cs: &CsInfo, flag: CsFlags) -> Finding {

@@ -101,6 +101,8 @@ const CASES: &[Case] = &[
     (|v| (v.stat.cs[0].state, v.stat.cs[0].stats.flags) = (CsState::Dropped, CsFlags::BROKEN), ""),
     (|v| v.stat.cs[0].stats.flags = CsFlags::DAMAGED, "disk-errors:1025 WARNING"),
     (|v| v.stat.cs[0].stats.flags = CsFlags::TIMEOUT, "disk-errors:1025 CRITICAL"),
+    (|v| v.stat.cs[0].stats.flags = CsFlags::SLOW, "chunk-server-slow:1025 WARNING"),
+    (|v| v.stat.cs[0].stats.flags = CsFlags::FLAPPING, "chunk-server-flapping:1025 WARNING"),
     (|v| event(v, 900, "MDS-4010", "CS#1026 on b is active; it is flapping"), "chunk-server-flapping:1026 WARNING"),
     (|v| event(v, 300, "MDS-4010", "CS#1026 on b is active; it is flapping"), ""),
     (

@@ -36,7 +36,7 @@ impl Planner {
         if is_same && self.options.force && !old.state.serves() {
             usage = Use::Format(Some(format!("the old store of {}", old.cs)));
         } else if is_same {
-            let is_sound = old.state != CsState::Failed && old.stats.flags == Default::default();
+            let is_sound = old.state != CsState::Failed && old.stats.flags.of_disk() == Default::default();
             if (disks::has_run(&disk.directory) || old.state.serves()) && !(was_replaced && is_sound) {
                 return refuse(format!(
                     "{} is the present disk of {}; attach the new disk beside it or in its place, and name that. To \

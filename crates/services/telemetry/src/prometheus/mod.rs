@@ -220,6 +220,16 @@ impl Page<'_> {
             let set = CsFlags::KNOWN.into_iter().filter(|(flag, ..)| cs.stats.flags.has(*flag));
             set.for_each(|(_, letter, _)| family.set(with(labels, letter), 1.0));
         }
+        let family = out.gauge(
+            "disk_probation",
+            &with(LABELS, "cause"),
+            "1 while the chunk server is on probation for this cause.",
+        );
+        for (cs, labels) in &infos {
+            for cause in ["slow", "flapping"] {
+                family.set(with(labels, cause), flag(cs.stats.flags.probation() == Some(cause)));
+            }
+        }
         let family = out.gauge("disk_reporting", LABELS, "1 when the chunk server has reported in the last 3 seconds.");
         disks.iter().for_each(|(item, labels)| family.set(labels.clone(), flag(item.age_ms.is_some())));
         let family = out.gauge("disk_replicas", LABELS, "Chunk replicas on the disk.");

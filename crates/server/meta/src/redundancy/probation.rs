@@ -1,0 +1,239 @@
+//! Probation: a chunk server that is slow or flaps gets no replica that another server can take.
+//!
+//! Each failure adds a point, and points halve every ten minutes. From three on the server is on probation, for a term
+//! that doubles with each further point. Design: `docs/design/overload.md`.
+
+use crate::command::Answer;
+use crate::redundancy::placement::{self, PlacementRequest};
+use crate::redundancy::repair::{PRIORITY_MOVE, SECOND_NS};
+use crate::state::Meta;
+use crate::storage::keys;
+use crate::storage::kv::Kv;
+use crate::storage::record::{Chunk, Policy, Standing};
+use crate::storage::versioned::decode_row;
+use cairn_stdx::{limit, planted};
+use cairn_types::{ClientId, CsId, Epoch, Level, VolumeId};
+use cairn_wire::mds::{CsFlags, MdsReply, ReplicaRole, Severity};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// The parameter with the longest term in seconds.
+pub(crate) const TERM_MAX: &str = "mds.wd.probation_max";
+
+/// One point, in the unit in which they are kept.
+const POINT: u64 = 256;
+const HALF_LIFE_NS: u64 = 600 * SECOND_NS;
+/// Clients and the leader report the same failure within this time.
+const SAME_FAILURE_NS: u64 = 5 * SECOND_NS;
+/// The points at which probation begins, and its term then.
+const POINTS_MIN: u64 = 3;
+const TERM_MIN_NS: u64 = 30 * SECOND_NS;
+/// More points would change nothing but the time that they take to fade.
+const POINTS_MAX: u64 = 16;
+/// Being slow takes a client 15 s to see, so it counts more: this many points, and the first time at least the second.
+const SLOW_POINTS: (u64, u64) = (3, 5);
+/// The cluster is degraded for so long after a probation was imposed or extended.
+const DEGRADED_NS: u64 = 30 * SECOND_NS;
+
+/// The record of a server that has points.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Conduct {
+    /// In 256ths, as they were at `points_ns`.
+    points: u64,
+    points_ns: u64,
+    /// When the present probation was last imposed or extended, and for how long. Zero is no probation.
+    imposed_ns: u64,
+    term_ns: u64,
+    /// When it last held up writes during that probation.
+    slow_ns: Option<u64>,
+}
+
+impl Conduct {
+    fn points_at(&self, now_ns: u64) -> u64 {
+        let age_ns = now_ns.saturating_sub(self.points_ns);
+        let halved = self.points >> (age_ns / HALF_LIFE_NS).min(63);
+        halved - halved * (age_ns % HALF_LIFE_NS) / (2 * HALF_LIFE_NS)
+    }
+
+    fn set_points(&mut self, points: u64, now_ns: u64) {
+        (self.points, self.points_ns) = (points.min(POINTS_MAX * POINT), now_ns);
+    }
+}
+
+/// The records of all servers that have one.
+#[derive(Debug, Default)]
+pub(crate) struct Probation(BTreeMap<CsId, Conduct>);
+
+impl Probation {
+    pub fn load(kv: &impl Kv) -> Self {
+        let rows = kv.scan(&[keys::CONDUCT], &[keys::CONDUCT + 1], usize::MAX);
+        Self(rows.iter().map(|(key, value)| (CsId(keys::number(key, 1) as u32), decode_row(value))).collect())
+    }
+
+    pub fn has(&self, cs: CsId) -> bool {
+        self.0.get(&cs).is_some_and(|conduct| conduct.term_ns > 0)
+    }
+
+    /// The servers that are on probation.
+    pub fn servers(&self) -> impl Iterator<Item = CsId> + '_ {
+        self.0.keys().copied().filter(|cs| self.has(*cs))
+    }
+
+    pub fn flags(&self, cs: CsId) -> CsFlags {
+        match self.0.get(&cs).filter(|_| self.has(cs)) {
+            Some(Conduct { slow_ns: Some(_), .. }) => CsFlags::SLOW,
+            Some(_) => CsFlags::FLAPPING,
+            None => CsFlags::default(),
+        }
+    }
+
+    /// True when a server on probation has held up writes or has failed lately.
+    pub fn is_any_ailing(&self, now_ns: u64) -> bool {
+        self.0.values().any(|conduct| conduct.term_ns > 0 && now_ns < conduct.imposed_ns + DEGRADED_NS)
+    }
+}
+
+fn term_max_ns<K: Kv>(meta: &Meta<K>) -> u64 {
+    if meta.level() < Level::PROBATION { 0 } else { meta.config(TERM_MAX) * SECOND_NS }
+}
+
+fn store<K: Kv>(meta: &mut Meta<K>, cs: CsId, conduct: Option<Conduct>) {
+    let (key, before) = (keys::one(keys::CONDUCT, cs.0.into()), meta.probation.flags(cs));
+    match conduct {
+        Some(conduct) => meta.put_row(&key, &conduct),
+        None => meta.delete(&key),
+    }
+    meta.probation.0.remove(&cs);
+    meta.probation.0.extend(conduct.map(|conduct| (cs, conduct)));
+    if meta.probation.flags(cs) != before {
+        meta.topology_changed();
+        // Repairs that wait for it need not any more, and those that avoided it need not either.
+        meta.sweep_start(cs);
+    }
+}
+
+/// Begins or extends the probation that the points of a server call for.
+fn judge<K: Kv>(meta: &mut Meta<K>, cs: CsId, mut conduct: Conduct, why: impl FnOnce(&Meta<K>) -> String) {
+    let before = meta.probation.flags(cs);
+    if let Some(doublings) = ((conduct.points + POINT / 2) / POINT).checked_sub(POINTS_MIN) {
+        conduct.imposed_ns = meta.globals.clock_ns;
+        conduct.term_ns = (TERM_MIN_NS << doublings).max(conduct.term_ns).min(term_max_ns(meta));
+    }
+    store(meta, cs, Some(conduct));
+    if meta.probation.flags(cs) != before {
+        let (host, seconds) = (&meta.servers[&cs].location.host_name, conduct.term_ns / SECOND_NS);
+        let text = format!("{cs} on {host} is on probation for at least {seconds} s, because {}", why(meta));
+        meta.event(Severity::Warning, "MDS-4015", text);
+    }
+}
+
+/// A server that was active has failed for a client, or has fallen silent.
+pub(crate) fn note_failure<K: Kv>(meta: &mut Meta<K>, cs: CsId) {
+    let (now_ns, known) = (meta.globals.clock_ns, meta.probation.0.get(&cs).copied());
+    let is_unplanned = meta.servers.get(&cs).is_some_and(|server| server.state().serves() && !server.stopped);
+    let is_counted = known.is_some_and(|conduct| now_ns < conduct.points_ns + SAME_FAILURE_NS);
+    if term_max_ns(meta) == 0 || !is_unplanned || is_counted || planted!("flapping_server_gets_its_chunks_back") {
+        return;
+    }
+    let mut conduct = known.unwrap_or_default();
+    conduct.set_points(conduct.points_at(now_ns) + POINT, now_ns);
+    judge(meta, cs, conduct, |_| "it is flapping: it has stopped answering again and again".to_owned());
+}
+
+/// See [`cairn_wire::mds::MdsRequest::ReplicaSlow`].
+pub(crate) fn replica_slow<K: Kv>(
+    meta: &mut Meta<K>,
+    (client, volume, epoch): (ClientId, VolumeId, Epoch),
+    (cs, index): (CsId, u64),
+    lag_ms: u32,
+) -> Answer {
+    let policy = meta.held_inode(client, volume, epoch, true)?.policy;
+    if term_max_ns(meta) == 0 || !meta.standing(cs).answers() {
+        return Ok(MdsReply::Done);
+    }
+    let (now_ns, mut conduct) = (meta.globals.clock_ns, meta.probation.0.get(&cs).copied().unwrap_or_default());
+    if conduct.slow_ns.replace(now_ns).is_none() {
+        conduct.set_points((conduct.points_at(now_ns) + SLOW_POINTS.0 * POINT).max(SLOW_POINTS.1 * POINT), now_ns);
+    }
+    judge(meta, cs, conduct, |meta| {
+        format!("it is slow: it held up the writes of {}, the last by {lag_ms} ms", meta.requester(client))
+    });
+    let (first, end) = (keys::replica(cs, volume, 0), keys::replica(cs, VolumeId(volume.0 + 1), 0));
+    let (from, count_max) = (keys::replica(cs, volume, index), limit!(512, 2));
+    let mut rows = meta.kv.scan(&from, &end, count_max);
+    rows.extend(meta.kv.scan(&first, &from, count_max - rows.len()));
+    for index in rows.iter().map(|(key, _)| keys::number(key, 13)) {
+        if !meta.on_hold() && meta.globals.brake.is_none() && !meta.dropping(volume).contains(&index) {
+            replace(meta, cs, (volume, index), &policy);
+        }
+    }
+    Ok(MdsReply::Done)
+}
+
+/// Relieves a chunk of its replica on a slow server, if it lacks no other and a server can take a new one. The replica
+/// leaves at once if that keeps the minimum and two copies. Otherwise it stays until the new one is complete.
+fn replace<K: Kv>(meta: &mut Meta<K>, slow: CsId, (volume, index): (VolumeId, u64), policy: &Policy) {
+    let old = meta.chunk(volume, index).expect("the index by server names chunks that exist");
+    let Some(role) = old.replica(slow).map(|replica| replica.role) else { return };
+    let others: Vec<CsId> = old.currents().filter(|cs| *cs != slow).collect();
+    let is_sound = |cs: &CsId| meta.standing(*cs) == Standing::Good && !meta.is_marked(&old, *cs);
+    if others.len() + 1 < usize::from(old.replicas_normal) || !others.iter().all(is_sound) {
+        return;
+    }
+    let Some(spare) = spare_for(meta, &old, slow, &others, policy) else { return };
+    let prompt_count = others.iter().filter(|cs| !meta.probation.has(**cs)).count();
+    if role == ReplicaRole::Rebuilding || prompt_count >= usize::from(old.minimum).max(2) {
+        let mut new = old.clone();
+        new.bump();
+        new.take_out(slow, false);
+        meta.change_chunk(volume, index, &old, &mut new);
+    } else if !old.is_replicating()
+        && !old.has_stale(spare)
+        && meta.servers[&spare].rebuilding < meta.copies_max(PRIORITY_MOVE)
+    {
+        meta.add_copy(volume, index, &old, spare);
+    }
+}
+
+/// A server in the tier of `slow` that could take its replica.
+pub(crate) fn spare_for<K: Kv>(
+    meta: &Meta<K>,
+    chunk: &Chunk,
+    slow: CsId,
+    members: &[CsId],
+    policy: &Policy,
+) -> Option<CsId> {
+    let excluded: Vec<CsId> = meta.probation.servers().chain(meta.barred_for(chunk)).collect();
+    let (tier, usual) = (meta.servers[&slow].tier, meta.wish(chunk.id, policy, false));
+    let request = PlacementRequest { count: 1, tier, strict_tier: true, strict_domain: true, members, ..usual };
+    placement::choose(&PlacementRequest { excluded: &excluded, ..request }, meta.slots()).pop()
+}
+
+/// As [`placement::choose`]. A server on probation is chosen only if no other keeps the tier and the failure domains.
+pub(crate) fn choose<K: Kv>(meta: &Meta<K>, request: &PlacementRequest<'_>) -> Vec<CsId> {
+    if meta.probation.servers().next().is_none() {
+        return placement::choose(request, meta.slots());
+    }
+    let excluded: Vec<CsId> = meta.probation.servers().chain(request.excluded.iter().copied()).collect();
+    let preferred = PlacementRequest { excluded: &excluded, strict_tier: true, strict_domain: true, ..*request };
+    let mut chosen = placement::choose(&preferred, meta.slots());
+    let members = [request.members, &chosen].concat();
+    let rest = PlacementRequest { count: request.count - chosen.len(), members: &members, ..*request };
+    chosen.extend(placement::choose(&rest, meta.slots()));
+    chosen
+}
+
+/// Ends the terms that are over, and forgets points that have faded and servers that have left.
+pub(crate) fn tick<K: Kv>(meta: &mut Meta<K>) {
+    let (now_ns, term_max_ns) = (meta.globals.clock_ns, term_max_ns(meta));
+    for (cs, conduct) in meta.probation.0.clone() {
+        let server = &meta.servers[&cs];
+        if server.dropped || (conduct.term_ns == 0 && conduct.points_at(now_ns) < POINT / 8) {
+            store(meta, cs, None);
+        } else if conduct.term_ns > 0 && now_ns >= conduct.imposed_ns + conduct.term_ns.min(term_max_ns) {
+            let text = format!("the probation of {cs} on {} has ended", server.location.host_name);
+            meta.event(Severity::Info, "MDS-4016", text);
+            store(meta, cs, Some(Conduct { term_ns: 0, slow_ns: None, ..conduct }));
+        }
+    }
+}
