@@ -11,6 +11,7 @@ use crate::locality::{Locality, ReplicaReads};
 use crate::log_reports::LogReports;
 use crate::servers::{ServerEvent, Servers};
 use crate::session::{CallDone, Session, Waiter};
+use crate::slow_reports::SlowReports;
 use crate::timers::{Timer, Timers};
 use crate::unflushed::UnflushedWrites;
 use crate::volume::Volume;
@@ -121,6 +122,7 @@ pub struct ClientCore {
     unflushed_writes: UnflushedWrites,
     log_reports: LogReports,
     locality: Locality,
+    slow_reports: SlowReports,
     frozen: FrozenReads,
     volumes: Slab<Box<Volume>>,
     by_id: BTreeMap<VolumeId, u64>,
@@ -159,14 +161,15 @@ impl ClientCore {
     pub fn new(config: CoreConfig, rng: Rng) -> Self {
         Self {
             session: Session::new(&config),
+            servers: Servers::on(config.host),
             config,
             rng,
             timers: Timers::default(),
             links: Links::default(),
-            servers: Servers::default(),
             unflushed_writes: UnflushedWrites::default(),
             log_reports: LogReports::default(),
             locality: Locality::default(),
+            slow_reports: SlowReports::default(),
             frozen: FrozenReads::default(),
             volumes: Slab::default(),
             by_id: BTreeMap::new(),
@@ -698,7 +701,7 @@ impl ClientCore {
                     self.done.push(Completion::Notice(Notice::Resized(VolumeHandle(key), *size)));
                 }
             }
-            Push::TopologyChanged => self.servers.wants_topology = true,
+            Push::TopologyChanged => self.servers.topology_changed(),
             Push::MapChanged { volume } => {
                 if let Some(&key) = self.by_id.get(volume) {
                     self.with_volume(now, out, key, |volume, ctx| volume.on_map_changed(ctx));
@@ -740,6 +743,7 @@ impl ClientCore {
                 keys.into_iter().for_each(|key| self.remove_volume(now, out, key));
             }
             Waiter::Locality => self.locality.answered(now.mono, result),
+            Waiter::Slow => self.slow_reports.answered(now.mono, &result),
             Waiter::Nobody | Waiter::Open | Waiter::Renew => {}
         }
     }
@@ -756,6 +760,12 @@ impl ClientCore {
                 self.on_push(now, push, out);
             } else if let Some(event) = self.servers.events.pop_front() {
                 self.on_server_event(now, event, out);
+            } else if let Some(held) = self.servers.held_writes.pop_front() {
+                if let Some(volume) = self.volumes.get(held.volume) {
+                    self.slow_reports.add(now.mono, (volume.id, volume.epoch), held);
+                }
+            } else if let Some(request) = self.slow_reports.next_request() {
+                self.ctx(now, out).0.call(request, Waiter::Slow);
             } else if self.is_release_due() {
                 self.send_releases(now, out);
             } else if let Some(keys) = self.log_reports.begin() {
@@ -805,6 +815,8 @@ impl ClientCore {
     fn note_session(&mut self) {
         let (linked, failures) = (self.session.is_linked(), self.session.failed_attempts);
         if linked != std::mem::replace(&mut self.known_linked, linked) && linked {
+            // News may have been missed meanwhile.
+            self.servers.doubt_states();
             self.done.push(Completion::Notice(Notice::Linked));
         }
         if failures != std::mem::replace(&mut self.known_failures, failures) && failures > 0 {
@@ -892,8 +904,19 @@ impl ClientCore {
                 Timer::RollCall(key) => self.with_volume(now, out, key, |v, ctx| v.on_roll_call_timer(ctx)),
                 Timer::LogReport => self.log_reports.on_timer(),
                 Timer::Removed => ctx.session.recall_removed(),
+                Timer::LateReads => self.move_late_reads(now, out),
                 Timer::Idle => self.release_idle(now, out),
                 Timer::Shutdown => self.on_shutdown_timer(now, out),
+            }
+        }
+    }
+
+    fn move_late_reads(&mut self, now: Now, out: &mut Effects) {
+        let (mut ctx, _) = self.ctx(now, out);
+        for late in ctx.servers.look_at_reads(&mut ctx.io) {
+            match late.owner.volume {
+                frozen::OWNER => self.with_frozen(now, out, |frozen, ctx| frozen.on_late_read(ctx, late)),
+                key => self.with_volume(now, out, key, |volume, ctx| volume.on_late_read(ctx, late)),
             }
         }
     }

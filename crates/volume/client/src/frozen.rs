@@ -5,7 +5,7 @@
 
 use crate::core::Completion;
 use crate::io::Ctx;
-use crate::servers::{Answer, Ask, Owner, Packet, ServerEvent};
+use crate::servers::{Answer, Ask, LateRead, Owner, Packet, ServerEvent};
 use cairn_env::Buf;
 use cairn_stdx::Slab;
 use cairn_types::{BLOCK_SIZE, Epoch, Sequence, VolumeId};
@@ -164,9 +164,25 @@ impl FrozenReads {
         }
     }
 
+    /// Asks another replica instead, if one would have answered by now.
+    pub(crate) fn on_late_read(&mut self, ctx: &mut Ctx<'_>, late: LateRead) {
+        let Some((id, pending)) = late.owner.ask.part().and_then(|id| Some((id, self.pending.get(id)?))) else {
+            return;
+        };
+        let replicas = pending.read.entry.replicas.iter().filter(|replica| replica.role == ReplicaRole::Current);
+        let others = replicas.filter_map(|replica| ctx.servers.known(replica.cs)).filter(|it| *it != late.server);
+        let rank = |it: &u32| (ctx.servers.distance(*it), ctx.servers.read_cost(*it, ctx.config.host, ctx.io.now));
+        if let Some(other) = others.min_by_key(rank).filter(|_| pending.failed.is_empty() && !pending.read.extents)
+            && ctx.servers.give_up_read(ctx.io.now, late, other)
+        {
+            self.fail(ctx, id, Failure::Unavailable);
+        }
+    }
+
     /// Moves the reads of a server that has no link to other replicas.
     pub(crate) fn on_server(&mut self, ctx: &mut Ctx<'_>, event: ServerEvent) {
-        if let ServerEvent::Lost(number) | ServerEvent::Unreachable(number) | ServerEvent::Removed(number) = event {
+        use ServerEvent::{Down, Lost, Removed, Unreachable};
+        if let Lost(number) | Unreachable(number) | Down(number) | Removed(number) = event {
             for id in ctx.servers.take_back(number, OWNER, |_| true).iter().filter_map(Ask::part) {
                 self.fail(ctx, id, Failure::Unavailable);
             }

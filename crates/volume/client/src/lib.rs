@@ -28,6 +28,7 @@ pub mod roster;
 mod servers;
 mod session;
 mod shell;
+mod slow_reports;
 mod stall;
 mod timers;
 mod unflushed;

@@ -6,18 +6,21 @@
 //! which ends the older link at the server: no packet of the old one can be executed after one of the new.
 //!
 //! A server is *unreachable* when its link has been down for [`RECONNECT_WITHIN`] (an attempt under way may take
-//! [`CONNECT_WITHIN`]), or it owes answers and was silent for [`SILENCE_MAX`] without [`progress`]. It is reported again every second while
-//! somebody waits for it, and within a moment when somebody else begins to. Who waits decides what to do; the link is
-//! tried on as long as the window holds anything.
+//! [`CONNECT_WITHIN`]), or it owes answers and was silent for [`SILENCE_MAX`] without [`progress`]. It is reported
+//! again every second while somebody waits for it, and within a moment when somebody else begins to. Who waits decides
+//! what to do; the link is tried on as long as the window holds anything.
 //!
 //! Every answer says how long the log of the server is that its durable mark rests on. The metadata servers hear it
 //! when the link is lost, and a process that comes in its place is used only when they have said that it lacks nothing
 //! of it: what is settled is not kept here any more, and could not be sent again. A process other than the one a lease
 //! names is judged, too: it may lack what earlier holders have settled, and not have heard yet that it is turned away.
 
+mod lag;
+mod late_reads;
 mod progress;
 mod request;
 
+pub(crate) use late_reads::LateRead;
 pub(crate) use request::{Answer, Ask, CallFor, Owner, Packet};
 
 use crate::config::{CONGESTED_PATIENCE, CONNECT_WITHIN, RECONNECT_WITHIN, REQUEST_MAX, SILENCE_MAX};
@@ -32,6 +35,8 @@ use cairn_wire::flow::{Ticket, Window};
 use cairn_wire::frame::FRAME_HEADER_SIZE;
 use cairn_wire::mds::{CsInfo, CsState, HeardLog, MdsError, MdsReply};
 use cairn_wire::{Frame, FrameKind, LinkId, NetEffect};
+use lag::{Finish, Lag};
+use late_reads::{LateReads, ReadLatency};
 use progress::{Congestion, Look};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
@@ -64,10 +69,21 @@ pub(crate) enum ServerEvent {
     Up(u32, u64),
     /// See the module.
     Unreachable(u32),
+    /// The metadata servers call it down, and a first attempt has found it so.
+    Down(u32),
     /// The metadata servers are to hear how long the log was, and are asked whether this process may be used, if any.
     Heard(u32, Option<u64>),
     /// It was removed from the cluster, and never comes back with what it had.
     Removed(u32),
+}
+
+/// A write that a slow server has held up.
+pub(crate) struct HeldWrite {
+    /// The key of the volume.
+    pub volume: u64,
+    pub index: u64,
+    pub cs: CsId,
+    pub lag: Duration,
 }
 
 struct Sent {
@@ -81,6 +97,10 @@ struct Sent {
     end: u64,
     /// Its place in the window of bytes, once it is sent.
     ticket: Option<Ticket>,
+    /// When it was queued, and the server's load with it.
+    queued: (Instant, u32),
+    /// How often it was seen unanswered by the look for late reads.
+    looks: u8,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -153,6 +173,12 @@ struct Server {
     /// When a link was last opened ahead of need.
     approached: Option<Instant>,
     reads: ReadPace,
+    read_latency: ReadLatency,
+    lag: Lag,
+    /// The metadata servers call it down, and nothing has been heard of it or of a change since.
+    is_down: bool,
+    /// [`ServerEvent::Down`] was told since the link was last idle.
+    is_found_down: bool,
     armed: bool,
     /// The process that answered last; zero before the first.
     boot: u64,
@@ -233,7 +259,12 @@ pub(crate) struct Servers {
     /// The hosts that have a server.
     hosts: BTreeSet<HostId>,
     session: Option<ClientId>,
+    /// The host of this client.
+    host: Option<HostId>,
     congestion: Congestion,
+    late_reads: LateReads,
+    /// Drained by the core.
+    pub(crate) held_writes: VecDeque<HeldWrite>,
     /// News for the volumes, drained by the core.
     pub(crate) events: VecDeque<ServerEvent>,
     /// A needed server has no known address: the topology is to be fetched.
@@ -241,6 +272,10 @@ pub(crate) struct Servers {
 }
 
 impl Servers {
+    pub(crate) fn on(host: HostId) -> Self {
+        Self { host: Some(host), ..Self::default() }
+    }
+
     /// The number of a server.
     pub(crate) fn number(&mut self, cs: CsId) -> u32 {
         if let Some(number) = self.numbers.get(&cs) {
@@ -269,6 +304,10 @@ impl Servers {
             refused: None,
             approached: None,
             reads: ReadPace::default(),
+            read_latency: ReadLatency::default(),
+            lag: Lag::default(),
+            is_down: false,
+            is_found_down: false,
             armed: false,
             boot: 0,
             boot_meant: 0,
@@ -312,9 +351,37 @@ impl Servers {
 
     /// To choose one of several servers: the least is the one to ask. That is whoever has a link. The others get a turn
     /// each, as the one that was found out of reach last comes last; and one that nobody needed comes before one whose
-    /// link just broke.
-    pub(crate) fn distance(&self, number: u32) -> (bool, Option<Instant>, bool) {
-        (!self.is_up(number), self.servers[number as usize].reported, self.is_connecting(number))
+    /// link just broke. Among equals, one that is called down comes last.
+    pub(crate) fn distance(&self, number: u32) -> (bool, Option<Instant>, bool, bool) {
+        let server = &self.servers[number as usize];
+        (!self.is_up(number), server.reported, self.is_connecting(number), server.is_down)
+    }
+
+    /// True while a server that [`ServerEvent::Down`] named has not been heard.
+    pub(crate) fn is_found_down(&self, number: u32) -> bool {
+        let server = &self.servers[number as usize];
+        server.is_down && server.is_found_down
+    }
+
+    /// The topology is out of date, so a server that it calls down may be back.
+    pub(crate) fn topology_changed(&mut self) {
+        self.wants_topology = true;
+        self.doubt_states();
+    }
+
+    /// Asks again about the servers that are called down, and waits for them as usual meanwhile.
+    pub(crate) fn doubt_states(&mut self) {
+        for server in &mut self.servers {
+            self.wants_topology |= std::mem::take(&mut server.is_down);
+        }
+    }
+
+    /// A first attempt has failed. Nobody waits any longer for a server that the metadata servers call down.
+    fn tell_if_down(&mut self, number: u32) {
+        let server = self.at(number);
+        if server.is_down && server.is_wanted() && !std::mem::replace(&mut server.is_found_down, true) {
+            self.events.push_back(ServerEvent::Down(number));
+        }
     }
 
     /// True when this is under way, or waits for its turn.
@@ -345,15 +412,17 @@ impl Servers {
     }
 
     /// To choose among servers at the same [`Servers::distance`] for a read on `host`: the least is the one to ask.
-    /// That is a local one while it answers promptly, and otherwise the one with the least to do.
-    pub(crate) fn read_cost(&self, number: u32, host: HostId, now: Instant) -> (bool, usize) {
-        if !self.is_on(number, host) {
-            return (true, self.load(number) + 2);
-        }
+    /// That is a local one while it answers promptly, and otherwise the one with the least to do. One that
+    /// has let a read be late comes last.
+    pub(crate) fn read_cost(&self, number: u32, host: HostId, now: Instant) -> (bool, bool, usize) {
         let server = &self.servers[number as usize];
+        let is_avoided = server.read_latency.is_avoided(now);
+        if !self.is_on(number, host) {
+            return (is_avoided, true, self.load(number) + 2);
+        }
         let oldest = server.window.iter().flatten().next().map(|sent| Asked(sent.at, sent.delivered));
         let is_behind = !server.waiting.is_empty() || !server.reads.is_prompt(now, oldest);
-        (is_behind, self.load(number) + if server.reads.is_sluggish(now) { 4 } else { 0 })
+        (is_avoided, is_behind, self.load(number) + if server.reads.is_sluggish(now) { 4 } else { 0 })
     }
 
     /// Opens the link to a server that nobody needs yet. Reads go to servers that have one.
@@ -379,9 +448,11 @@ impl Servers {
     pub(crate) fn learn(&mut self, io: &mut Io<'_>, infos: &[CsInfo]) {
         self.hosts =
             infos.iter().filter(|info| info.state != CsState::Dropped).map(|info| info.location.host).collect();
+        let is_current = !self.wants_topology && !planted!("client_waits_for_server_known_down");
         for info in infos {
             let number = self.number(info.cs);
             let server = self.at(number);
+            server.is_down = is_current && !info.state.serves();
             let moved = server.addr != Some(info.addr);
             server.addr = Some(info.addr);
             server.host = Some(info.location.host);
@@ -437,8 +508,13 @@ impl Servers {
     /// Sends a request, now or when its turn comes.
     pub(crate) fn send(&mut self, io: &mut Io<'_>, number: u32, packet: Rc<Packet>, owner: Owner) {
         let now = io.now;
+        if matches!(owner.ask, Ask::Read { .. }) {
+            self.late_reads.arm(io);
+        }
+        packet.race.enter();
+        let (owner, queued) = (Some(owner), (now, self.load(number) as u32 + 1));
         let server = self.at(number);
-        server.waiting.push_back(Sent { packet, owner: Some(owner), at: now, delivered: 0, end: 0, ticket: None });
+        server.waiting.push_back(Sent { packet, owner, at: now, delivered: 0, end: 0, ticket: None, queued, looks: 0 });
         match server.state {
             State::Up { .. } => self.fill(io, number),
             State::Idle => self.connect(io, number),
@@ -506,6 +582,7 @@ impl Servers {
 
     fn connect(&mut self, io: &mut Io<'_>, number: u32) {
         let server = self.at(number);
+        server.is_found_down &= server.state != State::Idle;
         server.down_since.get_or_insert(io.now);
         let Some(addr) = server.addr else {
             server.state = State::Waiting { retry_at: io.now + TICK };
@@ -522,7 +599,7 @@ impl Servers {
             return;
         }
         server.armed = true;
-        let after = if matches!(server.state, State::Up { .. }) { TICK_UP } else { TICK };
+        let after = if matches!(server.state, State::Up { .. }) && !server.is_down { TICK_UP } else { TICK };
         io.timers.after(io.now, after, Timer::Server(number));
     }
 
@@ -587,6 +664,8 @@ impl Servers {
         }
         if wanted && first {
             self.connect(io, number);
+        } else {
+            self.tell_if_down(number);
         }
     }
 
@@ -594,6 +673,7 @@ impl Servers {
     pub(crate) fn tick(&mut self, io: &mut Io<'_>, number: u32, slept: bool) {
         let now = io.now;
         let (silence_max, connect_max) = match self.is_congested(now) {
+            _ if self.at(number).is_down => (TICK, CONNECT_WITHIN),
             true => (CONGESTED_PATIENCE, CONGESTED_PATIENCE),
             false => (SILENCE_MAX, CONNECT_WITHIN),
         };
@@ -632,6 +712,9 @@ impl Servers {
             State::Waiting { retry_at } if retry_at <= now => self.connect(io, number),
             _ => {}
         }
+        if self.at(number).down_since.is_some_and(|since| now >= since + TICK) {
+            self.tell_if_down(number);
+        }
         let server = self.at(number);
         let wanted = server.is_wanted();
         if let Some(since) = server.down_since
@@ -662,7 +745,7 @@ impl Servers {
         frame: Frame,
     ) -> Option<(Owner, Answer)> {
         let server = self.at(number);
-        (server.heard, server.last_frame) = (io.now, io.now);
+        (server.heard, server.last_frame, server.is_down) = (io.now, io.now, false);
         match server.state {
             State::Up { link: expected } if expected == link => {}
             State::Greeting { link: expected, .. } if expected == link && frame.id == HELLO => {
@@ -711,7 +794,24 @@ impl Servers {
         if !server.waiting.is_empty() {
             self.fill(io, number);
         }
+        self.note_latency(io.now, number, &sent);
         Some((sent.owner?, answer))
+    }
+
+    fn note_latency(&mut self, now: Instant, number: u32, sent: &Sent) {
+        let (is_congested, server) = (self.is_congested(now), &mut self.servers[number as usize]);
+        let (Packet { reply_size, race, .. }, (queued, load)) = (&*sent.packet, sent.queued);
+        if *reply_size > 0 {
+            server.read_latency.note(now, now.saturating_since(sent.at), sent.owner.is_none());
+            self.late_reads.answered(*reply_size);
+        } else if race.is_contested() {
+            let own =
+                Finish { at: now, cost: now.saturating_since(queued) / load, is_remote: server.host != self.host };
+            let lag = race.finish(own, is_congested).filter(|_| !planted!("slow_server_holds_every_write"));
+            if let (true, Some(lag), Some(owner)) = (server.lag.note(now, lag), lag, sent.owner) {
+                self.held_writes.push_back(HeldWrite { volume: owner.volume, index: race.index, cs: server.cs, lag });
+            }
+        }
     }
 
     fn on_hello(&mut self, io: &mut Io<'_>, number: u32, link: LinkId, frame: &Frame) {
@@ -797,7 +897,10 @@ impl Servers {
         let State::Greeted { link } = server.state else { return };
         server.bury();
         server.requeue();
-        (server.state, server.look) = (State::Up { link }, None);
+        (server.state, server.look, server.is_found_down) = (State::Up { link }, None, false);
+        if server.is_wanted() {
+            self.late_reads.arm(io);
+        }
         self.fill(io, number);
         self.arm(io, number);
     }

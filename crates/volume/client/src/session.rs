@@ -53,6 +53,8 @@ pub(crate) enum Waiter {
     Released(Vec<u64>),
     /// Hot chunks were named, or the cluster's level was asked for before that.
     Locality,
+    /// The same for a server that is slow.
+    Slow,
     /// Nobody.
     Nobody,
     /// This module: the session itself.

@@ -35,6 +35,8 @@ pub(crate) enum Timer {
     Shutdown,
     /// Act on the recalls of files that this client has removed.
     Removed,
+    /// Look for reads that are late.
+    LateReads,
 }
 
 /// The heap.

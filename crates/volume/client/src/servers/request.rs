@@ -1,5 +1,6 @@
 //! Requests to chunk servers, and who waits for them.
 
+use super::lag::Race;
 use cairn_env::Buf;
 use cairn_types::BLOCK_SIZE;
 use cairn_wire::FrameKind;
@@ -13,19 +14,26 @@ pub(crate) struct Packet {
     pub payload: Vec<Buf>,
     /// Bytes of data that the answer may have.
     pub reply_size: usize,
+    pub race: Race,
 }
 
 impl Packet {
     /// A rare call.
     pub(crate) fn call(request: &CsRequest) -> Self {
-        Self { kind: FrameKind::CsCall, prefix: cairn_wire::encode(request), payload: Vec::new(), reply_size: 0 }
+        Self {
+            kind: FrameKind::CsCall,
+            prefix: cairn_wire::encode(request),
+            payload: Vec::new(),
+            reply_size: 0,
+            race: Race::default(),
+        }
     }
 
     pub(crate) fn data(request: &DataRequest, payload: Vec<Buf>) -> Self {
         let mut prefix = Vec::with_capacity(DATA_HEADER_SIZE + 8 * request.checksums.len());
         request.encode(&mut prefix);
         let reply_size = if request.op == DataOp::Read { request.block_count as usize * BLOCK_SIZE } else { 0 };
-        Self { kind: FrameKind::Data, prefix, payload, reply_size }
+        Self { kind: FrameKind::Data, prefix, payload, reply_size, race: Race::default() }
     }
 
     pub(super) fn payload_size(&self) -> usize {

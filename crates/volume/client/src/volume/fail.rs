@@ -24,6 +24,7 @@ const LATER: Duration = Duration::from_secs(1);
 /// as failed ([`RECONNECT_WITHIN`](crate::config::RECONNECT_WITHIN)): who answers has outlived every server that fails
 /// until the call ends.
 const ROLL_CALL: Duration = Duration::from_millis(400);
+const _: () = assert!(ROLL_CALL.as_millis() < crate::config::RECONNECT_WITHIN.as_millis());
 /// The metadata servers are asked again about a server that had to stay when one of those that were needed answers; and
 /// after this time, as copies may be elsewhere by then.
 const NEEDED_FOR: Duration = Duration::from_secs(10);
@@ -47,6 +48,7 @@ impl Volume {
         let (ServerEvent::Lost(number)
         | ServerEvent::Up(number, _)
         | ServerEvent::Unreachable(number)
+        | ServerEvent::Down(number)
         | ServerEvent::Heard(number, _)
         | ServerEvent::Removed(number)) = event;
         let Some(slot) = self.slot_by_number(number) else { return };
@@ -75,6 +77,7 @@ impl Volume {
                 }
             }
             ServerEvent::Unreachable(_) => self.on_unreachable(ctx, slot),
+            ServerEvent::Down(_) => self.skip_servers_found_down(ctx),
             ServerEvent::Removed(_) => self.on_removed(ctx),
             // Between the core and the metadata servers.
             ServerEvent::Heard(..) => {}
@@ -107,6 +110,16 @@ impl Volume {
             self.drive(ctx, index);
         }
         self.abort_reconcile(ctx);
+    }
+
+    /// Goes on without the servers that are known to be down, as soon as the others are fenced: only those count in the
+    /// roll call.
+    pub(super) fn skip_servers_found_down(&mut self, ctx: &mut Ctx<'_>) {
+        let is_down = |slot: &u16| ctx.servers.is_found_down(self.server(*slot).number);
+        let down: Vec<u16> = self.all_slots().filter(is_down).collect();
+        if !self.all_slots().any(|slot| !down.contains(&slot) && self.server(slot).fence == Fence::Asked) {
+            down.into_iter().for_each(|slot| self.on_unreachable(ctx, slot));
+        }
     }
 
     fn on_unreachable(&mut self, ctx: &mut Ctx<'_>, slot: u16) {

@@ -8,13 +8,14 @@ use super::ops::{Done, Kind, Op};
 use super::{Fence, State, Volume};
 use crate::config::{UNREPORTED_MAX, UNSETTLED_BYTES_MAX, UNSETTLED_MAX, UNSETTLED_OWN, UNSETTLED_TOTAL_MAX};
 use crate::io::Ctx;
-use crate::servers::{Ask, CallFor, Owner};
+use crate::servers::{Ask, CallFor, Owner, Packet};
 use crate::timers::Timer;
 use cairn_env::block::{BlockError, BlockReply};
 use cairn_stdx::planted;
 use cairn_types::{Duration, Sequence};
 use cairn_wire::cs::{CsError, CsReply, CsRequest};
 use cairn_wire::data::{DataOp, DataReply, DataStatus};
+use std::rc::Rc;
 
 /// Without traffic for this long everything unsettled is flushed and settled.
 const IDLE_AFTER: Duration = Duration::from_secs(1);
@@ -69,14 +70,15 @@ impl Volume {
         let asked: Vec<u16> = slots.into_iter().filter(|slot| !waiting.contains(slot)).collect();
         let Some(Kind::Flush { waiting, .. }) = self.ops.get_mut(&id).map(|op| &mut op.kind) else { return };
         waiting.extend(&asked);
-        for slot in asked {
-            self.send_flush(ctx, id, slot);
-        }
-    }
-
-    fn send_flush(&mut self, ctx: &mut Ctx<'_>, op: u64, slot: u16) {
+        // One packet for all, so that their answers are compared.
         let request = self.volume_request(DataOp::Flush);
-        self.send_data(ctx, slot, &request, Ask::Flush { op });
+        let packet = Rc::new(Packet::data(&request, Vec::new()));
+        for slot in asked {
+            let owner = Owner { volume: self.key, slot, ask: Ask::Flush { op: id } };
+            let server = self.server_mut(slot);
+            server.told = server.told.max(request.settled.0);
+            ctx.servers.send(&mut ctx.io, server.number, Rc::clone(&packet), owner);
+        }
     }
 
     /// A server answered a flush.

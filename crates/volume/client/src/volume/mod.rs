@@ -472,6 +472,7 @@ impl Volume {
                 for index in std::mem::take(&mut server.chunks) {
                     self.drive(ctx, index);
                 }
+                self.skip_servers_found_down(ctx);
                 self.check_fenced(ctx);
             }
             Err(CsError::StaleEpoch { .. }) => self.taken_over(ctx),

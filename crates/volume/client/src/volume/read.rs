@@ -10,7 +10,7 @@ use super::ops::Done;
 use super::write::{At, Body, Part, ReadPart, WritePart};
 use super::{Fence, VolServer, Volume};
 use crate::io::Ctx;
-use crate::servers::{Ask, CallFor, Owner, Packet};
+use crate::servers::{Ask, CallFor, LateRead, Owner, Packet};
 use crate::timers::Timer;
 use crate::{Workers, checksums};
 use cairn_env::Buf;
@@ -61,6 +61,28 @@ impl Volume {
 
     /// The chunk is ready: asks a replica.
     pub(super) fn start_read(&mut self, ctx: &mut Ctx<'_>, id: u64) {
+        self.start_read_at(ctx, id, None);
+    }
+
+    /// A read has been unanswered for a while: another replica is asked instead, if one would have answered by now.
+    pub(crate) fn on_late_read(&mut self, ctx: &mut Ctx<'_>, late: LateRead) {
+        let (Some(id), slot) = (late.owner.ask.read_part(), late.owner.slot) else { return };
+        let Some((read, index, ..)) = self.read_part(id) else { return };
+        if read.at != Some(slot) || read.was_late || !read.sources.is_empty() {
+            return;
+        }
+        let tried = [&read.bad[..], &[(slot, DataStatus::Ok)]].concat();
+        let chunk = &self.chunks[&index];
+        let Some(entry) = chunk.entry.clone().filter(|_| chunk.ready && chunk.revived == 0) else { return };
+        let Some(other) = self.choose(ctx, &entry, &tried, &[], false) else { return };
+        let server = self.server(other);
+        if server.fence == Fence::Yes && ctx.servers.give_up_read(ctx.io.now, late, server.number) {
+            self.read_part(id).expect("just seen").0.was_late = true;
+            self.start_read_at(ctx, id, Some(other));
+        }
+    }
+
+    fn start_read_at(&mut self, ctx: &mut Ctx<'_>, id: u64, instead: Option<u16>) {
         let fresh = ctx.session.is_fresh(ctx.io.now);
         let Some((read, index, first, count)) = self.read_part(id) else { return };
         read.attempt += 1;
@@ -80,7 +102,7 @@ impl Volume {
             return;
         };
         let strict = !sources.is_empty() && self.parts.get(id).is_some_and(|part| part.internal);
-        let Some(slot) = self.choose(ctx, &entry, &bad, &sources, strict) else {
+        let Some(slot) = instead.or_else(|| self.choose(ctx, &entry, &bad, &sources, strict)) else {
             if strict {
                 self.source_lost(ctx, id, &bad);
                 return;

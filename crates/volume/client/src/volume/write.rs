@@ -69,6 +69,8 @@ pub(super) struct ReadPart {
     pub data: Option<Buf>,
     pub confirms: u32,
     pub verified: bool,
+    /// It was taken from a replica for being late, which happens once.
+    pub was_late: bool,
 }
 
 impl ReadPart {
@@ -83,6 +85,7 @@ impl ReadPart {
             data: None,
             confirms: 0,
             verified: false,
+            was_late: false,
         }
     }
 }
@@ -415,7 +418,9 @@ impl Volume {
                 block_count: part.count,
                 checksums: std::mem::take(&mut write.checksums),
             };
-            write.packet = Some((entry.version, Rc::new(Packet::data(&request, write.data.clone()))));
+            let mut packet = Packet::data(&request, write.data.clone());
+            packet.race.index = part.index;
+            write.packet = Some((entry.version, Rc::new(packet)));
             write.checksums = request.checksums;
         }
         let packet = write.packet.as_ref().expect("just made").1.clone();

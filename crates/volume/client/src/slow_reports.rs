@@ -1,0 +1,55 @@
+//! Reports the servers that hold up the writes of volumes, one call at a time.
+
+use crate::servers::HeldWrite;
+use cairn_types::{CsId, Duration, Epoch, Instant, Level, VolumeId};
+use cairn_wire::mds::{MdsError, MdsReply, MdsRequest};
+use std::collections::BTreeMap;
+
+/// A server is reported this often at most for one volume.
+const REPORT_EVERY: Duration = Duration::from_secs(2);
+/// How often a cluster that knows no probation is asked for its level.
+const LEVEL_EVERY: Duration = Duration::from_secs(60);
+/// Reports that wait or were made lately. Further ones are dropped, and come again with the next write.
+const REPORTS_MAX: usize = 256;
+
+#[derive(Default)]
+pub(crate) struct SlowReports {
+    /// When each arose, and the request until it is sent.
+    reports: BTreeMap<(VolumeId, CsId), (Instant, Option<MdsRequest>)>,
+    is_asking: bool,
+    has_level: bool,
+    ask_level_at: Instant,
+}
+
+impl SlowReports {
+    pub fn add(
+        &mut self,
+        now: Instant,
+        (volume, epoch): (VolumeId, Epoch),
+        HeldWrite { cs, index, lag, .. }: HeldWrite,
+    ) {
+        self.reports.retain(|_, (at, request)| now < *at + REPORT_EVERY || request.is_some());
+        if self.reports.len() < REPORTS_MAX && now >= self.ask_level_at {
+            let lag_ms = u32::try_from(lag.as_millis()).unwrap_or(u32::MAX);
+            let request = MdsRequest::ReplicaSlow { volume, epoch, cs, index, lag_ms };
+            self.reports.entry((volume, cs)).or_insert((now, Some(request)));
+        }
+        assert!(self.reports.len() <= REPORTS_MAX, "{} reports are kept", self.reports.len());
+    }
+
+    /// The call to make now, if any; [`SlowReports::answered`] has to follow.
+    pub fn next_request(&mut self) -> Option<MdsRequest> {
+        let (_, request) = self.reports.values_mut().find(|(_, request)| !self.is_asking && request.is_some())?;
+        self.is_asking = true;
+        if self.has_level { request.take() } else { Some(MdsRequest::Levels) }
+    }
+
+    pub fn answered(&mut self, now: Instant, result: &Result<MdsReply, MdsError>) {
+        self.is_asking = false;
+        self.has_level |= matches!(result, Ok(MdsReply::Levels { cluster, .. }) if *cluster >= Level::PROBATION);
+        if !self.has_level {
+            self.ask_level_at = now + LEVEL_EVERY;
+            self.reports.clear();
+        }
+    }
+}
