@@ -17,7 +17,7 @@ fn options() -> VolumeOptions {
     VolumeOptions { chunk_size: Some(1 << 20), ..VolumeOptions::default() }
 }
 
-fn raise(mut cluster: Cluster, level: Level) -> Cluster {
+pub fn raise(mut cluster: Cluster, level: Level) -> Cluster {
     for level in (2..=level.0).map(Level) {
         cluster.world.call(cluster.session, MdsRequest::LevelRaise { level }).unwrap();
     }

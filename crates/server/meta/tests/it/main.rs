@@ -11,6 +11,7 @@ mod misc;
 mod moves;
 mod namespace;
 mod packs;
+mod probation;
 mod quota;
 mod rebalance;
 mod recover;
