@@ -15,6 +15,8 @@ pub mod sites;
 pub mod stamp;
 pub mod world;
 
+pub use scenario::overload;
+
 /// Where a run of fresh seeds begins, by a random number: among those that draw every kind of fault there is,
 /// at the current release level.
 pub fn first_fresh_seed(random: u64) -> u64 {

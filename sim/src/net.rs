@@ -11,6 +11,14 @@ use cairn_stdx::Rng;
 use cairn_wire::{Frame, FrameKind, LinkId};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+/// A frame as it is sent.
+pub(crate) struct Outgoing {
+    pub kind: FrameKind,
+    pub id: u64,
+    pub prefix: Vec<u8>,
+    pub payload: Vec<Buf>,
+}
+
 /// One connection.
 pub(crate) struct Conn {
     pub(crate) initiator: (NodeIndex, LinkId),
@@ -158,21 +166,14 @@ impl Network {
         })
     }
 
-    /// Queues a frame; gives when it is due, unless the link is dead.
-    #[expect(clippy::too_many_arguments, reason = "the fields of one effect")]
-    pub(crate) fn send(
-        &mut self,
-        now: u64,
-        node: NodeIndex,
-        link: LinkId,
-        kind: FrameKind,
-        id: u64,
-        prefix: Vec<u8>,
-        payload: Vec<Buf>,
-    ) -> Option<(u64, bool, u64)> {
-        let (conn_id, acceptor_side) = self.find(node, link)?;
-        let conn = self.conns.get_mut(&conn_id).expect("an end belongs to a connection");
-        let to_acceptor = !acceptor_side;
+    /// Sender and receiver of a direction, unless the sender has given the connection up.
+    pub(crate) fn open_path(&self, id: u64, to_acceptor: bool) -> Option<(NodeIndex, NodeIndex)> {
+        self.conns.get(&id).filter(|conn| conn.open[usize::from(!to_acceptor)]).map(|conn| conn.path(to_acceptor))
+    }
+
+    /// Queues a frame; gives when it is due, unless the connection is gone.
+    pub(crate) fn send(&mut self, now: u64, id: u64, to_acceptor: bool, frame: Outgoing) -> Option<u64> {
+        let conn = self.conns.get_mut(&id)?;
         let delay = if self.rng.chance(1, self.slow_one_in) {
             self.rng.range(MS, 60 * MS)
         } else {
@@ -182,8 +183,9 @@ impl Network {
         let direction = usize::from(to_acceptor);
         let due = (now + delay + detour).max(conn.last_due[direction] + 1);
         conn.last_due[direction] = due;
+        let Outgoing { kind, id, prefix, payload } = frame;
         conn.queue[direction].push_back((due, Frame { kind, id, prefix, payload: join(payload) }));
-        Some((conn_id, to_acceptor, due))
+        Some(due)
     }
 
     /// Everything from one node to another takes so much longer from now on; 0 ends it.

@@ -3,6 +3,7 @@
 
 use crate::checkers::shadow::Invariant;
 use crate::many::run_many;
+use crate::overload::Scene;
 use crate::run::{Options, Outcome, run};
 use crate::scenario::{
     SEEDS_APART_OF, SEEDS_CUT_HOST, SEEDS_DISASTER, SEEDS_DISASTER_OF, SEEDS_DRAINED, SEEDS_FLUSH_FAILS, SEEDS_FULL,
@@ -192,6 +193,17 @@ pub const PLANTED: &[Planted] = &[
     among(Kind::SmallFiles.seeds(), exactly(bug("compaction_under_a_reader", Invariant::Files, 1_000))),
     among(Kind::SmallFiles.seeds(), exactly(bug("directory_recall_is_missed", Invariant::Files, 1_000))),
     among(Kind::SmallFiles.seeds(), exactly(bug("batch_is_applied_twice", Invariant::Files, 1_000))),
+    among(Scene::Burst.seeds(), exactly(bug("window_counts_requests", Invariant::Overload, 40))),
+    among(Scene::Congestion.seeds(), exactly(bug("timeout_ignores_progress", Invariant::Overload, 40))),
+    among(Scene::Rebuild.seeds(), exactly(bug("rebuild_ignores_progress", Invariant::Overload, 40))),
+    among(Scene::SlowServer.seeds(), exactly(bug("slow_server_holds_every_write", Invariant::Overload, 40))),
+    among(Scene::LateReads.seeds(), exactly(bug("late_read_waits", Invariant::Overload, 40))),
+    among(Scene::Flapping.seeds(), exactly(bug("flapping_server_gets_its_chunks_back", Invariant::Overload, 40))),
+    among(Scene::SlowRestart.seeds(), exactly(bug("only_heartbeats_are_heard", Invariant::Overload, 40))),
+    among(Scene::StalledLogs.seeds(), exactly(bug("cs_leaves_a_busy_leader", Invariant::Overload, 40))),
+    among(Scene::StalledLogs.seeds(), exactly(bug("raft_heartbeat_waits_for_disk", Invariant::Overload, 40))),
+    among(Scene::Moves.seeds(), exactly(bug("dropped_replica_pauses_writer", Invariant::Overload, 40))),
+    among(Scene::KnownDown.seeds(), exactly(bug("client_waits_for_server_known_down", Invariant::Overload, 40))),
 ];
 
 /// What came of proving planted bugs.
@@ -325,9 +337,8 @@ mod tests {
     fn each_verdict_has_a_planted_bug_that_counts_only_with_it() {
         use Invariant::*;
         let numbered = [I1, I2, I3, I4, I5, I6, I7, I8, I9, I10, I11, I12, I13, I14, I15, I16, I17, I18, I20, I21];
-        for invariant in
-            numbered.into_iter().chain([Files, Volumes, Names, Continuity, Multipath, Locks, Accounting, Assertion])
-        {
+        let named = [Files, Volumes, Names, Continuity, Multipath, Locks, Accounting, Assertion, Overload];
+        for invariant in numbered.into_iter().chain(named) {
             assert!(PLANTED.iter().any(|bug| bug.exact && bug.breaks == invariant), "{invariant:?}");
         }
     }

@@ -99,6 +99,13 @@ pub fn run(seed: u64, options: &Options) -> Outcome {
     let small_limits = planted::available() && SEEDS_SMALL_LIMITS.contains(&(seed % SEEDS_SMALL_LIMITS_OF));
     planted::activate(options.planted);
     planted::set_small_limits(small_limits);
+    if seed >= crate::overload::SEEDS_FROM {
+        // Its checkers are about the real limits.
+        planted::set_small_limits(false);
+        let outcome = crate::overload::run(seed, options);
+        planted::activate(None);
+        return outcome;
+    }
     if seed >= crate::sites::SEEDS_FROM {
         let outcome = crate::sites::run(seed, options);
         planted::activate(None);

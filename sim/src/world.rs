@@ -4,8 +4,13 @@
 //! that delay, stall, break and deliver late; disks that tear, lose and fail; clocks that drift. Everything random
 //! comes from generators split off the seed, so that one more draw in one place does not reshuffle another.
 
+mod costs;
+mod wires;
+
+pub(crate) use costs::{Costs, Speeds};
+
 use crate::checkers::sent::{Sender, Sent};
-use crate::net::Network;
+use crate::net::{Network, Outgoing};
 use cairn_env::{DiskDone, IoId};
 use cairn_env_sim::SimDisk;
 use cairn_stdx::{Rng, checksum::crc64};
@@ -65,6 +70,10 @@ pub(crate) enum Happening {
     Disk { node: NodeIndex, incarnation: u32, at: DiskWork },
     /// The time a node asked for has come; void when it asked for another time since.
     Wake { node: NodeIndex, incarnation: u32 },
+    /// The CPU of a node is free for the next event that waits.
+    Free { node: NodeIndex },
+    /// A piece of a frame has passed a port.
+    Wire(wires::Piece),
     /// A wake-up of the scenario driver.
     Driver { token: u64 },
 }
@@ -148,6 +157,8 @@ pub struct World {
     pub sent: Sent,
     /// Effects wait for the end of the turn.
     by_turns: bool,
+    /// Without them a step takes no time, a frame has no size, and a disk has no queue.
+    pub(crate) costs: Option<Costs>,
 }
 
 /// How many past events a failure report shows.
@@ -173,6 +184,7 @@ impl World {
             fatal: Vec::new(),
             sent: Sent::default(),
             by_turns: SEEDS_TURNS.contains(&(seed % SEEDS_TURNS_OF)),
+            costs: None,
         }
     }
 
@@ -296,7 +308,9 @@ impl World {
     pub fn pause(&mut self, node: NodeIndex, paused: bool) {
         self.note(format_args!("pause {node:?} {paused}"));
         self.nodes[node.0].paused = paused;
-        if !paused {
+        if !paused && self.costs.is_some() {
+            self.await_cpu(node);
+        } else if !paused {
             while let Some(event) = self.nodes[node.0].waiting.pop_front() {
                 self.schedule_node(0, node, event);
             }
@@ -420,6 +434,8 @@ impl World {
                     self.disk_ends(node, at);
                 }
             }
+            Happening::Free { node } => self.on_cpu_free(node),
+            Happening::Wire(piece) => self.on_piece(piece),
             Happening::Connected { conn } => self.connected(conn),
             Happening::Deliver { conn, to_acceptor } => self.deliver_frame(conn, to_acceptor),
             Happening::Broken { conn, acceptor_side, reason } => self.broken(conn, acceptor_side, reason),
@@ -497,14 +513,20 @@ impl World {
         }
     }
 
-    /// Steps a node with an event, now, unless it is frozen.
+    /// Steps a node with an event, now, unless it is frozen or busy.
     fn deliver(&mut self, node: NodeIndex, event: Event) {
+        let is_busy = self.is_busy(node);
+        let state = &mut self.nodes[node.0];
+        if state.process.is_some() && (state.paused || is_busy) {
+            state.waiting.push_back(event);
+            return self.await_cpu(node);
+        }
+        self.step_node(node, event);
+    }
+
+    fn step_node(&mut self, node: NodeIndex, event: Event) {
         let now = self.local_now(node);
         let state = &mut self.nodes[node.0];
-        if state.process.is_some() && state.paused {
-            state.waiting.push_back(event);
-            return;
-        }
         if matches!(&event, Event::Net(net) if state.is_closing(net.link())) {
             return;
         }
@@ -515,10 +537,17 @@ impl World {
         }
         if matches!(event, Event::Timer) {
             state.wake = None;
+            if let Some(costs) = &self.costs {
+                process.observe_links(now, &|link| self.net.find(node, link).map(|end| costs.transfer(end)));
+            }
         }
         let digest = digest_of(&event);
         let seen = state.held.net.len();
+        let cost = self.costs.as_mut().map(|costs| costs.of_event(node, &event));
         process.step(now, event, &mut state.held);
+        if let (Some(costs), Some(cost)) = (&mut self.costs, cost) {
+            costs.charge(self.now, node, cost, process.as_mut(), &state.held.net[seen..]);
+        }
         self.trace = crc64(&[self.trace, self.now, node.0 as u64, digest].map(u64::to_le_bytes).concat());
         self.after_step(node, seen, is_turn);
         if !is_turn {
@@ -593,7 +622,8 @@ impl World {
             let io = request.io;
             let state = &mut self.nodes[node.0];
             let incarnation = state.incarnation;
-            let delay = state.disk_delay_ns;
+            let queued = self.costs.as_mut().map_or(0, |costs| costs.queue_at_disk(self.now, node, index, &request.op));
+            let delay = state.disk_delay_ns + queued;
             state.disks[usize::from(index.0)].submit(request);
             let took = self.rng_disk.range(20_000, 200_000) + delay;
             let (ready, expires) = (self.now + took, self.now + DISK_DEADLINE);
@@ -632,8 +662,11 @@ impl World {
                 self.schedule(after, Happening::Connected { conn });
             }
             NetEffect::Send { link, kind, id, prefix, payload } => {
-                if let Some((conn, to_acceptor, due)) = self.net.send(self.now, node, link, kind, id, prefix, payload) {
-                    self.schedule(due.saturating_sub(self.now), Happening::Deliver { conn, to_acceptor });
+                let Some((conn, acceptor_side)) = self.net.find(node, link) else { return };
+                let frame = Outgoing { kind, id, prefix, payload };
+                match self.costs {
+                    Some(_) => self.put_on_wire(node, (conn, !acceptor_side), frame),
+                    None => self.propagate((conn, !acceptor_side), frame),
                 }
             }
             NetEffect::Close { link } => {
@@ -642,6 +675,13 @@ impl World {
                     self.break_side(conn, !acceptor_side, "connection closed by peer");
                 }
             }
+        }
+    }
+
+    /// Lets a frame travel.
+    fn propagate(&mut self, (conn, to_acceptor): (u64, bool), frame: Outgoing) {
+        if let Some(due) = self.net.send(self.now, conn, to_acceptor, frame) {
+            self.schedule(due.saturating_sub(self.now), Happening::Deliver { conn, to_acceptor });
         }
     }
 

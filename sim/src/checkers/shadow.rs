@@ -68,6 +68,8 @@ pub enum Invariant {
     Accounting,
     /// A core's own assertion.
     Assertion,
+    /// A part that is slow or busy is not taken for dead, and costs no more than it must.
+    Overload,
 }
 
 /// A broken invariant and the evidence.

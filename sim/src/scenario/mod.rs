@@ -21,6 +21,7 @@ mod locality;
 mod logs;
 mod members;
 mod names;
+pub mod overload;
 mod plan;
 mod setup;
 mod skew;
@@ -294,19 +295,25 @@ impl Scenario {
     fn run_until(&mut self, until: u64, done: impl Fn(&mut Self) -> bool) -> Result<bool, Box<Broken>> {
         while self.now() < until {
             let Some(token) = self.cluster.world.step() else { break };
-            self.collect()?;
-            if let Some((invariant, what)) = self.cluster.world.sent.found.take() {
-                return Err(broken(invariant, what));
-            }
-            if let Some(token) = token {
-                self.on_token(token)?;
-                self.collect()?;
-                if done(self) {
-                    return Ok(true);
-                }
+            self.after_step(token)?;
+            if token.is_some() && done(self) {
+                return Ok(true);
             }
         }
         Ok(false)
+    }
+
+    /// Takes what a step of the world has brought.
+    fn after_step(&mut self, token: Option<u64>) -> Verdict {
+        self.collect()?;
+        if let Some((invariant, what)) = self.cluster.world.sent.found.take() {
+            return Err(broken(invariant, what));
+        }
+        if let Some(token) = token {
+            self.on_token(token)?;
+            self.collect()?;
+        }
+        Ok(())
     }
 
     /// As [`Self::run_until`]; the time running out breaks I17.
@@ -393,7 +400,10 @@ impl Scenario {
         self.tend_wrong_log()?;
         self.check_goes_on()?;
         self.start_revoked_anew()?;
-        self.release_recalled();
+        // Under overload, a volume is recalled only because its settings have changed, and its load must go on.
+        if self.cluster.world.costs.is_none() {
+            self.release_recalled();
+        }
         Ok(())
     }
 

@@ -286,6 +286,8 @@ pub(super) struct Plan {
     pub has_ballast: bool,
     /// The disk that does wrong is the server's journal, if it has one.
     pub has_faulty_journal: bool,
+    /// Bytes of a chunk, where they are not up to the seed.
+    pub chunk_size: Option<u64>,
 }
 
 /// The files of a seed.
@@ -463,6 +465,7 @@ impl Plan {
             is_encrypted: false,
             has_ballast: false,
             has_faulty_journal: false,
+            chunk_size: None,
         };
         if !faultless && !plan.has(FaultKind::Rot) {
             match seed % SEEDS_OF {

@@ -96,6 +96,9 @@ impl Scenario {
     /// Bytes of a chunk, and how much larger volumes are for it. Where disks get full or new ground is held back, sizes
     /// were drawn for small chunks.
     fn chunk_size(&self) -> (u64, u64) {
+        if let Some(size) = self.plan.chunk_size {
+            return (size, 0);
+        }
         let is_large = SEEDS_LEAVES.contains(&(self.seed % SEEDS_LEAVES_OF)) && !self.plan.layers;
         if is_large && !self.plan.full && self.plan.replaced.is_none() { (2 * CHUNK, 2 * CHUNK) } else { (CHUNK, 0) }
     }

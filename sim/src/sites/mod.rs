@@ -37,7 +37,7 @@ use users::{Guest, Portal};
 
 /// Seeds from here on run whole processes. The remainder by the number of [`KINDS`] picks the kind.
 pub const SEEDS_FROM: u64 = 6 << 56;
-/// Seeds from here on are all of [`Kind::SmallFiles`].
+/// Seeds from here to those of [`crate::overload`] are all of [`Kind::SmallFiles`].
 pub const SEEDS_SMALL_FILES_FROM: u64 = 7 << 56;
 /// The kinds of the seeds below those.
 pub const KINDS: [Kind; 6] = [Kind::Reopen, Kind::Multipath, Kind::Replication, Kind::Move, Kind::Mirror, Kind::Locks];

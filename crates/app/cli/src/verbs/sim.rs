@@ -57,6 +57,10 @@ pub struct SimArgs {
     /// Draws new seeds in which several mounts work on small files in shared directories.
     #[arg(long, conflicts_with_all = ["seed", "first", "fsx", "planted", "regressions", "pair", "processes"])]
     small_files: bool,
+    /// Draws new seeds with busy links and slow servers.
+    #[arg(long, conflicts_with_all = ["seed", "first", "fsx", "planted", "regressions", "pair", "processes"])]
+    #[arg(conflicts_with_all = ["small_files", "faultless"])]
+    overload: bool,
 }
 
 /// Runs the verb.
@@ -81,6 +85,7 @@ pub fn run(args: &SimArgs) -> Result<i32> {
     let fresh = match args {
         SimArgs { processes: true, .. } => cairn_sim::sites::first_fresh_seed,
         SimArgs { small_files: true, .. } => cairn_sim::sites::first_fresh_small_files_seed,
+        SimArgs { overload: true, .. } => cairn_sim::overload::first_fresh_seed,
         _ => cairn_sim::first_fresh_seed,
     };
     let first = args.first.unwrap_or_else(|| fresh(u64::from_le_bytes(cairn_env_real::random_bytes())));
