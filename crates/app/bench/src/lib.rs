@@ -14,6 +14,7 @@ mod baseline;
 mod bridge;
 mod clients;
 mod comparison;
+mod congestion;
 pub mod cpu;
 mod encoding;
 mod files;
@@ -53,8 +54,8 @@ use std::time::Duration;
 /// Roles whose CPU counts as that of the servers.
 pub const SERVER_ROLES: [&str; 2] = ["mds", "cs"];
 
-const SUITES: &str = "core, paths, recovery, files, snapshots, encoding, management, overhead, targets, bridge, security, \
-    journal, scale, s3 or backup";
+const SUITES: &str = "core, paths, recovery, congestion, files, snapshots, encoding, management, overhead, targets, \
+    bridge, security, journal, scale, s3 or backup";
 
 /// Part of a volume that is used.
 const SIZE_DEFAULT: u64 = 1 << 30;
@@ -100,9 +101,9 @@ pub struct BenchArgs {
     #[arg(long, default_value_t = 0)]
     fsync: u32,
     /// Runs a suite: `core` or `paths` (in a temporary quickstart cluster unless a cluster is named), `recovery`,
-    /// `files`, `snapshots`, `encoding`, `management`, `overhead`, `targets`, `bridge`, `security`, `s3` or `backup`
-    /// (always in a temporary one). `s3` needs `minio` on the PATH, and `backup` needs `rclone`. `journal` and `scale`
-    /// need no cluster, and work in `--raw-dir`.
+    /// `congestion`, `files`, `snapshots`, `encoding`, `management`, `overhead`, `targets`, `bridge`, `security`, `s3`
+    /// or `backup` (always in a temporary one). `congestion` needs `unshare` and `tc` on the PATH, `s3` needs `minio`,
+    /// and `backup` needs `rclone`. `journal` and `scale` need no cluster, and work in `--raw-dir`.
     #[arg(long)]
     suite: Option<String>,
     /// With `--suite management`: percentage of the hosts, volumes and subscribers to use. With `--suite files`: of the
@@ -188,6 +189,7 @@ pub fn run(cluster: &Cluster, args: &BenchArgs) -> Result<()> {
             "core" => suite::run(cluster, args),
             "paths" => comparison::run(cluster, args),
             "recovery" => recovery::run(cluster, args),
+            "congestion" => congestion::run(cluster, args),
             "files" => files::run(cluster, args),
             "s3" => s3::run(cluster, args),
             "security" => security::run(cluster, args),

@@ -361,7 +361,7 @@ async fn declare_lost(client: &LocalClient, cs: CsId) -> Result<()> {
     Ok(())
 }
 
-async fn wait_until(what: &str, mut is_so: impl AsyncFnMut() -> Result<bool>) -> Result<()> {
+pub(super) async fn wait_until(what: &str, mut is_so: impl AsyncFnMut() -> Result<bool>) -> Result<()> {
     let begun = now();
     while !is_so().await? {
         if begun.elapsed() > PATIENCE {
@@ -379,7 +379,7 @@ async fn wait_until_silent(client: &LocalClient, lab: &Lab, info: &CsInfo) -> Re
 }
 
 /// Waits until every chunk has all its copies.
-async fn wait_until_whole(client: &LocalClient) -> Result<()> {
+pub(super) async fn wait_until_whole(client: &LocalClient) -> Result<()> {
     let is_whole = async || {
         let chunks = stat(client).await?.chunks;
         Ok(chunks.total == chunks.healthy + chunks.overcommitted)
@@ -424,7 +424,7 @@ impl Lab {
         Ok(servers.into_iter().filter(|info| info.state == CsState::Active).collect())
     }
 
-    fn number(&self, info: &CsInfo) -> Result<usize> {
+    pub(super) fn number(&self, info: &CsInfo) -> Result<usize> {
         let name = Path::new(&info.repository).file_name().and_then(|name| name.to_str());
         let number = name.and_then(|name| name.strip_prefix("cs")?.parse().ok());
         number.with_context(|| format!("{} is not a server directory of a quickstart cluster", info.repository))
@@ -434,13 +434,19 @@ impl Lab {
         self.pids.iter().find(|(other, _)| *other == number).map_or(0, |(_, pid)| *pid)
     }
 
-    /// Ends a process and waits until it is gone; one of the quickstart's stays a zombie until that ends.
+    /// Returns the process that got the signal.
     #[expect(unsafe_code, reason = "kill(2)")]
-    fn end(&mut self, number: usize, signal: libc::c_int) -> Result<()> {
+    pub(super) fn signal(&self, number: usize, signal: libc::c_int) -> Result<u32> {
         let pid = self.pid(number);
         anyhow::ensure!(pid != 0, "chunk server {number} runs");
         // SAFETY: plain system call; the process is a server of this cluster that nobody has waited for.
         unsafe { libc::kill(pid as libc::pid_t, signal) };
+        Ok(pid)
+    }
+
+    /// Ends a process and waits until it is gone; one of the quickstart's stays a zombie until that ends.
+    fn end(&mut self, number: usize, signal: libc::c_int) -> Result<()> {
+        let pid = self.signal(number, signal)?;
         if let Some(at) = self.own.iter().position(|child| child.id() == pid) {
             self.own.swap_remove(at).wait()?;
         } else {
