@@ -37,7 +37,7 @@ export function Hosts() {
   const search = useParameter("search").toLowerCase();
   const [view, setView] = useChoice("show", ["disks", "hosts", "problems"]);
   const isWanted = (server: Server) =>
-    (view !== "problems" || server.state !== "active" || server.flags !== "") &&
+    (view !== "problems" || server.state !== "active" || server.flags !== "" || Boolean(server.probation)) &&
     [diskName(server.id), server.host, server.addr, ...LEVELS.map((level) => server[level])].some((text) =>
       text.toLowerCase().includes(search),
     );
@@ -136,6 +136,7 @@ export function DiskState({ server }: { server: Server }) {
     <span className="row">
       <State state={server.state} />
       {server.draining && server.state !== "draining" && <Badge>Draining</Badge>}
+      {server.probation && <Badge tone="warn">{capitalize(server.probation)}, on probation</Badge>}
       {[...server.flags].map(
         (flag) =>
           FLAGS[flag] && (
