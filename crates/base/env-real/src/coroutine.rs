@@ -209,6 +209,7 @@ impl<P: Process + 'static> CoroutineProcess<P> {
             return;
         }
         self.kept.push_back(task);
+        assert!(self.kept.len() <= KEPT_MAX, "{} events are kept", self.kept.len());
     }
 
     /// Enters the process's stack until its step ends or waits.

@@ -256,6 +256,8 @@ impl Ring {
             {
                 self.launch(op);
             }
+            let count = self.disks[index].in_flight;
+            assert!(count <= IN_FLIGHT_MAX, "{count} requests of a disk are in the kernel");
         }
         self.engine.submit()
     }

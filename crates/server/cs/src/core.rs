@@ -670,6 +670,7 @@ impl CsCore {
         if !self.is_open() {
             let queue = self.early.entry(link).or_default();
             queue.push_back(frame);
+            assert!(queue.len() <= EARLY_MAX + 1, "a link with too many early frames was not closed");
             if queue.len() > EARLY_MAX {
                 self.close(link, "more requests than its window while this server starts", out);
             }

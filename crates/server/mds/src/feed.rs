@@ -13,6 +13,7 @@ use std::collections::VecDeque;
 const CHANGES_MAX: usize = 32_768;
 /// A reply ends with the command that reaches this many changes.
 const PAGE_MAX: usize = 2048;
+const _: () = assert!(PAGE_MAX <= CHANGES_MAX);
 /// Subscribers that may wait; further ones are answered at once.
 const WAITING_MAX: usize = 16_384;
 /// Shorter than the silence after which a client gives up its link.
@@ -56,6 +57,8 @@ impl Feed {
                 self.floor = self.changes.pop_front().map_or(index, |(index, _)| index);
             }
         }
+        assert!(self.changes.len() <= CHANGES_MAX, "{} changes are kept", self.changes.len());
+        assert!(self.waiting.len() <= WAITING_MAX, "{} subscribers wait", self.waiting.len());
     }
 
     /// Answers a subscriber or lets it wait. `last` is the end of this server's log.

@@ -81,6 +81,7 @@ impl Sending {
         let (pairs, piece) = (self.next_records()?, self.sent);
         let last = pairs.is_empty();
         (self.sent, self.finished) = (piece + 1, last);
+        assert!(self.sent <= self.acknowledged + WINDOW, "piece {piece} is beyond the window");
         let ImageMark { index, term, members } = self.mark.clone();
         let conf_state = if piece == 0 || last { members } else { Vec::new() };
         Ok(Some(ImagePiece { index, term, piece, conf_state, pairs, last }))

@@ -69,6 +69,7 @@ impl<B: Base> MdsCore<B> {
         }
         let link = self.group.new_link();
         self.probes.0.insert(link, Probe { asked, until: now.mono + PATIENCE });
+        assert!(self.probes.0.len() <= PROBES_MAX, "{} addresses are being tried", self.probes.0.len());
         effects.net.push(NetEffect::Connect { link, addr });
     }
 }

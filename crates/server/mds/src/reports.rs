@@ -16,6 +16,7 @@ const SIZE_MAX: usize = 64 << 20;
 const OVERHEAD: usize = 256;
 /// A reply ends once it holds this many bytes.
 const PAGE_BYTES_MAX: usize = 2 << 20;
+const _: () = assert!(PAGE_BYTES_MAX <= cairn_wire::flow::WINDOW_MAX && PAGE_BYTES_MAX <= SIZE_MAX);
 
 #[derive(Default)]
 pub(crate) struct Reports {
@@ -65,6 +66,7 @@ impl Reports {
         {
             self.remove(*cursor);
         }
+        assert!(self.size <= SIZE_MAX, "reports of {} bytes are kept", self.size);
     }
 
     fn remove(&mut self, cursor: u64) {

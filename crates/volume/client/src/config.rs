@@ -35,6 +35,9 @@ pub(crate) const UNSETTLED_BYTES_MAX: u64 = 64 << 20;
 /// Bytes of unsettled writes of all volumes of a client: they are kept in memory to be sent again when a server
 /// restarts.
 pub(crate) const UNSETTLED_TOTAL_MAX: u64 = 256 << 20;
+// A flush starts at half, and a link's window stays full meanwhile.
+const _: () = assert!(cairn_wire::flow::WINDOW_MAX as u64 <= UNSETTLED_BYTES_MAX / 2);
+const _: () = assert!(UNSETTLED_BYTES_MAX <= UNSETTLED_TOTAL_MAX);
 /// So much a volume may have unsettled whatever the others have.
 pub(crate) const UNSETTLED_OWN: u64 = 1 << 20;
 /// Chunk map entries cached for one volume.

@@ -105,6 +105,7 @@ impl Locality {
         if self.chunks.len() >= CHUNKS_MAX && !self.chunks.contains_key(&place) && !self.expire(now) {
             return;
         }
+        assert!(self.chunks.len() <= CHUNKS_MAX, "the reads of {} chunks are counted", self.chunks.len());
         let heat = self.chunks.entry(place).or_insert_with(|| Heat::new(now));
         if heat.is_expired(now) {
             *heat = Heat { declines: heat.declines, ..Heat::new(now) };

@@ -57,6 +57,7 @@ impl UnflushedWrites {
         if self.0.len() > DOUBTS_MAX {
             self.0.pop_first();
         }
+        assert!(self.0.len() <= DOUBTS_MAX, "{} volumes are in doubt", self.0.len());
     }
 
     /// The volume is open again, and `is_there` tells whether a copy is left. True when writes may be missing.

@@ -72,6 +72,7 @@ const CREATED_MAX: usize = 8192;
 const DONE_MAX: usize = 16_384;
 /// Finished orders and damaged blocks in one heartbeat.
 const HEARTBEAT_LIST_MAX: usize = 1024;
+const _: () = assert!(HEARTBEAT_LIST_MAX <= DONE_MAX);
 /// Before it first registered, a server that is turned away this often as one of another cluster gives up. More than
 /// once, because lists of metadata servers are sometimes wrong for a moment while a cluster is moved.
 const STRANGER_MAX: u32 = 10;
@@ -303,6 +304,7 @@ impl MdsLink {
         }
         if self.created.len() < CREATED_MAX {
             self.created.insert(chunk);
+            assert!(self.created.len() <= CREATED_MAX, "{} new copies wait", self.created.len());
         } else {
             self.comparison.lists_soon();
         }
@@ -323,6 +325,7 @@ impl MdsLink {
     pub(super) fn order_done(&mut self, done: OrderDone) {
         if self.done.len() < DONE_MAX {
             self.done.push_back(done);
+            assert!(self.done.len() <= DONE_MAX, "{} finished orders wait", self.done.len());
         }
         self.urgent = true;
     }
@@ -333,6 +336,7 @@ impl MdsLink {
             return false;
         }
         self.damaged.push_back((chunk, block));
+        assert!(self.damaged.len() <= super::DAMAGED_MAX, "{} damaged blocks wait", self.damaged.len());
         true
     }
 

@@ -18,6 +18,7 @@ const WINDOW_START: u32 = 256;
 /// The smallest window: one read of 256 KiB. Smaller writes would make a new store fill its file with zeros first.
 pub(super) const WINDOW_MIN: u32 = 64;
 const WINDOW_STEP: u32 = 32;
+const _: () = assert!(WINDOW_MIN <= WINDOW_START && WINDOW_START <= WINDOW_MAX && WINDOW_MAX <= WINDOW_IDLE);
 /// Without a request for this long, there are no clients. It outlasts their wait for a flush on another server.
 const CLIENTS_GONE: Duration = Duration::from_millis(250);
 

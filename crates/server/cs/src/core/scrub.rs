@@ -212,6 +212,7 @@ impl CsCore {
             return;
         }
         self.scrub.checks.push_back(chunk);
+        assert!(self.scrub.checks.len() <= CHECKS_MAX, "{} checks wait", self.scrub.checks.len());
         self.scrub.check_at.get_or_insert(now.mono);
     }
 

@@ -698,6 +698,7 @@ impl Volume {
             return;
         }
         self.repairs += 1;
+        assert!(self.repairs as usize <= REPAIRS_MAX, "{} repairs are running", self.repairs);
         let block = index * self.chunk_blocks + u64::from(first);
         let kind = Kind::Copy { block, count, unmap: false, zeros_as_holes: true, sources: vec![good] };
         self.add_op(ctx, kind, Done::Repair, false);

@@ -23,6 +23,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 const COPIES_MAX: u32 = 16;
 /// The same with those that wait for room.
 const COPIES_WAITING_MAX: u32 = 4096;
+const _: () = assert!(COPIES_MAX <= COPIES_WAITING_MAX);
 /// Entries of one server's tail that are taken; a server holds far fewer.
 const TAIL_MAX: usize = 1 << 20;
 const AGAIN_AFTER: Duration = Duration::from_millis(200);
@@ -540,6 +541,8 @@ impl Volume {
 
     /// Some at a time; those that wait for room are not in the way of others.
     pub(super) fn start_copies(&mut self, ctx: &mut Ctx<'_>) {
+        let under_way = self.reconcile.as_ref().map_or(0, |reconcile| reconcile.under_way);
+        assert!(under_way <= COPIES_WAITING_MAX, "{under_way} copies are under way");
         let most = (COPIES_MAX + self.count_refused() as u32).min(COPIES_WAITING_MAX);
         while let Some(reconcile) = &mut self.reconcile
             && reconcile.is_copying()

@@ -350,6 +350,7 @@ impl Volume {
             }
         }
         let bytes = if unmap { 0 } else { count * BLOCK_SIZE as u32 };
+        assert!(internal || self.has_room(), "a write beyond the bound of unsettled ones: {:?}", self.tracker.load());
         let sequence = self.tracker.issue(index, bytes);
         slots.iter().for_each(|target| self.tracker.sent(sequence, target.slot, version));
         self.tell_load();
