@@ -168,7 +168,7 @@ impl Node {
                 return Err(ReceiveError::OtherInstance { from, found: instance, expected });
             }
         }
-        let message = match received {
+        let mut message = match received {
             Received::Raft(message) => message,
             Received::PeerLogState(testimony) => {
                 self.hear_testimony(from, instance, testimony, out);
@@ -185,6 +185,11 @@ impl Node {
                 // Asked again, the leader notices that it has to send again what is missing.
                 self.begin_inquiry(out);
                 return Err(ReceiveError::LogWentBack { committed: message.commit, last });
+            }
+            // The leader may go by an acknowledgement that this log has lost, and it may have other entries there. Only
+            // a log that ends in the leader's term is known to be a part of the leader's.
+            MessageType::MsgHeartbeat if log.last_term() != message.term => {
+                message.commit = message.commit.min(log.committed);
             }
             MessageType::MsgAppend if !message.entries.is_empty() => {
                 let more: usize = message.entries.iter().map(entry::encoded_len).sum();
