@@ -295,6 +295,10 @@ impl<'a> Children<'a> {
                             running.child.wait()?;
                             break;
                         }
+                        None if running.label == "mount" && begun.elapsed() > COPIES_PATIENCE => {
+                            drop_copies(&self.layout.mount_dir());
+                            pause(Duration::from_millis(200));
+                        }
                         None => pause(Duration::from_millis(5)),
                     }
                 }
@@ -306,6 +310,17 @@ impl<'a> Children<'a> {
         }
         let (names, limit) = (failed.join(", "), STOP_DEADLINE.as_secs());
         bail!("{names} did not stop within {limit} s and had to be killed: is the mount or the volume still in use?")
+    }
+}
+
+/// How long the mount may take to stop before its copies are dropped.
+const COPIES_PATIENCE: Duration = Duration::from_secs(2);
+
+/// A mount namespace that was made meanwhile, such as a container's, has a copy of the mount, which keeps its process
+/// alive. The kernel detaches such copies when the directory is removed. That fails while it is still mounted here.
+fn drop_copies(mountpoint: &Path) {
+    if std::fs::remove_dir(mountpoint).is_ok() {
+        let _ = std::fs::create_dir(mountpoint);
     }
 }
 

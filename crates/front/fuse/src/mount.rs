@@ -295,6 +295,18 @@ fn seen_by(mountpoint: &Path) -> Vec<(u32, String)> {
     processes(|process| MountEntry::all(process).iter().any(ours))
 }
 
+fn copies_text(mountpoint: &Path) -> String {
+    let (path, holders) = (mountpoint.display(), holders_text(&seen_by(mountpoint)));
+    format!("{path} is unmounted here, but still used in another mount namespace{holders}; waiting")
+}
+
+/// Waits a while after [`unmount`]. Then says who keeps the mount alive in another mount namespace, if anybody does.
+pub fn await_copies(mountpoint: &Path) -> Option<String> {
+    #[expect(clippy::disallowed_methods, reason = "it waits for the kernel, on a thread of its own")]
+    std::thread::sleep(TELL_AFTER);
+    (!seen_by(mountpoint).is_empty()).then(|| copies_text(mountpoint))
+}
+
 impl Mounted {
     /// Where it is mounted.
     pub fn mountpoint(&self) -> &Path {
@@ -337,11 +349,7 @@ impl Mounted {
         let (log, mountpoint) = (self.log.clone(), self.mountpoint.clone());
         let tell = move || {
             if end.recv_timeout(TELL_AFTER) == Err(mpsc::RecvTimeoutError::Timeout) {
-                let holders = holders_text(&seen_by(&mountpoint));
-                let path = mountpoint.display();
-                log.line(format_args!(
-                    "{path} is unmounted here, but still used in another mount namespace{holders}; waiting"
-                ));
+                log.line(format_args!("{}", copies_text(&mountpoint)));
             }
         };
         if let Err(error) = std::thread::Builder::new().name("cairn-fuse-end".to_owned()).spawn(tell) {

@@ -280,6 +280,8 @@ fn take_away(mountpoint: &Path) {
     if cairn_fuse::mount::unmount(mountpoint, false).is_err() {
         eprintln!("{} is in use; detaching it, and exiting when it is no longer used", mountpoint.display());
         let _ = cairn_fuse::mount::unmount(mountpoint, true);
+    } else if let Some(text) = cairn_fuse::mount::await_copies(mountpoint) {
+        eprintln!("{text}");
     }
 }
 
