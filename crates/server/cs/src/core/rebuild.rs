@@ -151,6 +151,8 @@ struct Job {
     starved: bool,
     /// The same for the window of the link to its source.
     queued: bool,
+    /// The block after the last one that was asked for.
+    asked_end: u32,
     /// A client write failed after its blocks were taken for fresh: list once more before the end.
     recheck: bool,
     retry_at: Option<Instant>,
@@ -370,6 +372,7 @@ impl CsCore {
                 writes: 0,
                 starved: false,
                 queued: false,
+                asked_end: 0,
                 recheck: false,
                 retry_at: None,
                 progress: now.mono,
@@ -644,11 +647,16 @@ impl CsCore {
                 job.work.pop_front();
                 continue;
             };
+            // Suspects are often among the changed blocks too. Those on their way are fresh once they are stored.
+            if range.mapped && first < job.asked_end && job.reads + job.writes > 0 {
+                return None;
+            }
             job.starved = range.mapped && full && under_way > 0;
             job.queued = range.mapped && is_link_full && !job.starved;
             if job.starved || job.queued {
                 return None;
             }
+            job.asked_end = first + count;
             let done = first + count - range.first_block;
             let front = job.work.front_mut().expect("looked at above");
             front.first_block += done;
