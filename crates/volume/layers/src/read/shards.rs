@@ -1,4 +1,4 @@
-//! Reads of the shards of a sealed layer. A shard that does not answer is decoded from M others.
+//! Reads of the shards of a sealed layer. A shard that does not answer, or is late, is decoded from M others.
 
 use super::Cancel;
 use super::cache::Cache;
@@ -29,9 +29,39 @@ const REFRESH_EVERY: Duration = Duration::from_secs(5);
 const PROBE_EVERY: Duration = Duration::from_secs(2);
 const RETRY_MAX: Duration = Duration::from_secs(1);
 
-/// The servers that did not answer, with the time of the next probe. Reads avoid them, or each would wait again.
+/// A read is late after this time, and after so many times the peak of the recent ones.
+const LATE_AFTER: Duration = Duration::from_millis(75);
+const PEAK_TIMES: u32 = 3;
+
+/// What is known of the servers of shards.
 #[derive(Default)]
-pub(crate) struct Unreachable(RefCell<BTreeMap<CsId, Instant>>);
+pub(crate) struct Unreachable {
+    /// Those that did not answer, or too late, with the time of the next probe. Reads avoid them, or each would wait.
+    next_probes: RefCell<BTreeMap<CsId, Instant>>,
+    /// The highest latency of a read, which fades by a thirty-second with each.
+    peak: Cell<Duration>,
+    /// No late read is decoded before then. On a busy link all are late, and each would cost M more.
+    next_race: Cell<Instant>,
+}
+
+impl Unreachable {
+    fn add(&self, cs: CsId, now: Instant) {
+        self.next_probes.borrow_mut().entry(cs).or_insert(now + PROBE_EVERY);
+    }
+
+    fn patience(&self) -> Duration {
+        LATE_AFTER.max(self.peak.get() * PEAK_TIMES)
+    }
+
+    /// True when a late read of this server may be decoded now.
+    fn may_race(&self, cs: CsId, now: Instant) -> bool {
+        let is_due = now >= self.next_race.get();
+        if is_due {
+            self.next_race.set(now + self.patience());
+        }
+        is_due || self.next_probes.borrow().contains_key(&cs)
+    }
+}
 
 #[derive(PartialEq, Eq)]
 struct Shard {
@@ -104,7 +134,7 @@ impl ShardReader {
         let shards = Rc::clone(&group.shards.borrow());
         let mut own = None;
         if self.is_promising(shards[at.position].as_ref()) {
-            match self.ask(&shards, at, count).await {
+            match self.ask_or_decode(&shards, at, count).await {
                 Ok(data) => return Ok(data),
                 Err(erasure) => own = Some(erasure),
             }
@@ -142,7 +172,7 @@ impl ShardReader {
     /// False for a shard that is unlikely to answer. Its server is probed from time to time.
     fn is_promising(&self, shard: Option<&Shard>) -> bool {
         let Some(shard) = shard.filter(|shard| shard.is_reachable) else { return false };
-        let (cs, mut unreachable) = (shard.server(), self.cluster.unreachable().0.borrow_mut());
+        let (cs, mut unreachable) = (shard.server(), self.cluster.unreachable().next_probes.borrow_mut());
         let Some(next_probe) = unreachable.get_mut(&cs) else { return true };
         let now = self.cluster.backend().now();
         if now >= *next_probe {
@@ -151,7 +181,7 @@ impl ShardReader {
             self.cluster.backend().spawn(Box::pin(async move {
                 let reply = callback(|done| cluster.backend().read_frozen(request, done)).await;
                 if reply.is_ok_and(|reply| !matches!(reply, FrozenReply::Unavailable)) {
-                    cluster.unreachable().0.borrow_mut().remove(&cs);
+                    cluster.unreachable().next_probes.borrow_mut().remove(&cs);
                 }
             }));
         }
@@ -163,6 +193,29 @@ impl ShardReader {
         (at.block..).zip(data.chunks_exact(BLOCK_SIZE)).any(|(block, bytes)| {
             is_zero(bytes) && self.geometry.packed(Address { block, ..at }).is_some_and(|packed| packed < self.blocks)
         })
+    }
+
+    /// Asks the wanted shard. If it is late, the others are asked too, and its server is avoided if they are faster.
+    async fn ask_or_decode(&self, shards: &Shards, at: Address, count: u64) -> Result<Buf, Erasure> {
+        let (backend, servers) = (self.cluster.backend(), self.cluster.unreachable());
+        let (cs, begun) = (shards[at.position].as_ref().ok_or(Erasure::Lost)?.server(), backend.now());
+        let own = async {
+            let data = self.ask(shards, at, count).await?;
+            let peak = servers.peak.get();
+            servers.peak.set(backend.now().saturating_since(begun).max(peak - peak / 32));
+            Ok(data)
+        };
+        let decoded = async {
+            backend.sleep(servers.patience()).await;
+            while !servers.may_race(cs, backend.now()) {
+                backend.sleep(servers.patience() / 3).await;
+            }
+            let outcome = Box::pin(self.decode(shards, at, count, Some(Erasure::Unavailable))).await;
+            let Ok(data) = outcome else { return std::future::pending().await };
+            servers.add(cs, backend.now());
+            Ok(data)
+        };
+        futures::future::select(std::pin::pin!(own), std::pin::pin!(decoded)).await.factor_first().0
     }
 
     async fn ask(&self, shards: &Shards, at: Address, count: u64) -> Result<Buf, Erasure> {
@@ -184,8 +237,7 @@ impl ShardReader {
             Ok(FrozenReply::Data(data)) => Ok(data),
             Ok(FrozenReply::Unavailable) if planted!("missing_shard_reads_as_zeros") => Ok(blocks::zeros(&blocks)),
             Ok(FrozenReply::Unavailable | FrozenReply::Stale) | Err(_) => {
-                let next_probe = self.cluster.backend().now() + PROBE_EVERY;
-                self.cluster.unreachable().0.borrow_mut().entry(shard.server()).or_insert(next_probe);
+                self.cluster.unreachable().add(shard.server(), self.cluster.backend().now());
                 Err(Erasure::Unavailable)
             }
             Ok(_) => Err(Erasure::Lost),
