@@ -64,10 +64,15 @@ impl Core {
         cairn_env_real::runtime::spawn(async move {
             let (answer, data) = match cairn_wire::decode::<FileRequest>("request", &frame.prefix) {
                 Ok(request) if request.action.changes() && peers.is_late(link, frame.id) => {
+                    peers.keep_late(link, request, frame.payload);
                     (FileAnswer::NotHolder, Buf::default())
                 }
-                Ok(request) if request.checksum == crc32c(&frame.payload) => core.answer(request, frame.payload).await,
-                _ => (FileAnswer::Failed(libc::EIO), Buf::default()),
+                Ok(request) => match peers.data_of(link, &request, frame.payload) {
+                    Some(data) if request.checksum == crc32c(&data) => core.answer(request, data).await,
+                    Some(_) => (FileAnswer::Failed(libc::EIO), Buf::default()),
+                    None => (FileAnswer::NotHolder, Buf::default()),
+                },
+                Err(_) => (FileAnswer::Failed(libc::EIO), Buf::default()),
             };
             peers.links.send(link, frame.id, &answer, data);
         });
