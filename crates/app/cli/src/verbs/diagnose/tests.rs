@@ -24,6 +24,7 @@ fn troubled() -> View {
     }
     (stat.cs[0].state, stat.cs[0].stats.flags) = (CsState::Failed, CsFlags(0x1f));
     (stat.cs[1].state, stat.cs[1].draining, stat.cs[2].state) = (CsState::Inactive, true, CsState::Draining);
+    stat.cs[3].stats.flags = CsFlags::SLOW;
     (stat.chunks.offline, stat.chunks.blocked, stat.chunks.degraded, stat.damaged) = (1, 1, 1, 1);
     (stat.used, stat.capacity, stat.health, stat.stuck) = (9, 10, ClusterHealth::Unknown, Some("why".into()));
     stat.mds_silent = vec![MdsId(2)];

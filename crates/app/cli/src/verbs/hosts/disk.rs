@@ -155,7 +155,8 @@ fn show(context: &Context) -> Result<()> {
     let cells = rows.into_iter().map(|(it, device)| {
         let [used, size] = [it.used, it.capacity].map(|bytes| format_size(bytes).to_string());
         let device = device.unwrap_or_else(|| "-".to_owned());
-        [it.id.to_string(), it.host, it.state.to_owned(), it.tier.to_string(), used, size, device, it.repository]
+        let state = it.probation.map_or_else(|| it.state.to_owned(), |cause| format!("{},{cause}", it.state));
+        [it.id.to_string(), it.host, state, it.tier.to_string(), used, size, device, it.repository]
     });
     print_table(["ID", "HOST", "STATE", "TIER", "USED", "SIZE", "DEVICE", "DIRECTORY"], cells);
     Ok(())
