@@ -110,6 +110,7 @@ mod tests {
         ] {
             std::fs::write(dir.path().join(source), "pub fn main() { return; }").unwrap();
             let mut script = std::process::Command::new(crate::root().join("xtask/rustc"));
+            script.env_remove("CAIRN_INCREMENTAL");
             let output =
                 script.args(["rustc", source, "--emit=metadata"]).args(kind).current_dir(&dir).output().unwrap();
             let said = String::from_utf8_lossy(&output.stderr);

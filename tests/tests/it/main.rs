@@ -53,6 +53,7 @@ mod nfs;
 mod nvme;
 mod old_copy;
 mod operations;
+mod overload;
 mod pair;
 mod polling;
 mod postgres;

@@ -54,3 +54,20 @@ fn a_mount_that_starts_before_the_metadata_servers_waits_for_them() {
     assert!(!process::is_mounted(&other_dir.0));
     unmount(&dir.0);
 }
+
+#[test]
+fn quickstart_stops_although_another_namespace_has_a_copy_of_its_mount() {
+    needs_fuse!();
+    needs!("unshare");
+    if !process::is_root() {
+        return process::skip("a mount namespace needs root");
+    }
+    let mut cluster = Cluster::start(HANGS);
+    let mut command = cluster.command("unshare");
+    command.args(["--mount", "--propagation", "private", "sh", "-c", "echo made && read line"]);
+    let mut other = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("start unshare");
+    std::io::Read::read_exact(other.stdout.as_mut().expect("it is piped"), &mut [0; 5]).expect("it has the namespace");
+    cluster.stop();
+    assert!(cluster.mount().is_dir(), "the mount point is there for the next start");
+    other.wait().expect("it ends with its input");
+}

@@ -64,6 +64,7 @@ pub const ALL: &[Shard] = &[
     modules("machines", &["clusters::machines", "ha::machines"]),
     matching("crates", "test(every_crate_can_be_packaged)"),
     modules("compatibility", &["compat", "upgrade"]),
+    modules("overload", &["overload"]),
     modules("mirrors", &["clusters::mirrors"]),
     modules("clusters", &["clusters"]),
     modules("hosts", &["drives", "ha", "hosts", "lifecycle", "operations", "services"]),
