@@ -118,9 +118,11 @@ fn a_drain_returns_a_job_that_says_what_it_waits_for_and_ends() {
     let stalled =
         poll("it names the hold", HANGS, || Some(job()).filter(|it| it["waits_for"].to_string().contains("hold")));
     assert!(stalled["state"] == "running" && stalled["chunks_left"] != 0, "{stalled}");
+    // A job goes by the figures in the metadata log, which follow those of the servers within 20 seconds.
+    let has_size = |it: &Value| it["kind"] == "drain" && it["total_bytes"] != 0;
     let listed =
-        poll("it is in the list of jobs", HANGS, || api.list("/jobs").into_iter().find(|it| it["kind"] == "drain"));
-    assert!(listed["state"] == "running" && listed["total_bytes"] != 0, "{listed}");
+        poll("it is in the list of jobs, with its size", HANGS, || api.list("/jobs").into_iter().find(has_size));
+    assert_eq!(listed["state"], "running", "{listed}");
     let id = listed["id"].to_string();
     cluster.cairn(&["job", "cancel", &id]).must_fail("job cancel", 1, "rm-cs --cancel");
     api.delete(&path).expect(200);
