@@ -3,7 +3,7 @@
 use crate::Nexus;
 use crate::gateway::Shared;
 use crate::links::node_of;
-use crate::message::{ForwardAnswer, ForwardReply, ForwardRequest, sealed};
+use crate::message::{Action, ForwardAnswer, ForwardReply, ForwardRequest, sealed};
 use crate::pending::Pending;
 use crate::reservations::Attention;
 use crate::roles::HolderRecord;
@@ -19,6 +19,8 @@ use std::rc::Rc;
 /// The first and smallest window, in bytes of both directions together. On a link of 0.3 Mbit/s it still arrives within
 /// [`TRANSIT_MAX`](crate::holder::TRANSIT_MAX).
 const WINDOW_MIN: usize = 64 << 10;
+/// The largest piece of a write. One that arrives too late has crossed the link in vain.
+const WRITE_PIECE_MAX: usize = 256 << 10;
 /// While it waits for an answer, a forwarder pings a holder that has been quiet for this long, and then gives it up.
 const PING_AFTER: Duration = Duration::from_secs(1);
 const SILENCE_MAX: Duration = Duration::from_secs(8);
@@ -76,8 +78,8 @@ impl Forwarder {
     }
 
     /// Larger reads and writes are sent in pieces, so that each arrives before the holder would drop it as late.
-    pub fn piece_size(&self) -> usize {
-        self.window.borrow().size() / 2
+    pub fn piece_size(&self, action: &Action) -> usize {
+        (self.window.borrow().size() / 2).min(if action.changes() { WRITE_PIECE_MAX } else { usize::MAX })
     }
 
     pub fn send(&self, pending: Pending) {

@@ -137,7 +137,8 @@ impl Path {
         assert!(pending.interrupted.is_none() || pending.action.is_repeatable(), "rule 3: a command runs twice");
         match route {
             Route::Remote(forwarder) => {
-                let size_max = if pending.is_within(self.size.get()) { forwarder.piece_size() } else { usize::MAX };
+                let is_within = pending.is_within(self.size.get());
+                let size_max = if is_within { forwarder.piece_size(&pending.action) } else { usize::MAX };
                 let (piece, rest) = pending.split(size_max);
                 self.waiting.borrow_mut().extend(rest.map(|rest| (rest.id, rest)));
                 forwarder.send(piece);
