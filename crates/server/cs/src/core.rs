@@ -749,6 +749,9 @@ impl CsCore {
                 break;
             }
         }
+        if self.failed.is_none() {
+            self.flushes.assert_bound();
+        }
         self.forget_idle_volumes(now);
         self.end_after_stall(now, out);
         self.arm(now, out);

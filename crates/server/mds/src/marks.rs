@@ -12,6 +12,7 @@ use std::collections::BTreeMap;
 
 /// Marks in one command; the rest waits for the next.
 const BATCH_MAX: usize = 1024;
+const _: () = assert!(BATCH_MAX * size_of::<Mark>() < cairn_wire::frame::FRAME_PAYLOAD_MAX);
 
 /// Server, boot number and log sequence number.
 type Mark = (CsId, u64, u64);
@@ -38,6 +39,7 @@ impl<B: Base> MdsCore<B> {
         if batch.is_empty() {
             return;
         }
+        assert!(batch.len() <= BATCH_MAX, "{} marks are in one command", batch.len());
         let command = Command::CsMarks { marks: batch.iter().map(|(_, mark)| *mark).collect() };
         let token = self.calls.next_token();
         self.marks.proposed.insert(token, batch);

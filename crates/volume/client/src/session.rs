@@ -326,6 +326,8 @@ impl Session {
             wall_ns: io.wall_ns,
             last_error: None,
         };
+        let count = self.calls.len();
+        assert!(count < CALLS_MAX || !matches!(pending.waiter, Waiter::User(_)), "{count} calls wait");
         self.calls.insert(self.next_id, pending);
         if first {
             self.ready.push_front(self.next_id);

@@ -45,6 +45,11 @@ impl Flushes {
         self.undurable_since.get_or_insert(now);
     }
 
+    /// At the end of a turn.
+    pub(super) fn assert_bound(&self) {
+        assert!(self.is_running || self.undurable < UNDURABLE_MAX, "{} writes wait for no flush", self.undurable);
+    }
+
     /// When answered writes are flushed though nobody asks for it.
     pub(super) fn wake_at(&self) -> Option<Instant> {
         self.undurable_since.filter(|_| !self.is_running).map(|since| since + SELF_FLUSH_AFTER)

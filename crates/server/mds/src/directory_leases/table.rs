@@ -197,7 +197,12 @@ impl DirectoryLeases {
         let is_directory = own.is_none_or(|own| own.attr.kind == InodeKind::Directory);
         let held = self.held(session, inode, now);
         let Some(id) = held.or_else(|| is_free.then(|| self.create(now, session, inode, is_directory))) else { return };
+        let is_overfull = self.covers.len() > COVERED_MAX;
         let lease = self.leases.get_mut(&id).expect("just found");
+        // A lease must cover what its holder creates, so only its end makes room.
+        if is_overfull && lease.is_exclusive {
+            lease.recalled_at.get_or_insert(now);
+        }
         if lease.recalled_at.is_some_and(|at| now.saturating_since(at) >= RECALL_WAIT_MAX) {
             return;
         }
@@ -205,6 +210,7 @@ impl DirectoryLeases {
         let (is_exclusive, is_recalled) = (lease.is_exclusive, lease.recalled_at.is_some());
         description.lease = Some(DirectoryLease { id, is_exclusive, is_recalled });
         description.own.iter_mut().for_each(|own| own.is_covered = !is_recalled);
+        let count_max = self.covers.len().max(COVERED_MAX);
         for (entry, node) in &mut description.entries {
             // A further name could be removed by way of another directory.
             let has_one_name = entry.kind == InodeKind::Directory || node.attr.nlink == 1;
@@ -217,6 +223,7 @@ impl DirectoryLeases {
                 self.cover(id, entry.inode);
             }
         }
+        assert!(self.covers.len() <= count_max, "leases cover {} inodes", self.covers.len());
     }
 
     pub(super) fn release(&mut self, session: ClientId, id: u64) {

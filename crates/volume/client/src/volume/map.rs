@@ -122,6 +122,11 @@ pub(super) struct Chunk {
 }
 
 impl Chunk {
+    fn is_in_use(&self) -> bool {
+        let is_asked = self.fetching || self.allocating || self.calls > 0;
+        self.active > 0 || self.unsettled > 0 || is_asked || !self.waiting.is_empty()
+    }
+
     /// What it waits for, for people.
     pub(super) fn explain(&self) -> String {
         let flags = [
@@ -163,9 +168,7 @@ impl Volume {
     /// The cache place of an index, made if absent.
     pub(super) fn chunk(&mut self, index: u64) -> &mut Chunk {
         if !self.chunks.contains_key(&index) {
-            if self.chunk_order.len() >= MAP_CACHE_MAX {
-                self.evict();
-            }
+            while self.chunk_order.len() >= MAP_CACHE_MAX && self.evict() {}
             let chunk = Chunk { known: self.virgin, ..Chunk::default() };
             self.chunks.insert(index, chunk);
             self.chunk_order.push_back(index);
@@ -175,20 +178,22 @@ impl Volume {
         chunk
     }
 
-    /// Second chance, first in first out; what is in use stays.
-    fn evict(&mut self) {
+    /// Second chance, first in first out; what is in use stays. False when all is.
+    fn evict(&mut self) -> bool {
         for _ in 0..2 * self.chunk_order.len() {
-            let Some(index) = self.chunk_order.pop_front() else { return };
+            let Some(index) = self.chunk_order.pop_front() else { break };
             let Some(chunk) = self.chunks.get_mut(&index) else { continue };
-            let busy = chunk.active > 0 || chunk.unsettled > 0 || chunk.fetching || chunk.allocating || chunk.calls > 0;
-            if !busy && !chunk.used && chunk.waiting.is_empty() {
+            if !chunk.is_in_use() && !chunk.used {
                 self.chunks.remove(&index);
                 self.virgin = false;
-                return;
+                return true;
             }
             chunk.used = false;
             self.chunk_order.push_back(index);
         }
+        let idle_count = self.chunks.values().filter(|chunk| !chunk.is_in_use()).count();
+        assert_eq!(idle_count, 0, "only entries in use may exceed the bound of the cache");
+        false
     }
 
     /// The chunks `first..end` do not exist any more. `holes`: they are known to be holes now.
