@@ -204,6 +204,7 @@ pub const PLANTED: &[Planted] = &[
     among(Scene::StalledLogs.seeds(), exactly(bug("raft_heartbeat_waits_for_disk", Invariant::Overload, 40))),
     among(Scene::Moves.seeds(), exactly(bug("dropped_replica_pauses_writer", Invariant::Overload, 40))),
     among(Scene::KnownDown.seeds(), exactly(bug("client_waits_for_server_known_down", Invariant::Overload, 40))),
+    among(Scene::SlowServer.seeds(), exactly(bug("slow_reads_name_nobody", Invariant::Overload, 40))),
 ];
 
 /// What came of proving planted bugs.

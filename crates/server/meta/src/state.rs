@@ -367,6 +367,7 @@ impl<K: Kv> Meta<K> {
             ReplicaSlow { volume, epoch, cs, index, lag_ms } => {
                 probation::replica_slow(self, (client, volume, epoch), (cs, index), lag_ms)
             }
+            ReadsSlow { cs, lag_ms } => probation::reads_slow(self, client, cs, lag_ms),
             ReplicaFull { volume, epoch, cs, chunk } => self.replica_full(client, volume, epoch, cs, chunk),
             ChunkDrop { volume, epoch, index, count } => self.chunk_drop(client, volume, epoch, index, count),
             CsJoin { server, lineage } => self.cs_join(server, lineage),

@@ -3,13 +3,15 @@
 //! Users hand in closures. They are never called from within a step: finished work is kept in order and taken with
 //! [`ClientCore::take_completions`] after the step, so that a callback may use the core again.
 
+mod idle_leases;
+
 use crate::close_report::Left;
-use crate::config::{CoreConfig, IDLE_LEASE_TIME, IDLE_LEASES_MAX, OpenError, RELEASE_BATCH, SizeRule};
+use crate::config::{CoreConfig, OpenError, RELEASE_BATCH, SizeRule};
 use crate::frozen::{self, FrozenDone, FrozenRead, FrozenReads};
 use crate::io::{Ctx, Io, LinkUse, Links};
 use crate::locality::{Locality, ReplicaReads};
 use crate::log_reports::LogReports;
-use crate::servers::{ServerEvent, Servers};
+use crate::servers::{HeldUp, ServerEvent, Servers};
 use crate::session::{CallDone, Session, Waiter};
 use crate::slow_reports::SlowReports;
 use crate::timers::{Timer, Timers};
@@ -37,7 +39,6 @@ const CALL_DEADLINE: Duration = Duration::from_secs(60);
 /// How long a lease is asked for while another client holds it. That of a client that died lasts 14 s, counted anew by
 /// each new leader of the metadata servers.
 const OPEN_DEADLINE: Duration = Duration::from_secs(60);
-const IDLE_EVERY: Duration = Duration::from_secs(1);
 const TOPOLOGY_EVERY: Duration = Duration::from_millis(500);
 /// Shutting down gives up when nothing came nearer to its end for so long: whoever told a process to stop waits for it.
 const SHUTDOWN_PATIENCE: Duration = Duration::from_secs(5);
@@ -637,36 +638,6 @@ impl ClientCore {
 
     // Events.
 
-    fn arm_idle(&mut self, now: Now) {
-        if !self.idle_armed && !self.volumes.is_empty() {
-            self.idle_armed = true;
-            self.timers.after(now.mono, IDLE_EVERY, Timer::Idle);
-        }
-    }
-
-    /// Leases of volumes long closed go back; the longest idle first when there are too many.
-    fn release_idle(&mut self, now: Now, out: &mut Effects) {
-        self.idle_armed = false;
-        let mut idle: Vec<(Instant, u64)> = Vec::new();
-        for key in self.volumes.keys() {
-            let volume = self.volumes.get_mut(key).expect("just listed");
-            if volume.check_idle(now.mono) {
-                idle.push((volume.idle_since.unwrap_or(now.mono), key));
-            }
-        }
-        idle.sort_unstable();
-        let surplus = idle.len().saturating_sub(IDLE_LEASES_MAX);
-        for (at, (since, key)) in idle.into_iter().enumerate() {
-            let volume = self.volumes.get_mut(key).expect("just seen");
-            // Only a new lease says whether there are still remains.
-            if at < surplus || volume.remains || now.mono.saturating_since(since) >= IDLE_LEASE_TIME {
-                volume.release_wanted = true;
-                self.look_after(now, out, key);
-            }
-        }
-        self.arm_idle(now);
-    }
-
     fn is_release_due(&self) -> bool {
         self.release.len() >= if self.releasing == 0 { 1 } else { RELEASE_BATCH }
     }
@@ -760,10 +731,9 @@ impl ClientCore {
                 self.on_push(now, push, out);
             } else if let Some(event) = self.servers.events.pop_front() {
                 self.on_server_event(now, event, out);
-            } else if let Some(held) = self.servers.held_writes.pop_front() {
-                if let Some(volume) = self.volumes.get(held.volume) {
-                    self.slow_reports.add(now.mono, (volume.id, volume.epoch), held);
-                }
+            } else if let Some(HeldUp { write, cs, lag }) = self.servers.held_up.pop_front() {
+                let write = write.and_then(|(key, index)| self.volumes.get(key).map(|it| (it.id, it.epoch, index)));
+                self.slow_reports.add(now.mono, cs, lag, write);
             } else if let Some(request) = self.slow_reports.next_request() {
                 self.ctx(now, out).0.call(request, Waiter::Slow);
             } else if self.is_release_due() {

@@ -18,6 +18,7 @@
 mod lag;
 mod late_reads;
 mod progress;
+mod read_lag;
 mod request;
 
 pub(crate) use late_reads::LateRead;
@@ -33,11 +34,12 @@ use cairn_wire::cs::{CsError, CsReply, CsRequest};
 use cairn_wire::data::{DataReply, DataStatus, LINK_WINDOW};
 use cairn_wire::flow::{Ticket, Window};
 use cairn_wire::frame::FRAME_HEADER_SIZE;
-use cairn_wire::mds::{CsInfo, CsState, HeardLog, MdsError, MdsReply};
+use cairn_wire::mds::{CsFlags, CsInfo, CsState, HeardLog, MdsError, MdsReply};
 use cairn_wire::{Frame, FrameKind, LinkId, NetEffect};
-use lag::{Finish, Lag};
+use lag::Lag;
 use late_reads::{LateReads, ReadLatency};
 use progress::{Congestion, Look};
+use read_lag::ReadCost;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -77,11 +79,10 @@ pub(crate) enum ServerEvent {
     Removed(u32),
 }
 
-/// A write that a slow server has held up.
-pub(crate) struct HeldWrite {
-    /// The key of the volume.
-    pub volume: u64,
-    pub index: u64,
+/// A request that a slow server has held up.
+pub(crate) struct HeldUp {
+    /// For a write, the key of the volume and the index of the chunk.
+    pub write: Option<(u64, u64)>,
     pub cs: CsId,
     pub lag: Duration,
 }
@@ -150,6 +151,7 @@ struct Server {
     cs: CsId,
     addr: Option<SocketAddr>,
     host: Option<HostId>,
+    tier: u8,
     state: State,
     generation: u64,
     base: u64,
@@ -174,7 +176,11 @@ struct Server {
     approached: Option<Instant>,
     reads: ReadPace,
     read_latency: ReadLatency,
-    lag: Lag,
+    read_cost: ReadCost,
+    write_lag: Lag,
+    read_lag: Lag,
+    /// It is on probation for being slow.
+    is_slow: bool,
     /// The metadata servers call it down, and nothing has been heard of it or of a change since.
     is_down: bool,
     /// [`ServerEvent::Down`] was told since the link was last idle.
@@ -264,7 +270,7 @@ pub(crate) struct Servers {
     congestion: Congestion,
     late_reads: LateReads,
     /// Drained by the core.
-    pub(crate) held_writes: VecDeque<HeldWrite>,
+    pub(crate) held_up: VecDeque<HeldUp>,
     /// News for the volumes, drained by the core.
     pub(crate) events: VecDeque<ServerEvent>,
     /// A needed server has no known address: the topology is to be fetched.
@@ -286,6 +292,7 @@ impl Servers {
             cs,
             addr: None,
             host: None,
+            tier: 0,
             state: State::Idle,
             generation: 0,
             base: 1,
@@ -305,7 +312,10 @@ impl Servers {
             approached: None,
             reads: ReadPace::default(),
             read_latency: ReadLatency::default(),
-            lag: Lag::default(),
+            read_cost: ReadCost::default(),
+            write_lag: Lag::default(),
+            read_lag: Lag::default(),
+            is_slow: false,
             is_down: false,
             is_found_down: false,
             armed: false,
@@ -413,10 +423,10 @@ impl Servers {
 
     /// To choose among servers at the same [`Servers::distance`] for a read on `host`: the least is the one to ask.
     /// That is a local one while it answers promptly, and otherwise the one with the least to do. One that
-    /// has let a read be late comes last.
+    /// has let a read be late, or is known to be slow, comes last.
     pub(crate) fn read_cost(&self, number: u32, host: HostId, now: Instant) -> (bool, bool, usize) {
         let server = &self.servers[number as usize];
-        let is_avoided = server.read_latency.is_avoided(now);
+        let is_avoided = server.is_slow || server.read_latency.is_avoided(now);
         if !self.is_on(number, host) {
             return (is_avoided, true, self.load(number) + 2);
         }
@@ -456,6 +466,7 @@ impl Servers {
             let moved = server.addr != Some(info.addr);
             server.addr = Some(info.addr);
             server.host = Some(info.location.host);
+            (server.tier, server.is_slow) = (info.tier, info.stats.flags.has(CsFlags::SLOW));
             let is_removed = info.state == CsState::Dropped;
             let is_news = is_removed && !server.removed;
             server.removed = is_removed;
@@ -796,22 +807,6 @@ impl Servers {
         }
         self.note_latency(io.now, number, &sent);
         Some((sent.owner?, answer))
-    }
-
-    fn note_latency(&mut self, now: Instant, number: u32, sent: &Sent) {
-        let (is_congested, server) = (self.is_congested(now), &mut self.servers[number as usize]);
-        let (Packet { reply_size, race, .. }, (queued, load)) = (&*sent.packet, sent.queued);
-        if *reply_size > 0 {
-            server.read_latency.note(now, now.saturating_since(sent.at), sent.owner.is_none());
-            self.late_reads.answered(*reply_size);
-        } else if race.is_contested() {
-            let own =
-                Finish { at: now, cost: now.saturating_since(queued) / load, is_remote: server.host != self.host };
-            let lag = race.finish(own, is_congested).filter(|_| !planted!("slow_server_holds_every_write"));
-            if let (true, Some(lag), Some(owner)) = (server.lag.note(now, lag), lag, sent.owner) {
-                self.held_writes.push_back(HeldWrite { volume: owner.volume, index: race.index, cs: server.cs, lag });
-            }
-        }
     }
 
     fn on_hello(&mut self, io: &mut Io<'_>, number: u32, link: LinkId, frame: &Frame) {

@@ -1,38 +1,36 @@
-//! Reports the servers that hold up the writes of volumes, one call at a time.
+//! Reports the servers that hold up reads, or the writes of volumes, one call at a time.
 
-use crate::servers::HeldWrite;
 use cairn_types::{CsId, Duration, Epoch, Instant, Level, VolumeId};
 use cairn_wire::mds::{MdsError, MdsReply, MdsRequest};
 use std::collections::BTreeMap;
 
-/// A server is reported this often at most for one volume.
+/// A server is reported this often at most for one volume, and for reads.
 const REPORT_EVERY: Duration = Duration::from_secs(2);
 /// How often a cluster that knows no probation is asked for its level.
 const LEVEL_EVERY: Duration = Duration::from_secs(60);
-/// Reports that wait or were made lately. Further ones are dropped, and come again with the next write.
+/// Reports that wait or were made lately. Further ones are dropped, and come again with the next request.
 const REPORTS_MAX: usize = 256;
 
 #[derive(Default)]
 pub(crate) struct SlowReports {
     /// When each arose, and the request until it is sent.
-    reports: BTreeMap<(VolumeId, CsId), (Instant, Option<MdsRequest>)>,
+    reports: BTreeMap<(Option<VolumeId>, CsId), (Instant, Option<MdsRequest>)>,
     is_asking: bool,
     has_level: bool,
     ask_level_at: Instant,
 }
 
 impl SlowReports {
-    pub fn add(
-        &mut self,
-        now: Instant,
-        (volume, epoch): (VolumeId, Epoch),
-        HeldWrite { cs, index, lag, .. }: HeldWrite,
-    ) {
+    /// `write` has the volume, its epoch and the chunk, and is none for a read.
+    pub fn add(&mut self, now: Instant, cs: CsId, lag: Duration, write: Option<(VolumeId, Epoch, u64)>) {
         self.reports.retain(|_, (at, request)| now < *at + REPORT_EVERY || request.is_some());
         if self.reports.len() < REPORTS_MAX && now >= self.ask_level_at {
             let lag_ms = u32::try_from(lag.as_millis()).unwrap_or(u32::MAX);
-            let request = MdsRequest::ReplicaSlow { volume, epoch, cs, index, lag_ms };
-            self.reports.entry((volume, cs)).or_insert((now, Some(request)));
+            let request = match write {
+                Some((volume, epoch, index)) => MdsRequest::ReplicaSlow { volume, epoch, cs, index, lag_ms },
+                None => MdsRequest::ReadsSlow { cs, lag_ms },
+            };
+            self.reports.entry((write.map(|it| it.0), cs)).or_insert((now, Some(request)));
         }
         assert!(self.reports.len() <= REPORTS_MAX, "{} reports are kept", self.reports.len());
     }

@@ -56,8 +56,8 @@ fn mean(latencies: &[u64]) -> u64 {
 }
 
 pub(super) fn slow_server(run: &mut Run) -> Verdict {
-    let depth = run.pick(&[1, 1, 8]);
-    let index = begin(run, Some(Flow { depth, ..guest(true) }))?;
+    let (depth, is_write) = (run.pick(&[1, 1, 8]), run.rng.chance(2, 3));
+    let index = begin(run, Some(Flow { depth, ..guest(is_write) }))?;
     let (node, since) = (run.server(index), run.now());
     let (normal, usual) = (run.rate()?, mean(&run.traffic.latencies(since)));
     let (what, mut turns) = (run.pick(&["process", "disk", "CPU", "port"]), (0, SECOND));
@@ -67,14 +67,14 @@ pub(super) fn slow_server(run: &mut Run) -> Verdict {
         "CPU" => run.world().host(node).speeds.cpu_slowness = 20_000,
         _ => run.world().host(node).speeds.port_rate = 20_000,
     }
-    run.note(format!("its {what} is slow, depth {depth}"));
+    run.note(format!("its {what} is slow, depth {depth}, writes: {is_write}"));
     stutter(run, index, turns, NAMED_WITHIN)?;
     require_probation(run, index, "slow")?;
     let since = run.now();
     stutter(run, index, turns, 10 * SECOND)?;
     let latency = mean(&run.traffic.latencies(since));
-    run.note(format!("writes take {} µs, and took {}", latency / 1000, usual / 1000));
-    require(latency <= 3 * usual, || "writes still wait for the slow server".to_owned())?;
+    run.note(format!("requests take {} µs, and took {}", latency / 1000, usual / 1000));
+    require(latency <= 3 * usual, || "requests still wait for the slow server".to_owned())?;
     run.world().nodes[node.0].disk_delay_ns = 0;
     run.world().host(node).speeds = Speeds::default();
     run.recover(normal)

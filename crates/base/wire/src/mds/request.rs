@@ -603,6 +603,13 @@ pub enum MdsRequest {
         /// By how many milliseconds the server trailed the other replicas in that write.
         lag_ms: u32,
     },
+    /// A server keeps holding up the reads of the caller, and is put on probation. Of [`Level::PROBATION`].
+    ReadsSlow {
+        /// The server.
+        cs: CsId,
+        /// By how many milliseconds the last such read was later than those from other servers.
+        lag_ms: u32,
+    },
 }
 
 /// What [`MdsRequest::CreateUnnamed`] creates.
@@ -646,7 +653,7 @@ impl MdsRequest {
             Self::SmallFile(_) => Level::PACKS,
             Self::Quota(_) => Level::QUOTAS,
             Self::ChunksFollow { .. } => locality::LEVEL,
-            Self::ReplicaSlow { .. } => Level::PROBATION,
+            Self::ReplicaSlow { .. } | Self::ReadsSlow { .. } => Level::PROBATION,
             Self::SessionOpen { .. }
             | Self::SessionRenew
             | Self::SessionClose

@@ -307,7 +307,7 @@ impl CsFlags {
     /// [`CsFlags::ALL`] and the flag of the journal.
     pub const KNOWN: [(Self, char, &str); 5] =
         [Self::ALL[0], Self::ALL[1], Self::ALL[2], Self::ALL[3], (Self::JOURNAL, 'S', "the journal is lost")];
-    /// It is on probation, because it held up writes. This is no fault of its disk, and has no letter.
+    /// It is on probation, because it held up writes or reads. This is no fault of its disk, and has no letter.
     pub const SLOW: Self = Self(32);
     /// It is on probation, because it failed again and again.
     pub const FLAPPING: Self = Self(64);

@@ -44,7 +44,7 @@ pub(crate) struct Conduct {
     /// When the present probation was last imposed or extended, and for how long. Zero is no probation.
     imposed_ns: u64,
     term_ns: u64,
-    /// When it last held up writes during that probation.
+    /// When it last held up requests during that probation.
     slow_ns: Option<u64>,
 }
 
@@ -87,7 +87,7 @@ impl Probation {
         }
     }
 
-    /// True when a server on probation has held up writes or has failed lately.
+    /// True when a server on probation has held up requests or has failed lately.
     pub fn is_any_ailing(&self, now_ns: u64) -> bool {
         self.0.values().any(|conduct| conduct.term_ns > 0 && now_ns < conduct.imposed_ns + DEGRADED_NS)
     }
@@ -140,6 +140,27 @@ pub(crate) fn note_failure<K: Kv>(meta: &mut Meta<K>, cs: CsId) {
     judge(meta, cs, conduct, |_| "it is flapping: it has stopped answering again and again".to_owned());
 }
 
+/// A server has held up `what` of a client. False when the report is of no consequence.
+fn note_slowness<K: Kv>(meta: &mut Meta<K>, client: ClientId, cs: CsId, (what, lag_ms): (&str, u32)) -> bool {
+    if term_max_ns(meta) == 0 || !meta.standing(cs).answers() {
+        return false;
+    }
+    let (now_ns, mut conduct) = (meta.globals.clock_ns, meta.probation.0.get(&cs).copied().unwrap_or_default());
+    if conduct.slow_ns.replace(now_ns).is_none() {
+        conduct.set_points((conduct.points_at(now_ns) + SLOW_POINTS.0 * POINT).max(SLOW_POINTS.1 * POINT), now_ns);
+    }
+    judge(meta, cs, conduct, |meta| {
+        format!("it is slow: it held up the {what} of {}, the last by {lag_ms} ms", meta.requester(client))
+    });
+    true
+}
+
+/// See [`cairn_wire::mds::MdsRequest::ReadsSlow`].
+pub(crate) fn reads_slow<K: Kv>(meta: &mut Meta<K>, client: ClientId, cs: CsId, lag_ms: u32) -> Answer {
+    note_slowness(meta, client, cs, ("reads", lag_ms));
+    Ok(MdsReply::Done)
+}
+
 /// See [`cairn_wire::mds::MdsRequest::ReplicaSlow`].
 pub(crate) fn replica_slow<K: Kv>(
     meta: &mut Meta<K>,
@@ -148,16 +169,9 @@ pub(crate) fn replica_slow<K: Kv>(
     lag_ms: u32,
 ) -> Answer {
     let policy = meta.held_inode(client, volume, epoch, true)?.policy;
-    if term_max_ns(meta) == 0 || !meta.standing(cs).answers() {
+    if !note_slowness(meta, client, cs, ("writes", lag_ms)) {
         return Ok(MdsReply::Done);
     }
-    let (now_ns, mut conduct) = (meta.globals.clock_ns, meta.probation.0.get(&cs).copied().unwrap_or_default());
-    if conduct.slow_ns.replace(now_ns).is_none() {
-        conduct.set_points((conduct.points_at(now_ns) + SLOW_POINTS.0 * POINT).max(SLOW_POINTS.1 * POINT), now_ns);
-    }
-    judge(meta, cs, conduct, |meta| {
-        format!("it is slow: it held up the writes of {}, the last by {lag_ms} ms", meta.requester(client))
-    });
     let (first, end) = (keys::replica(cs, volume, 0), keys::replica(cs, VolumeId(volume.0 + 1), 0));
     let (from, count_max) = (keys::replica(cs, volume, index), limit!(512, 2));
     let mut rows = meta.kv.scan(&from, &end, count_max);

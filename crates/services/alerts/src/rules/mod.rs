@@ -241,7 +241,7 @@ pub static RULES: &[Rule] = &[
     rule("chunk-server-flapping", &[Warning], 5, Check::State(servers::flapping),
         "A chunk server keeps disconnecting and returning."),
     rule("chunk-server-slow", &[Warning], 5, Check::State(servers::slow),
-        "A chunk server has held up writes, and is on probation."),
+        "A chunk server has held up writes or reads, and is on probation."),
     rule("metadata-server-lagging", &[Warning], 2 * MINUTE, Check::State(servers::mds_lagging),
         "A metadata server responds, but is stale or resynchronizing."),
     rule("disk-slow", &[Warning], 5 * MINUTE, Check::Figures(performance::slow_disks),

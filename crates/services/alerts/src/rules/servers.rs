@@ -52,7 +52,9 @@ pub(super) fn down(view: &View) -> Vec<Condition> {
             _ => format!("{id} on {host} ({}) has been unreachable{since}.", cs.addr),
         };
         let mut neighbors = view.servers().filter(|it| it.location.host == cs.location.host && it.cs != id).peekable();
-        if cs.state != CsState::Failed && neighbors.peek().is_some() {
+        if cs.stats.flags.has(CsFlags::FLAPPING) {
+            cause += " It is flapping, and may be back in a moment.";
+        } else if cs.state != CsState::Failed && neighbors.peek().is_some() {
             cause += match neighbors.any(|other| other.state.serves()) {
                 true => " Other servers of that host respond, so suspect the process or its disk.",
                 false => " No server of that host responds, so suspect the host or its network.",
@@ -130,7 +132,10 @@ pub(super) fn slow(view: &View) -> Vec<Condition> {
         let host = &cs.location.host_name;
         let finding = Finding::new(
             Warning,
-            format!("{} on {host} answered writes over 100 ms later than the other replicas, for 15 seconds.", cs.cs),
+            format!(
+                "{} on {host} answered writes or reads over 100 ms later than other servers, for 15 seconds.",
+                cs.cs
+            ),
             format!("{PROBATION} Volumes that it held up go on without it where a spare server exists."),
         )
         .run("cairn get-event --code MDS-4015", "Show which client it held up, and by how much")

@@ -3,16 +3,20 @@
 //! Under a deep queue, all of it stands at the slowest server, however little slower that is. So servers are compared
 //! by their time for each request that they owed, and not by latency.
 
+use super::{HeldUp, Packet, Sent, Servers};
+use cairn_stdx::planted;
 use cairn_types::{Duration, Instant};
 use std::cell::Cell;
 
 /// A server holds a write up when it answers so much later than all others, and needs so many times their time.
-const LAG_MIN: Duration = Duration::from_millis(100);
-const COST_TIMES: u32 = 10;
+pub(super) const LAG_MIN: Duration = Duration::from_millis(100);
+pub(super) const COST_TIMES: u32 = 10;
 /// It is slow when it did so in most writes of this time, or for a third of this time,
 const PERIOD: Duration = Duration::from_secs(15);
 /// and on so many separate occasions.
 const STALLS_MIN: u32 = 4;
+/// Reads avoid a server that held one up, so it need do so only for one part in so many of the time.
+const READ_SHARE: u32 = 20;
 
 /// How one server answered a request.
 #[derive(Clone, Copy)]
@@ -56,19 +60,22 @@ impl Race {
     }
 }
 
-/// What one server did since it began to hold up writes.
+/// What one server did since it began to hold up writes, or reads.
 #[derive(Default)]
 pub(super) struct Lag {
     period: Option<Period>,
     slow_until: Instant,
 }
 
+#[derive(Default)]
 struct Period {
     begun: Instant,
-    writes: u64,
-    held_writes: u64,
+    answers: u64,
+    held: u64,
     stalls: u32,
-    /// The time for which it held up any write, and when it last did.
+    /// The time for which it owed reads.
+    busy_for: Duration,
+    /// The time for which it held up any request, and when it last did.
     held_for: Duration,
     held_until: Instant,
 }
@@ -76,20 +83,37 @@ struct Period {
 impl Lag {
     /// Counts an answer that held its write up by `lag`, if at all. True when it did and the server is slow.
     pub fn note(&mut self, now: Instant, lag: Option<Duration>) -> bool {
-        let Some(lag) = lag else {
-            self.period.iter_mut().for_each(|period| period.writes += 1);
-            return false;
-        };
-        let (begun, held_for) = (now - lag, Duration::ZERO);
-        let new = Period { begun, writes: 0, held_writes: 0, stalls: 0, held_for, held_until: Instant(0) };
-        let period = self.period.get_or_insert(new);
-        period.writes += 1;
-        period.held_writes += 1;
+        self.count(now, lag, Duration::ZERO, |period, length| 3 * period.held_for >= length)
+    }
+
+    /// The same for a read, which has kept the server busy for `cost`.
+    pub fn note_read(&mut self, now: Instant, lag: Option<Duration>, cost: Duration) -> bool {
+        let is_much =
+            |period: &Period, length| 2 * period.held_for >= period.busy_for && READ_SHARE * period.held_for >= length;
+        self.count(now, lag, cost, is_much)
+    }
+
+    /// `is_much` judges the time for which it held requests up, in a period of the given length.
+    fn count(
+        &mut self,
+        now: Instant,
+        lag: Option<Duration>,
+        cost: Duration,
+        is_much: impl FnOnce(&Period, Duration) -> bool,
+    ) -> bool {
+        if let Some(lag) = lag {
+            self.period.get_or_insert(Period { begun: now - lag, ..Period::default() });
+        }
+        let Some(period) = &mut self.period else { return false };
+        period.answers += 1;
+        period.busy_for += cost;
+        let Some(begun) = lag.map(|lag| now - lag) else { return false };
+        period.held += 1;
         period.stalls += u32::from(begun + LAG_MIN / 2 >= period.held_until);
         period.held_for += now.saturating_since(begun.max(period.held_until));
         period.held_until = now;
         let length = now.saturating_since(period.begun);
-        let is_mostly_late = 2 * period.held_writes > period.writes || 3 * period.held_for >= length;
+        let is_mostly_late = 2 * period.held > period.answers || is_much(period, length);
         // With a deep queue the writes overlap, and are one long stall. No single request takes that long.
         let is_repeated = period.stalls >= STALLS_MIN || 2 * period.held_for >= PERIOD;
         if length >= PERIOD && (is_repeated || !is_mostly_late) {
@@ -97,6 +121,30 @@ impl Lag {
             self.period = None;
         }
         now < self.slow_until
+    }
+}
+
+impl Servers {
+    pub(super) fn note_latency(&mut self, now: Instant, number: u32, sent: &Sent) {
+        let (Packet { reply_size, race, .. }, (queued, load)) = (&*sent.packet, sent.queued);
+        let (server, cost) = (&self.servers[number as usize], now.saturating_since(queued) / load);
+        let cs = server.cs;
+        if *reply_size > 0 {
+            let lag = self.read_lag(now, server, sent, cost).filter(|_| !planted!("slow_reads_name_nobody"));
+            self.late_reads.answered(*reply_size);
+            let server = self.at(number);
+            server.read_latency.note(now, now.saturating_since(sent.at), sent.owner.is_none());
+            server.read_cost.note(now, cost, *reply_size);
+            if let (true, Some(lag)) = (server.read_lag.note_read(now, lag, cost), lag) {
+                self.held_up.push_back(HeldUp { write: None, cs, lag });
+            }
+        } else if race.is_contested() {
+            let own = Finish { at: now, cost, is_remote: server.host != self.host };
+            let lag = race.finish(own, self.is_congested(now)).filter(|_| !planted!("slow_server_holds_every_write"));
+            if let (true, Some(lag), Some(owner)) = (self.at(number).write_lag.note(now, lag), lag, sent.owner) {
+                self.held_up.push_back(HeldUp { write: Some((owner.volume, race.index)), cs, lag });
+            }
+        }
     }
 }
 
@@ -126,6 +174,23 @@ mod tests {
         assert_eq!(slow_after(20_000, 0, 300), Some(60), "rare writes, all of them late");
         assert_eq!(slow_after(3000, 100, 200), None);
         assert_eq!(slow_after(60_000, 1000, 2900), None);
+    }
+
+    #[test]
+    fn a_server_is_slow_for_reads_when_most_of_its_time_goes_to_late_ones() {
+        // In each round it answers reads for `prompt_ms`, holds one up, and is avoided for the rest.
+        let slow_after = |round_ms: u64, prompt_ms: u64, lag_ms: u64| {
+            let mut lag = Lag::default();
+            let is_slow = |at_ms: &u64| {
+                let now = Instant(0) + ms(60_000 + *at_ms);
+                (0..prompt_ms).for_each(|_| assert!(!lag.note_read(now, None, ms(1))));
+                lag.note_read(now, Some(ms(lag_ms)), ms(lag_ms))
+            };
+            (0..600_000).step_by(round_ms as usize).find(is_slow).map(|at_ms| at_ms / 1000)
+        };
+        assert_eq!([slow_after(5000, 50, 500), slow_after(5000, 0, 150)], [Some(15); 2]);
+        assert_eq!(slow_after(7000, 2000, 400), None, "the tail of a busy hard disk");
+        assert_eq!(slow_after(60_000, 20, 600), None, "rare hiccups of an idle server");
     }
 
     #[test]

@@ -9,7 +9,7 @@ use cairn_types::{Duration, Instant};
 /// While reads are unanswered they are looked at this often.
 const LOOK_EVERY: Duration = Duration::from_millis(25);
 /// A read is late at so many looks at the earliest. Looks are counted, and not time, since this process may stall too.
-const LOOKS_MIN: u8 = 3;
+pub(super) const LOOKS_MIN: u8 = 3;
 /// And when it has taken so many times as long as the slowest recent reads of the other replica.
 const PEAK_TIMES: u32 = 3;
 /// A server is avoided for [`AVOID_FOR`] if it is silent, or if it usually takes so many times as long as the other.

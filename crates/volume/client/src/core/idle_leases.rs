@@ -1,0 +1,43 @@
+//! Gives back the leases of volumes that were closed long ago, or the longest idle when there are too many.
+
+use super::ClientCore;
+use crate::config::{IDLE_LEASE_TIME, IDLE_LEASES_MAX};
+use crate::timers::Timer;
+use cairn_types::{Duration, Instant};
+use cairn_wire::{Effects, Now};
+
+const IDLE_EVERY: Duration = Duration::from_secs(1);
+
+impl ClientCore {
+    pub(super) fn arm_idle(&mut self, now: Now) {
+        if !self.idle_armed && !self.volumes.is_empty() {
+            self.idle_armed = true;
+            self.timers.after(now.mono, IDLE_EVERY, Timer::Idle);
+        }
+    }
+
+    pub(super) fn release_idle(&mut self, now: Now, out: &mut Effects) {
+        self.idle_armed = false;
+        let mut idle: Vec<(Instant, u64)> = Vec::new();
+        for key in self.volumes.keys() {
+            let volume = self.volumes.get_mut(key).expect("just listed");
+            if volume.check_idle(now.mono) {
+                idle.push((volume.idle_since.unwrap_or(now.mono), key));
+            }
+        }
+        idle.sort_unstable();
+        let (surplus, mut kept) = (idle.len().saturating_sub(IDLE_LEASES_MAX), 0);
+        for (at, (since, key)) in idle.into_iter().enumerate() {
+            let volume = self.volumes.get_mut(key).expect("just seen");
+            // Only a new lease says whether there are still remains.
+            if at < surplus || volume.remains || now.mono.saturating_since(since) >= IDLE_LEASE_TIME {
+                volume.release_wanted = true;
+                self.look_after(now, out, key);
+            } else {
+                kept += 1;
+            }
+        }
+        assert!(kept <= IDLE_LEASES_MAX, "{kept} idle leases are kept");
+        self.arm_idle(now);
+    }
+}
