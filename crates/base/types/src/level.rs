@@ -39,6 +39,8 @@ impl Level {
     pub const QUOTAS: Self = Self(4);
     /// Slow and flapping chunk servers are put on probation.
     pub const PROBATION: Self = Self(5);
+    /// Replicas are mended in place, lost ranges are recorded, and a store that dropped its log's end is no witness.
+    pub const DAMAGE: Self = Self(5);
     /// Of this release.
     pub const CURRENT: Self = Self(5);
     /// The oldest level of a process that this release exchanges messages with.

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
 
 pub mod catalog;
+pub mod damage;
 pub mod encryption;
 mod error;
 pub mod file_layers;

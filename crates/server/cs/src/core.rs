@@ -3,11 +3,13 @@
 //! Where things are: this file holds the state, the step function and the traffic with the store; [`data`] the request
 //! path of reads and writes; [`flush`] what makes them durable; [`calls`] the rare calls; [`control`] operations that
 //! change a chunk's or volume's rules and therefore wait for its writes; [`rebuild`] and [`peers`] the copying of
-//! chunks from other servers; [`mds`] the link to the metadata servers; [`scrub`] the background check; [`stall`] disks
-//! that do not answer. The whole is described in `docs/design/chunk-server.md`.
+//! chunks from other servers; [`mds`] the link to the metadata servers; [`orders`] what they order; [`scrub`] the
+//! background check; [`check`] and [`mend`] damaged replicas; [`stall`] disks that do not answer.
+//! The whole is described in `docs/design/chunk-server.md`.
 
 mod busy;
 mod calls;
+mod check;
 mod comparison;
 mod completeness;
 mod control;
@@ -15,6 +17,8 @@ mod data;
 mod flush;
 mod frozen;
 mod mds;
+mod mend;
+mod orders;
 mod pacing;
 mod peers;
 mod rebuild;
@@ -132,6 +136,8 @@ enum Pending {
     Search,
     /// A piece of a copy that the metadata servers want to know readable.
     Check { chunk: ChunkId, first_block: u32 },
+    /// Blocks of a copy under rebuild that no source knows: are they here?
+    Own { chunk: ChunkId, attempt: u64, blocks: (u32, u32) },
 }
 
 /// A copy that is being rebuilt; see [`CopyState::Rebuilding`].
@@ -154,7 +160,7 @@ impl Copy {
     /// These blocks are on their way to the store.
     fn take(&mut self, first: u32, count: u32) {
         set_blocks(&mut self.fresh, first, count);
-        self.lost.retain(|block| !(first..first + count).contains(block));
+        self.lost.extract_if(first..first + count, |_| true).for_each(drop);
     }
 
     /// They did not get there.
@@ -226,6 +232,7 @@ pub struct CsCore {
     peers: peers::Peers,
     mds: mds::MdsLink,
     scrub: scrub::Scrub,
+    checks: check::Checks,
     counters: CsStats,
     /// Bytes read for rebuilds on other servers, and bytes written by rebuilds here.
     repair_bytes: (u64, u64),
@@ -234,7 +241,8 @@ pub struct CsCore {
 
 impl CsCore {
     /// A chunk server around a store that has not been started yet.
-    pub fn new(config: CsConfig, store: Store, mut rng: Rng) -> Self {
+    pub fn new(config: CsConfig, mut store: Store, mut rng: Rng) -> Self {
+        store.on_dropped_log(Lineage::after_dropped_log);
         let boot = rng.next_u64() | 1;
         let mds = mds::MdsLink::new(config.cs, config.mds_known.clone());
         Self {
@@ -271,6 +279,7 @@ impl CsCore {
             rebuilds: rebuild::Rebuilds::default(),
             peers: peers::Peers::default(),
             scrub: scrub::Scrub::default(),
+            checks: check::Checks::default(),
             counters: CsStats::default(),
             repair_bytes: (0, 0),
             armed: None,
@@ -351,6 +360,11 @@ impl CsCore {
     /// Bytes read for rebuilds on other servers, and bytes written by rebuilds here.
     pub fn repair_bytes(&self) -> (u64, u64) {
         self.repair_bytes
+    }
+
+    /// See [`Store::note_dropped_below`].
+    pub(crate) fn note_dropped_below(&mut self) {
+        self.store.note_dropped_below();
     }
 
     /// Sets the memory of the store.
@@ -511,7 +525,8 @@ impl CsCore {
         match notice {
             Notice::Corrupt { chunk, blocks } => {
                 self.counters.flags = self.counters.flags.with(CsFlags::DAMAGED);
-                self.note_damaged(chunk, blocks.first().copied().unwrap_or(0), out);
+                let news = blocks.iter().find(|block| !self.checks.knows(chunk, **block));
+                self.note_damaged(chunk, news.or(blocks.first()).copied().unwrap_or(0), out);
             }
             Notice::Stopped { what } => self.note_failed(now, what, out),
             Notice::ReadFailed(error) => out.log.push(format!("the disk failed to read: {error}")),
@@ -520,7 +535,7 @@ impl CsCore {
 
     fn note_damaged(&mut self, chunk: ChunkId, block: u32, out: &mut Effects) {
         self.counters.corruptions += 1;
-        if self.mds.note_damaged(chunk, block) {
+        if self.checks.is_news(chunk, block) && self.mds.note_damaged(chunk, block) {
             out.log.push(format!("{chunk}: block {block} is damaged here"));
         }
     }
@@ -577,7 +592,8 @@ impl CsCore {
             Pending::List(listing) => self.on_listed(listing, result, out),
             Pending::Verify { chunk } => self.on_verified(chunk, result, out),
             Pending::Search => self.on_searched(),
-            Pending::Check { chunk, first_block } => self.on_checked(chunk, first_block, result),
+            Pending::Check { chunk, first_block } => self.on_checked(now, chunk, first_block, result),
+            Pending::Own { chunk, attempt, blocks } => self.on_own_read(now, (chunk, attempt), blocks, result, out),
         }
     }
 
@@ -734,6 +750,7 @@ impl CsCore {
         if self.opened.is_some() {
             self.mds_turn(now, out);
             self.rebuild_turn(now, out);
+            self.check_turn(now, out);
             self.scrub_turn(now);
             self.settle_if_due(now);
         }
@@ -776,6 +793,7 @@ impl CsCore {
             self.mds.wake_at(),
             self.rebuilds.wake_at(),
             self.scrub.wake_at(),
+            self.checks.wake_at(),
             self.stall.as_ref().and_then(Stall::ends_at).filter(|_| !self.fatal_told),
         ]
         .into_iter()

@@ -43,7 +43,8 @@ pub enum JournalFileError {
     /// The journal is missing or damaged.
     #[error(
         "the journal {} is lost (flag S): {reason}. The store is incomplete without it. If its device is only \
-         unmounted, mount it and start the server again; otherwise replace the server with `cairn replace-cs`",
+         unmounted, mount it and start the server again; otherwise keep what is left with `cairn cs salvage`, or replace the \
+         server with `cairn replace-cs`",
         .link.display()
     )]
     Lost {
@@ -170,7 +171,7 @@ pub fn remove(repository: &mut Repository) -> Result<(), JournalFileError> {
     }
 }
 
-fn run_on(file: &File, DiskRequest { io, op }: DiskRequest) -> DiskDone {
+pub(crate) fn run_on(file: &File, DiskRequest { io, op }: DiskRequest) -> DiskDone {
     let (operation, offset, len, result) = match op {
         DiskOp::Read { offset, len } => {
             let mut buf = BufMut::recycled(len as usize);
@@ -190,6 +191,7 @@ pub struct OfflineStore {
     size: u64,
     read: Box<dyn FnMut(DiskRequest) -> DiskDone>,
     written: BTreeMap<u64, Buf>,
+    journaled: Vec<u64>,
 }
 
 impl OfflineStore {
@@ -201,7 +203,7 @@ impl OfflineStore {
         let mut main = OfflineDisk::open(&dir.join("store")).map_err(system("open the store in", dir))?;
         let (size, written) = (main.size(), BTreeMap::new());
         let Some(id) = identity.journal else {
-            return Ok(Self { size, read: Box::new(move |request| main.run(request)), written });
+            return Ok(Self { size, read: Box::new(move |request| main.run(request)), written, journaled: Vec::new() });
         };
         let mut log = OfflineDisk::open(&dir.join(LINK)).map_err(|error| JournalFileError::lost(dir, error))?;
         let config = Config { writes_back: false, ..config(id, log.size(), size) };
@@ -209,7 +211,48 @@ impl OfflineStore {
             if device == Device::Main { main.run(request) } else { log.run(request) }
         };
         let mut journal = Blocking::open(config, devices).map_err(|error| JournalFileError::of(dir, error))?;
-        Ok(Self { size, read: Box::new(move |request| journal.run(request)), written })
+        Ok(Self { size, read: Box::new(move |request| journal.run(request)), written, journaled: Vec::new() })
+    }
+
+    /// Opens the store under what is left of its journal, if anything. It may lack flushed writes.
+    ///
+    /// # Errors
+    /// When the store cannot be read, or the journal is another server's.
+    pub fn open_salvaged(dir: &Path, identity: &CsIdentity) -> Result<Self, JournalFileError> {
+        let mut trial = Self::with_remains(dir, identity, true)?;
+        let passes_damage = crate::salvage::opens(trial.size, |request| trial.run(request)).is_ok();
+        Self::with_remains(dir, identity, passes_damage)
+    }
+
+    fn with_remains(dir: &Path, identity: &CsIdentity, passes_damage: bool) -> Result<Self, JournalFileError> {
+        let mut main = OfflineDisk::open(&dir.join("store")).map_err(system("open the store in", dir))?;
+        let (size, mut remains) = (main.size(), BTreeMap::new());
+        let mut log = OfflineDisk::open(&dir.join(LINK)).ok();
+        let mut read = move |op| log.as_mut()?.run(DiskRequest { io: cairn_env::IoId(0), op }).result.ok();
+        if let (Some(id), Ok(log)) = (identity.journal, OfflineDisk::open(&dir.join(LINK))) {
+            let found = cairn_journal::salvage(&config(id, log.size(), size), passes_damage, &mut read);
+            remains = found.map_err(|error| JournalFileError::of(dir, error))?;
+        }
+        let journaled: Vec<u64> = remains.keys().map(|block| block * DISK_ALIGNMENT).collect();
+        let run = move |request: DiskRequest| {
+            let DiskOp::Read { offset, len } = request.op else { return main.run(request) };
+            let mut done = main.run(request);
+            if let Ok(bytes) = &mut done.result {
+                let (first, mut merged) = (offset / DISK_ALIGNMENT, BufMut::copy_from(bytes));
+                for (block, at) in remains.range(first..first + u64::from(len) / DISK_ALIGNMENT) {
+                    let content = read(DiskOp::Read { offset: *at, len: BLOCK as u32 }).unwrap_or(Buf::zeroed(BLOCK));
+                    merged[(block - first) as usize * BLOCK..][..BLOCK].copy_from_slice(&content);
+                }
+                *bytes = merged.freeze();
+            }
+            done
+        };
+        Ok(Self { size, read: Box::new(run), written: BTreeMap::new(), journaled })
+    }
+
+    /// The offsets of the blocks that [`OfflineStore::open_salvaged`] takes from the journal.
+    pub(crate) fn journaled(&self) -> &[u64] {
+        &self.journaled
     }
 
     /// Its size in bytes.

@@ -15,6 +15,7 @@ mod lineage;
 mod links;
 mod marks;
 pub mod repository;
+pub mod salvage;
 pub mod scan;
 mod server;
 pub mod settings;

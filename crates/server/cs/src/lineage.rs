@@ -8,6 +8,9 @@
 use cairn_store::LABEL_BYTES;
 use cairn_wire::mds;
 
+/// Stands in `recovered` from the drop of a log's end until the next nonce is drawn.
+const DROPPED: u64 = u64::MAX;
+
 /// The label of a chunk server's store. Layout: `docs/formats/store.md`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Lineage {
@@ -46,9 +49,17 @@ impl Lineage {
     pub(crate) fn begin(&mut self, nonce: u64, recovered: u64) -> bool {
         let is_new = self.pending == 0;
         if is_new {
-            (self.pending, self.recovered) = (nonce, recovered);
+            (self.pending, self.recovered) =
+                (if self.recovered == DROPPED { nonce << 1 | 2 } else { nonce }, recovered);
         }
         is_new
+    }
+
+    /// The label of a store that has just dropped the end of its log. The next nonce is then even. Under a pending
+    /// nonce nothing was served, so nothing of a client is missing.
+    pub(crate) fn after_dropped_log(label: [u8; LABEL_BYTES]) -> [u8; LABEL_BYTES] {
+        let own = Self::decode(&label);
+        if own.is_acknowledged() { Self { recovered: DROPPED, ..own }.encode() } else { label }
     }
 
     /// True when the metadata servers have acknowledged this start.

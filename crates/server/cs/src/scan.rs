@@ -58,8 +58,18 @@ pub fn scan_with_layers(
     options: StoreOptions,
     run: impl FnMut(DiskRequest) -> DiskDone,
 ) -> Result<(Held, Vec<FoundHeader>), ScanError> {
-    let (store, out) = (Store::new(size, options), StoreOutput::default());
-    let mut stopped = Stopped { store, run, out, token: 0 };
+    scan_store(Store::new(size, options), run)
+}
+
+/// The same of a store that has not been started.
+///
+/// # Errors
+/// As [`scan`].
+pub fn scan_store(
+    store: Store,
+    run: impl FnMut(DiskRequest) -> DiskDone,
+) -> Result<(Held, Vec<FoundHeader>), ScanError> {
+    let mut stopped = Stopped::new(store, run);
     stopped.open()?;
     let (copies, mentioned) = stopped.copies()?;
     let stats = stopped.store.stats();
@@ -68,14 +78,25 @@ pub fn scan_with_layers(
     Ok((Held { disk, capacity: stats.capacity_bytes, used: stats.used_bytes, epochs, copies, mentioned }, headers))
 }
 
-struct Stopped<F> {
-    store: Store,
+pub(crate) struct Stopped<F> {
+    pub store: Store,
     run: F,
     out: StoreOutput,
     token: u64,
 }
 
 impl<F: FnMut(DiskRequest) -> DiskDone> Stopped<F> {
+    pub fn new(store: Store, run: F) -> Self {
+        Self { store, run, out: StoreOutput::default(), token: 0 }
+    }
+
+    /// Makes many changes with few flushes.
+    pub fn ask_all(&mut self, requests: impl IntoIterator<Item = StoreRequest>) -> Result<(), ScanError> {
+        requests.into_iter().for_each(|request| self.store.submit(0, request, &mut self.out));
+        self.drain();
+        self.out.done.drain(..).try_for_each(|(_, result)| result.map(drop)).map_err(ScanError::Read)
+    }
+
     /// Carries out what the store wants of the disk until it wants nothing more.
     fn drain(&mut self) {
         loop {
@@ -91,7 +112,7 @@ impl<F: FnMut(DiskRequest) -> DiskDone> Stopped<F> {
         }
     }
 
-    fn open(&mut self) -> Result<(), ScanError> {
+    pub fn open(&mut self) -> Result<(), ScanError> {
         self.store.start(&mut self.out);
         self.drain();
         match self.out.opened.take() {

@@ -78,6 +78,9 @@ impl CsServer {
             } else if self.journal_out.done.is_empty() || out.fatal.is_some() {
                 return;
             }
+            if journal.has_dropped() {
+                self.core.note_dropped_below();
+            }
             for done in self.journal_out.done.drain(..) {
                 self.core.step(now, Event::Disk(DiskIndex(0), done), out);
             }

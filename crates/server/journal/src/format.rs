@@ -203,6 +203,12 @@ impl Record {
         Found::Record(record, next)
     }
 
+    /// True for a block that once was the record at `at`, or still is.
+    pub fn is_remnant(block: &[u8], at: Cursor, id: &JournalId) -> bool {
+        let names_position = block[16..32] == id[..] && number(block, 32) == at.position;
+        names_position || (at.link != 0 && number(block, 40) == at.link)
+    }
+
     /// For each data block, its number on the main disk and its place in the log.
     pub fn blocks(&self) -> impl Iterator<Item = (u64, Location)> + '_ {
         let locate = move |(index, checksum): (u64, &u32)| {

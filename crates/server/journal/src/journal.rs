@@ -80,6 +80,7 @@ pub struct Journal {
     config: Config,
     ring: Ring,
     is_open: bool,
+    has_dropped: bool,
     failure: Option<JournalError>,
     next_io: u64,
     in_flight: BTreeMap<IoId, (Device, Purpose)>,
@@ -108,6 +109,7 @@ impl Journal {
             config,
             ring: Ring::of(config.log_size),
             is_open: false,
+            has_dropped: false,
             failure: None,
             next_io: 0,
             in_flight: BTreeMap::new(),
@@ -234,12 +236,18 @@ impl Journal {
             Step::Run(recovery, op) => {
                 self.issue(Device::Log, op, Purpose::Open(recovery), out);
             }
-            Step::Done(Recovered { header, older_copy, head, index, .. }) => {
+            Step::Done(Recovered { header, older_copy, head, index, has_dropped, .. }) => {
+                self.has_dropped = has_dropped;
                 (self.head, self.written, self.durable) = (head, head.position, head.position);
                 (self.index, self.back, self.is_open) = (index, WriteBack::new(&header, older_copy), true);
                 std::mem::take(&mut self.early).into_iter().for_each(|request| self.begin(request, out));
             }
         }
+    }
+
+    /// True when opening dropped a last record that was not intact. It may have been flushed.
+    pub fn has_dropped(&self) -> bool {
+        self.has_dropped
     }
 
     fn begin(&mut self, DiskRequest { io, op }: DiskRequest, out: &mut Output) {

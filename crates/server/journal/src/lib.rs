@@ -15,9 +15,11 @@ mod error;
 pub mod format;
 mod journal;
 mod recovery;
+mod salvage;
 #[cfg(test)]
 mod tests;
 
 pub use blocking::Blocking;
 pub use error::JournalError;
 pub use journal::{Config, Device, Journal, Output};
+pub use salvage::salvage;

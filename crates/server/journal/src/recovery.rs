@@ -20,6 +20,8 @@ pub(crate) struct Recovered {
     /// The highest durable mark of the header and the records.
     pub durable: u64,
     pub index: BTreeMap<u64, Location>,
+    /// A record behind the chain was dropped.
+    pub has_dropped: bool,
 }
 
 pub(crate) enum Step {
@@ -110,7 +112,14 @@ fn newest_header(config: &Config, bytes: &[u8]) -> Result<Recovered, JournalErro
     if header.block_count != config.log_size / BLOCK_U64 {
         return Err(JournalError::Size);
     }
-    Ok(Recovered { header, older_copy: 1 - copy, head: header.tail, durable: header.durable, index: BTreeMap::new() })
+    Ok(Recovered {
+        header,
+        older_copy: 1 - copy,
+        head: header.tail,
+        durable: header.durable,
+        index: BTreeMap::new(),
+        has_dropped: false,
+    })
 }
 
 fn read_chain(ring: Ring, state: Recovered) -> Step {
@@ -128,7 +137,10 @@ fn follow(config: &Config, state: &mut Recovered, bytes: &[u8]) -> Result<bool, 
             Found::Incomplete if state.head.position > start => return Ok(true),
             // No record crosses the end of the ring.
             Found::Incomplete => return Err(ring.damaged(start)),
-            Found::Nothing => return Ok(false),
+            Found::Nothing => {
+                state.has_dropped = Record::is_remnant(&rest[..BLOCK], state.head, &config.id);
+                return Ok(false);
+            }
         };
         let is_inside = record.target.saturating_add(record.checksums.len() as u64) <= config.main_size / BLOCK_U64;
         if !is_inside || next.position - state.header.tail.position >= ring.block_count {

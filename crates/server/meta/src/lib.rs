@@ -22,6 +22,7 @@
 mod check;
 mod command;
 pub mod config;
+mod damage;
 mod directory_quotas;
 mod jobs;
 mod layers;

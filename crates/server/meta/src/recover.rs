@@ -284,13 +284,15 @@ impl Recovery<'_> {
         use keys::{COPY, DAMAGED, DROP, EXCLUSION, HANDLE, HANDLE_OF, LEASE};
         use keys::{LINEAGE, OFFLINE, ORDER, QUEUE, REPLICA, SESSION, SURVEY, SWEEP};
         self.finish_drops();
+        let of_damage = [keys::DROPPED_LOG, keys::UNCOMPARED, keys::LOSS];
         let of_servers = [COPY, DAMAGED, EXCLUSION, LINEAGE, ORDER, QUEUE, REPLICA, SURVEY, SWEEP];
-        for table in [DROP, HANDLE, HANDLE_OF, LEASE, OFFLINE, SESSION].into_iter().chain(of_servers) {
+        for table in [DROP, HANDLE, HANDLE_OF, LEASE, OFFLINE, SESSION].into_iter().chain(of_servers).chain(of_damage) {
             self.clear(table);
         }
         self.meta.load_orders();
         self.meta.sessions.clear();
         self.meta.damaged.clear();
+        self.meta.damage = Default::default();
         self.meta.globals.counts = ChunkCounts::default();
         self.meta.globals.brake = None;
         self.meta.globals.repairing = false;

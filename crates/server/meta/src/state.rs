@@ -2,6 +2,7 @@
 
 use crate::command::{Answer, Applied, Command, MetaEffect, Recipient};
 use crate::config;
+use crate::damage::{self, DamageIndex};
 use crate::directory_quotas::{self, DirectoryQuotas};
 use crate::redundancy::orders::OrderIndex;
 use crate::redundancy::placement::{Domains, Slot};
@@ -14,6 +15,7 @@ use crate::storage::schema::Record;
 use cairn_stdx::checksum::crc64;
 use cairn_stdx::{limit, planted};
 use cairn_types::{ChunkId, ClientId, CsId, InodeId, Level, MdsId, VolumeId};
+use cairn_wire::mds::damage::DamageRequest;
 use cairn_wire::mds::replicas::ReplicaRequest;
 use cairn_wire::mds::services::{Change, ServiceRequest};
 use cairn_wire::mds::{Call, CsState, MdsCondition, MdsError, MdsReply, MdsRequest, Push};
@@ -80,6 +82,7 @@ pub struct Meta<K> {
     pub(crate) orders: OrderIndex,
     pub(crate) quotas: DirectoryQuotas,
     pub(crate) probation: Probation,
+    pub(crate) damage: DamageIndex,
     effects: Vec<MetaEffect>,
     /// What the last command changed.
     pub(crate) changes: BTreeSet<Change>,
@@ -127,6 +130,7 @@ impl<K: Kv> Meta<K> {
             orders: OrderIndex::default(),
             quotas: DirectoryQuotas::default(),
             probation: Probation::default(),
+            damage: DamageIndex::default(),
             effects: Vec::new(),
             changes: BTreeSet::new(),
             map_pushes: BTreeSet::new(),
@@ -158,6 +162,7 @@ impl<K: Kv> Meta<K> {
         self.load_orders();
         self.quotas = DirectoryQuotas::load(&self.kv);
         self.probation = Probation::load(&self.kv);
+        self.damage = DamageIndex::load(&self.kv);
         for (key, value) in self.kv.scan(&[keys::SERVER], &[keys::SERVER + 1], usize::MAX) {
             let cs = CsId(u32::from_be_bytes(key[1..5].try_into().expect("four bytes")));
             let server = match planted!("newer_state_read_as_old") && self.level() > self.reads {
@@ -290,6 +295,7 @@ impl<K: Kv> Meta<K> {
             | MdsRequest::CsHeartbeat { .. }
             | MdsRequest::CsReport { .. }
             | MdsRequest::Replicas(_)
+            | MdsRequest::Damage(DamageRequest::Unreadable { .. })
             | MdsRequest::MdsAdd { .. } => self.execute(call.session, call.wall_ns, call.request),
             _ => self.session_call(call),
         }
@@ -368,6 +374,7 @@ impl<K: Kv> Meta<K> {
                 probation::replica_slow(self, (client, volume, epoch), (cs, index), lag_ms)
             }
             ReadsSlow { cs, lag_ms } => probation::reads_slow(self, client, cs, lag_ms),
+            Damage(request) => damage::call(self, client, request),
             ReplicaFull { volume, epoch, cs, chunk } => self.replica_full(client, volume, epoch, cs, chunk),
             ChunkDrop { volume, epoch, index, count } => self.chunk_drop(client, volume, epoch, index, count),
             CsJoin { server, lineage } => self.cs_join(server, lineage),
@@ -410,6 +417,7 @@ impl<K: Kv> Meta<K> {
         match request {
             Resolve { path } => self.resolve(path),
             Lookup { parent, name } => self.lookup(*parent, name),
+            Damage(DamageRequest::List { from }) => damage::listing::list(self, *from),
             CsExamine { cs, volume, index } => self.cs_examine(*cs, *volume, *index),
             GetAttr { inode } => match self.inode(*inode)? {
                 // A deleted file may live on as the data volume of a layer.

@@ -22,7 +22,7 @@
 use crate::api::{Notice, OpenError, OpenReport, StoreOptions, StoreOutput};
 use crate::engine::{Engine, EngineSeed};
 use crate::layout::group::{GroupHeader, Record, records, records_end};
-use crate::layout::superblock::{ChainPosition, Superblock, SuperblockError};
+use crate::layout::superblock::{ChainPosition, LABEL_BYTES, Superblock, SuperblockError};
 use crate::layout::{SLOT, SLOT_U64, SLOTS_MIN, SUPERBLOCK_SLOTS, leaves_of};
 use crate::reader::Reader;
 use crate::rewriter::Rewriter;
@@ -91,6 +91,18 @@ pub(crate) struct Recovery {
     leaves: Vec<(ChunkId, u32)>,
     /// Checkpoints to write so that every copy of the superblock is good.
     superblocks_bad: u32,
+    pub losses: Losses,
+}
+
+/// How opening treats what is missing.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Losses {
+    /// Changes the label in the first group of the session, if the end of the log was dropped.
+    pub note: Option<fn([u8; LABEL_BYTES]) -> [u8; LABEL_BYTES]>,
+    /// The device says that it has dropped its last writes.
+    pub is_below: bool,
+    /// A damaged log is cut off.
+    pub is_salvage: bool,
 }
 
 /// What a completion led to.
@@ -128,6 +140,7 @@ impl Recovery {
             torn_tail: false,
             leaves: Vec::new(),
             superblocks_bad: 0,
+            losses: Losses::default(),
         };
         recovery.read(SUPERBLOCK_SLOTS.iter().flatten().copied().collect(), out);
         Ok(recovery)
@@ -394,10 +407,12 @@ impl Recovery {
             self.torn_tail |= page.is_none();
             let group = page.as_ref().map_or(Ok(None), |page| self.continues(*slot, page))?;
             let Some(group) = group else {
+                let uuid = self.root().store_uuid;
+                self.torn_tail |= page.as_ref().is_some_and(|it| GroupHeader::is_remnant(it, &uuid, &self.position));
                 self.phase = Phase::Scan;
                 return Ok(());
             };
-            if group.header.generation > self.root().generation {
+            if group.header.generation > self.root().generation && !self.losses.is_salvage {
                 let (found, needed) = (self.root().generation, group.header.generation);
                 return Err(OpenError::SuperblockLost { found, needed });
             }
@@ -433,7 +448,7 @@ impl Recovery {
                 self.flushed_through = self.flushed_through.max(header.flushed_through);
             }
         }
-        if self.flushed_through >= missing {
+        if self.flushed_through >= missing && !self.losses.is_salvage {
             let offset = self.position.current.start * SLOT_U64;
             return Err(OpenError::LogDamaged { group: missing, offset });
         }
@@ -571,6 +586,12 @@ impl Recovery {
             chunks: self.state.chunks.len(),
             torn_tail: self.torn_tail,
         };
+        if self.losses.is_salvage {
+            // What was cut off may have later sessions, whose flush marks must never count again.
+            self.position.session += 1 << 20;
+        }
+        let has_dropped = (self.torn_tail || self.losses.is_below) && !planted!("store_forgets_dropped_log");
+        let label = self.losses.note.filter(|_| has_dropped).map(|note| note(self.state.label));
         let trees = std::mem::take(&mut self.trees);
         let seed = EngineSeed {
             options: self.options.clone(),
@@ -586,7 +607,7 @@ impl Recovery {
             superblocks_bad: self.superblocks_bad,
         };
         let mut engine = Engine::new(seed, report);
-        engine.start_session(out);
+        engine.start_session(label, out);
         Ok(engine)
     }
 

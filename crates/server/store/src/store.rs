@@ -5,7 +5,7 @@ use crate::chunks::{ChunkInfo, NOT_CACHED, OPEN_CHUNK_BYTES};
 use crate::engine::Engine;
 use crate::layout::{LEAF_BLOCKS, SLOT_U64};
 use crate::leaf::Entry;
-use crate::recovery::{OPEN_AT_START_MAX, Progress, Recovery};
+use crate::recovery::{Losses, OPEN_AT_START_MAX, Progress, Recovery};
 use crate::volumes::TailEntry;
 use cairn_env::DiskDone;
 use cairn_types::{ChunkId, Epoch, Sequence, VolumeId};
@@ -21,20 +21,42 @@ enum Phase {
 pub struct Store {
     device_size: u64,
     options: StoreOptions,
+    losses: Losses,
     phase: Phase,
 }
 
 impl Store {
     /// A store on a device of `device_size` bytes, not open yet.
     pub fn new(device_size: u64, options: StoreOptions) -> Self {
-        Self { device_size, options, phase: Phase::New }
+        Self { device_size, options, losses: Losses::default(), phase: Phase::New }
+    }
+
+    /// If opening drops the end of the log, `note` changes the label before the evidence is overwritten. What was
+    /// dropped may have been flushed: damage there looks like a write that a crash cut short.
+    pub fn on_dropped_log(&mut self, note: fn([u8; crate::LABEL_BYTES]) -> [u8; crate::LABEL_BYTES]) {
+        self.losses.note = Some(note);
+    }
+
+    /// The device has dropped its last writes in the same way. It counts only while the store is opening.
+    pub fn note_dropped_below(&mut self) {
+        if let Phase::Opening(recovery) = &mut self.phase {
+            recovery.losses.is_below = true;
+        }
+    }
+
+    /// Opening is to cut off a damaged log instead of failing. The store may then lack flushed writes.
+    pub fn accept_losses(&mut self) {
+        self.losses.is_salvage = true;
     }
 
     /// Begins to open the store; `StoreOutput::opened` tells how it ended.
     pub fn start(&mut self, out: &mut StoreOutput) {
         assert!(matches!(self.phase, Phase::New), "a store is started once");
         match Recovery::new(self.options.clone(), self.device_size, out) {
-            Ok(recovery) => self.phase = Phase::Opening(Box::new(recovery)),
+            Ok(mut recovery) => {
+                recovery.losses = self.losses;
+                self.phase = Phase::Opening(Box::new(recovery));
+            }
             Err(error) => self.refuse(error, out),
         }
     }
@@ -172,6 +194,11 @@ impl Store {
     /// The same, and false while that part of the index is not in memory.
     pub fn is_known_given_up(&self, chunk: ChunkId, block: u32) -> bool {
         self.entry(chunk, block).is_some_and(Entry::is_given_up)
+    }
+
+    /// True for a damaged block whose checksum is lost too; false while that part of the index is not in memory.
+    pub fn is_unknown(&self, chunk: ChunkId, block: u32) -> bool {
+        self.entry(chunk, block).is_some_and(|entry| entry.is_damaged() && entry.known_checksum().is_none())
     }
 
     fn entry(&self, chunk: ChunkId, block: u32) -> Option<Entry> {

@@ -68,11 +68,13 @@ impl Engine {
 
     /// The first group of a session: empty, and durable before anything else is written, so that no group of an earlier
     /// session can ever follow a group of this one.
-    pub(crate) fn start_session(&mut self, out: &mut StoreOutput) {
+    pub(crate) fn start_session(&mut self, label: Option<[u8; crate::LABEL_BYTES]>, out: &mut StoreOutput) {
         if !planted!("store_session_reused") {
             self.formed.session += 1;
         }
-        self.emit_group(RecordWriter::default(), Vec::new(), GroupSums::default(), out);
+        let mut writer = RecordWriter::default();
+        label.iter().for_each(|label| writer.set_label(label));
+        self.emit_group(writer, Vec::new(), GroupSums::default(), out);
     }
 
     /// Forms one group from the queue; false when nothing could be formed now.

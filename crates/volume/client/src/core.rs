@@ -714,7 +714,11 @@ impl ClientCore {
                 keys.into_iter().for_each(|key| self.remove_volume(now, out, key));
             }
             Waiter::Locality => self.locality.answered(now.mono, result),
-            Waiter::Slow => self.slow_reports.answered(now.mono, &result),
+            Waiter::Slow => self.slow_reports.answered(),
+            Waiter::AtLevel(call) => {
+                let (mut ctx, _) = self.ctx(now, out);
+                ctx.session.on_level(&mut ctx.io, *call, result);
+            }
             Waiter::Nobody | Waiter::Open | Waiter::Renew => {}
         }
     }

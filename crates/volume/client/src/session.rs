@@ -12,7 +12,7 @@ use crate::io::{Io, LinkUse};
 use crate::timers::Timer;
 use crate::volume::VolumeCall;
 use cairn_stdx::planted;
-use cairn_types::{ClientId, ClusterId, Duration, Instant, NodeId};
+use cairn_types::{ClientId, ClusterId, Duration, Instant, Level, NodeId};
 use cairn_wire::auth::AuthError;
 use cairn_wire::mds::{
     CALL_WINDOW, Call, HeardLog, LEASE_TERM, LeaseMode, MdsError, MdsReply, MdsRequest, Push, SESSION_TERM, SessionKind,
@@ -37,6 +37,9 @@ const _: () = assert!(RENEW_EVERY.as_millis() + 2 * SILENCE_MAX.as_millis() < SE
 /// Called with the answer of a user's call.
 pub type CallDone = Box<dyn FnOnce(Result<MdsReply, MdsError>)>;
 
+/// A call that is not made yet, and its deadline.
+pub(crate) type Deferred = (MdsRequest, Waiter, Option<Instant>);
+
 /// Who waits for an answer.
 pub(crate) enum Waiter {
     /// A user.
@@ -57,6 +60,8 @@ pub(crate) enum Waiter {
     Slow,
     /// Nobody.
     Nobody,
+    /// A call that needs a level of which it is not known whether the cluster has it.
+    AtLevel(Box<Deferred>),
     /// This module: the session itself.
     Open,
     /// This module: a renewal.
@@ -131,6 +136,8 @@ pub(crate) struct Session {
     /// Numbers of calls.
     unanswered: BTreeSet<u64>,
     next_sequence: u64,
+    /// Requests up to this level are sent unasked. For those of level 4 and below, the caller has looked.
+    level: Level,
     client: Option<ClientId>,
     cluster: Option<ClusterId>,
     opening: bool,
@@ -183,6 +190,7 @@ impl Session {
             delayed: BTreeSet::new(),
             unanswered: BTreeSet::new(),
             next_sequence: 1,
+            level: Level(4),
             client: None,
             cluster: None,
             opening: false,
@@ -298,6 +306,11 @@ impl Session {
             self.answers.push_back((waiter, Err(MdsError::Unavailable(why.to_owned()))));
             return;
         }
+        if request.level() > self.level {
+            // An older server would close the link at a request that it does not know.
+            let waiter = Waiter::AtLevel(Box::new((request, waiter, deadline)));
+            return self.call(io, MdsRequest::Levels, waiter, deadline);
+        }
         // Whoever asks believes that the session stands.
         if let Some(error) = self.unheard.and_then(|(client, _)| end_of_unsent(&request, client)) {
             return self.answers.push_back((waiter, Err(error)));
@@ -305,6 +318,21 @@ impl Session {
         self.wanted |= !request.is_read();
         self.enqueue(io, request, waiter, deadline);
         self.pump(io);
+    }
+
+    /// Makes a call that has waited for the cluster's level, or refuses it.
+    pub(crate) fn on_level(&mut self, io: &mut Io<'_>, call: Deferred, answer: Result<MdsReply, MdsError>) {
+        let (request, waiter, deadline) = call;
+        if let Ok(MdsReply::Levels { cluster, .. }) = answer {
+            self.level = self.level.max(cluster);
+        }
+        let needed = request.level();
+        if needed <= self.level {
+            return self.call(io, request, waiter, deadline);
+        }
+        let why =
+            format!("this operation needs {needed}: run the newer release everywhere, then `cairn upgrade --finalize`");
+        self.answers.push_back((waiter, Err(answer.err().unwrap_or(MdsError::Refused(why)))));
     }
 
     /// Whoever makes calls is being told what has happened, and has heard all that he was told before.

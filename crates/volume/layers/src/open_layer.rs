@@ -155,6 +155,11 @@ impl OpenLayer {
 
     /// Makes blocks read as zeros and frees their space. `is_discard` tolerates lost chunks as the core does.
     pub(crate) async fn zero(&self, blocks: Blocks, fua: bool, is_discard: bool) -> Result<(), Error> {
+        self.zero_within(blocks, u64::MAX, fua, is_discard).await
+    }
+
+    /// The same in a layer that has no block from `end` on.
+    pub(crate) async fn zero_within(&self, blocks: Blocks, end: u64, fua: bool, is_discard: bool) -> Result<(), Error> {
         let mut whole = blocks.clone();
         if self.has_parent() {
             whole.start = blocks.start.next_multiple_of(GRANULE).min(blocks.end);
@@ -164,7 +169,10 @@ impl OpenLayer {
             }
             // Durable first: a hole without its whiteout would show what the parent has.
             for part in blocks::split(whole.clone(), WINDOW).filter(|_| !planted!("discard_without_whiteout")) {
-                self.white_out(part).await?;
+                match self.white_out(part.clone(), end).await {
+                    Err(error) if error.is_damaged() => return self.zero_by_markers(whole, fua).await,
+                    outcome => outcome?,
+                }
             }
         }
         let (offset, len) = (whole.start * BLOCK_SIZE_U64, blocks::bytes(&whole));
@@ -172,9 +180,22 @@ impl OpenLayer {
         self.run(op).await.map(drop)
     }
 
-    async fn white_out(&self, blocks: Blocks) -> Result<(), Error> {
+    /// Without the bitmap, only markers hide what the parent has.
+    async fn zero_by_markers(&self, blocks: Blocks, fua: bool) -> Result<(), Error> {
+        for piece in blocks::split(blocks, blocks::PIECE) {
+            self.write(piece.start, blocks::zeros(&piece), fua).await?;
+        }
+        Ok(())
+    }
+
+    /// A lost page is replaced if nothing that it said matters any more.
+    async fn white_out(&self, blocks: Blocks, end: u64) -> Result<(), Error> {
         let (_guard, number) = (self.whiteout_lock.lock().await, blocks.start / WINDOW);
-        let old = self.load_page(number).await?;
+        let is_all = blocks.start == number * WINDOW && blocks.end >= end.min((number + 1) * WINDOW);
+        let old = match self.load_page(number).await {
+            Err(error) if error.is_damaged() && is_all => WhiteoutPage::default(),
+            page => page?,
+        };
         let new = old.with(blocks);
         if let Some(data) = new.stored().filter(|_| new != old) {
             let op =

@@ -212,4 +212,6 @@ pub enum MdsReply {
     Quota(quotas::QuotaReply),
     /// Which chunks follow the caller to its host.
     Following(super::locality::Following),
+    /// About lost data.
+    Damage(super::damage::DamageReply),
 }

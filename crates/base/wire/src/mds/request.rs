@@ -610,6 +610,8 @@ pub enum MdsRequest {
         /// By how many milliseconds the last such read was later than those from other servers.
         lag_ms: u32,
     },
+    /// Lost data. Of [`Level::DAMAGE`].
+    Damage(damage::DamageRequest),
 }
 
 /// What [`MdsRequest::CreateUnnamed`] creates.
@@ -654,6 +656,7 @@ impl MdsRequest {
             Self::Quota(_) => Level::QUOTAS,
             Self::ChunksFollow { .. } => locality::LEVEL,
             Self::ReplicaSlow { .. } | Self::ReadsSlow { .. } => Level::PROBATION,
+            Self::Damage(_) => Level::DAMAGE,
             Self::SessionOpen { .. }
             | Self::SessionRenew
             | Self::SessionClose
@@ -753,6 +756,7 @@ impl MdsRequest {
             Stripe(request) => return request.is_read(),
             SmallFile(request) => return request.is_read(),
             Quota(request) => return request.is_read(),
+            Damage(request) => return request.is_read(),
             Replicas(request) => return !matches!(request, replicas::ReplicaRequest::Differences { .. }),
             _ => {}
         }

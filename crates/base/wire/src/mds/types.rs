@@ -621,6 +621,19 @@ pub enum CsOrder {
         /// The chunk.
         chunk: ChunkId,
     },
+    /// As [`CsOrder::Check`], and fetch each damaged block from a replica that has it. Of [`Level::DAMAGE`].
+    Mend {
+        /// The chunk.
+        chunk: ChunkId,
+        /// The other current replicas that can be reached.
+        sources: Vec<(CsId, SocketAddr)>,
+    },
+    /// Follows a [`CsOrder::Rebuild`]: where no source knows what a block held, the replica keeps its own. Of
+    /// [`Level::DAMAGE`].
+    KeepOwn {
+        /// The chunk.
+        chunk: ChunkId,
+    },
 }
 
 /// How an order ended.
@@ -703,4 +716,12 @@ pub struct LostChunks {
     pub only: u64,
     /// Chunks whose other current copies are damaged or on servers that do not answer.
     pub unreachable: u64,
+}
+
+impl Lineage {
+    /// True when the store dropped the end of its log before this start, and may lack flushed writes. It says so with
+    /// an even nonce.
+    pub fn follows_dropped_log(&self) -> bool {
+        self.nonce.is_multiple_of(2)
+    }
 }

@@ -62,6 +62,8 @@ pub(super) enum Control {
         chunk: ChunkId,
         attempt: u64,
     },
+    /// Blocks for a damaged replica.
+    Mend(Box<super::mend::Fetched>),
     /// The volume was deleted.
     Forget,
 }
@@ -95,6 +97,7 @@ pub(super) enum Done {
         chunk: ChunkId,
         attempt: u64,
     },
+    Mended,
     Forget,
 }
 
@@ -169,7 +172,7 @@ impl CsCore {
         self.write(call, out);
     }
 
-    fn submit_control(&mut self, id: VolumeId, done: Done, request: StoreRequest) {
+    pub(super) fn submit_control(&mut self, id: VolumeId, done: Done, request: StoreRequest) {
         let volume = self.volumes.get_mut(&id).expect("its line is moving");
         volume.controls += 1;
         match &request {
@@ -255,6 +258,7 @@ impl CsCore {
                 };
                 self.mds.order_done(OrderDone::new(chunk, version, OrderKind::Delete, error));
             }
+            Control::Mend(fetched) => self.store_fetched(id, &fetched),
             Control::Rebuild(order) => self.begin_rebuild(id, *order, out),
             Control::EndRebuild { chunk, attempt } => {
                 if let Some(tag) = self.rebuilt_tag(now, chunk, attempt, out) {
@@ -275,7 +279,11 @@ impl CsCore {
             Control::Create { caller, .. } => self.answer_call(caller, Err(error()), out),
             Control::Raise { chunk, audience, .. } => self.tell(audience, chunk, Err(error()), out),
             // The metadata servers learn of the disk by the heartbeat.
-            Control::Delete { .. } | Control::Rebuild(_) | Control::EndRebuild { .. } | Control::Forget => {}
+            Control::Delete { .. }
+            | Control::Rebuild(_)
+            | Control::EndRebuild { .. }
+            | Control::Mend(_)
+            | Control::Forget => {}
         }
     }
 
@@ -461,6 +469,7 @@ impl CsCore {
         });
         match done {
             Done::Step => {}
+            Done::Mended => self.on_mended(result.err().map(|error| error.to_string())),
             Done::Fence { epoch, caller } => match result {
                 Ok(()) => {
                     self.on_fenced(id, epoch);
@@ -481,6 +490,7 @@ impl CsCore {
                 let error = result.err().filter(|error| *error != CsError::NoSuchChunk(chunk));
                 if error.is_none() {
                     self.copies.remove(&chunk);
+                    self.checks.forget(chunk);
                 }
                 let error = error.map(|error| error.to_string());
                 self.mds.order_done(OrderDone::new(chunk, version, OrderKind::Delete, error));
@@ -488,6 +498,7 @@ impl CsCore {
             Done::Rebuild { chunk, copy } => match result {
                 Ok(()) => {
                     self.copies.insert(chunk, *copy);
+                    self.checks.forget(chunk);
                     self.mds.add_to_report(chunk);
                     self.rebuild_begun(now, chunk, out);
                 }

@@ -392,6 +392,9 @@ impl CsCore {
                     self.flushes.undurable += 1;
                     self.flushes.expected |= rest.is_none() && volume.habit.written();
                 }
+                if let Some(block) = self.checks.written(chunk, first_block, block_count) {
+                    self.mds.note_damaged(chunk, block);
+                }
                 self.counters.writes += u64::from(rest.is_none());
                 self.counters.written_bytes += u64::from(block_count) * BLOCK_SIZE as u64;
                 Ok(())
@@ -483,7 +486,10 @@ impl CsCore {
             Err(StoreError::Corrupt { blocks, .. }) => {
                 let first = blocks.first().copied().unwrap_or(first_block);
                 match repair {
-                    true => self.tell_of_damaged(caller, chunk, first, out),
+                    true => {
+                        let count = blocks.iter().zip(first..).take_while(|(block, at)| *block == at).count();
+                        self.tell_of_damaged(caller, chunk, first..first + count.max(1) as u32, out);
+                    }
                     // If it is news the store has given notice of it.
                     false => self.refuse_in(caller, volume, DataStatus::Corrupt, u64::from(first), out),
                 }
@@ -500,7 +506,7 @@ impl CsCore {
                 }
                 self.refuse_in(caller, volume, DataStatus::Corrupt, BLOCK_UNKNOWN, out);
             }
-            Err(StoreError::Io(_)) if repair => self.tell_of_damaged(caller, chunk, first_block, out),
+            Err(StoreError::Io(_)) if repair => self.tell_of_damaged(caller, chunk, first_block..first_block + 1, out),
             Err(error) => {
                 let status = status_of(&error);
                 if status == DataStatus::Corrupt {
@@ -511,8 +517,9 @@ impl CsCore {
         }
     }
 
-    /// Whoever makes a copy asked for a block that is damaged here, and hears what is known of its content.
-    fn tell_of_damaged(&mut self, caller: Caller, chunk: ChunkId, block: u32, out: &mut Effects) {
+    /// Whoever makes a copy asked for blocks that are damaged here, and hears what is known of their content.
+    fn tell_of_damaged(&mut self, caller: Caller, chunk: ChunkId, blocks: std::ops::Range<u32>, out: &mut Effects) {
+        let block = blocks.start;
         // That it was given up when the copy was made was told then.
         let is_known = self.store.checksum(chunk, block).is_some();
         if !is_known || !self.store.is_given_up(chunk, block) {
@@ -521,9 +528,9 @@ impl CsCore {
         let reply = DataReply {
             flags: FLAG_LABELS,
             detail: u64::from(block),
-            block_count: 1,
-            checksums: vec![self.store.checksum(chunk, block).unwrap_or(0)],
-            labels: vec![self.store.tail_latest(chunk, block).unwrap_or_default()],
+            block_count: blocks.len() as u32,
+            checksums: blocks.clone().map(|block| self.store.checksum(chunk, block).unwrap_or(0)).collect(),
+            labels: blocks.map(|block| self.store.tail_latest(chunk, block).unwrap_or_default()).collect(),
             ..DataReply::of(DataStatus::Corrupt)
         };
         self.reply(caller, reply, Vec::new(), out);

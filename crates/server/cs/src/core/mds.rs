@@ -9,17 +9,15 @@
 
 use super::CsCore;
 use super::comparison::Comparison;
-use super::control::{Audience, Control};
-use super::rebuild::RebuildOrder;
+use super::control::Control;
 use crate::lineage::Lineage;
 use cairn_stdx::{limit, planted};
-use cairn_types::{ChunkId, ChunkVersion, ClientId, CsId, Duration, Instant, Level, VolumeId};
+use cairn_types::{ChunkId, ClientId, CsId, Duration, Instant, Level, VolumeId};
 use cairn_wire::auth::AuthError;
+use cairn_wire::mds::damage::{DamageRequest, LOST_RUNS_MAX, UnreadableBlocks};
 use cairn_wire::mds::replicas::{RANGE_REPLICAS_MAX, ReplicaReply, ReplicaRequest};
 use cairn_wire::mds::services::ServiceRequest;
-use cairn_wire::mds::{
-    Call, ChunkReport, CsOrder, CsProfile, MdsError, MdsReply, MdsRequest, OrderDone, OrderKind, Push,
-};
+use cairn_wire::mds::{Call, ChunkReport, CsProfile, MdsError, MdsReply, MdsRequest, OrderDone, Push};
 use cairn_wire::{Effects, Frame, FrameKind, LinkError, LinkId, NetEffect, Now};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
@@ -117,6 +115,7 @@ enum Asked {
     Mark {
         durable: u64,
     },
+    Unreadable,
     Busy,
     Topology,
     Gone,
@@ -160,7 +159,7 @@ pub(super) struct MdsLink {
     /// The periodic mark that the leader has yet to log: its call, and what it tells.
     periodic_mark: Option<(u64, u64)>,
     /// The level of the cluster, as told with heartbeats; and when it may be told next how busy this server is.
-    level: Level,
+    pub level: Level,
     busy_at: Instant,
     hot_at: Instant,
     /// Volumes up to this one were looked at for those that were deleted; and when to go on.
@@ -187,6 +186,8 @@ pub(super) struct MdsLink {
     created_due: Instant,
     done: VecDeque<OrderDone>,
     damaged: VecDeque<(ChunkId, u32)>,
+    /// Told before the end of the order that found them.
+    unreadable: VecDeque<UnreadableBlocks>,
     /// Something changed that a heartbeat should tell now.
     urgent: bool,
     last_trouble: String,
@@ -236,6 +237,7 @@ impl MdsLink {
             created_due: Instant(0),
             done: VecDeque::new(),
             damaged: VecDeque::new(),
+            unreadable: VecDeque::new(),
             urgent: false,
             last_trouble: String::new(),
         }
@@ -340,6 +342,16 @@ impl MdsLink {
         true
     }
 
+    /// Remembers blocks that no replica could give. What does not fit is found again by the next check.
+    pub(super) fn note_unreadable(&mut self, mut blocks: UnreadableBlocks) {
+        blocks.runs = crate::blocks::widen_runs(&blocks.runs, LOST_RUNS_MAX);
+        if self.unreadable.len() < super::DAMAGED_MAX {
+            self.unreadable.push_back(blocks);
+        }
+        assert!(self.unreadable.len() <= super::DAMAGED_MAX, "{} reports of lost blocks wait", self.unreadable.len());
+        self.urgent = true;
+    }
+
     pub(super) fn wake_at(&self) -> Option<Instant> {
         match &self.phase {
             // The answer of the store comes with a turn of its own.
@@ -428,6 +440,9 @@ impl CsCore {
         let (asked, request) = match self.mds.cs.filter(|_| self.mds.registered) {
             None => (Asked::Register, self.registration()),
             Some(cs) if self.mds.marked < self.mds.relied_on => self.mark(cs, false),
+            Some(cs) if let Some(blocks) = self.mds.unreadable.front().cloned() => {
+                (Asked::Unreadable, MdsRequest::Damage(DamageRequest::Unreadable { cs, boot: self.boot, blocks }))
+            }
             Some(cs) if self.mds.urgent || now.mono >= self.mds.heartbeat_at => {
                 self.mds.urgent = false;
                 self.mds.heartbeat_at = now.mono + HEARTBEAT_EVERY;
@@ -466,7 +481,7 @@ impl CsCore {
     }
 
     /// What came with a level is said only to a cluster at that level (I15).
-    fn may_say(&self, what: Level) -> bool {
+    pub(super) fn may_say(&self, what: Level) -> bool {
         let level = if planted!("used_before_finalize") { self.config.level } else { self.mds.level };
         level >= what
     }
@@ -858,6 +873,9 @@ impl CsCore {
                 }
                 self.mds.comparison.answered(now.mono, &reply);
             }
+            (Asked::Unreadable, Ok(MdsReply::Done) | Err(MdsError::Refused(_))) => {
+                drop(self.mds.unreadable.pop_front())
+            }
             (Asked::Mark { durable }, Ok(MdsReply::Done)) => self.mds.marked = self.mds.marked.max(durable),
             (Asked::Topology, Ok(MdsReply::Topology { mds, disks, .. })) if !mds.is_empty() => {
                 self.mds.disks = Some(disks);
@@ -890,79 +908,6 @@ impl CsCore {
                 let name = format!("{other:?}");
                 let name = name.split([' ', '(']).next().unwrap_or_default();
                 self.mds_give_up(now, &format!("{asked:?} was answered with {name}"), out);
-            }
-        }
-    }
-
-    /// Carries out orders. All are idempotent, so repeated ones do no harm.
-    fn take_orders(&mut self, now: Now, orders: Vec<CsOrder>, out: &mut Effects) {
-        for order in orders {
-            if self.failed.is_some() {
-                return;
-            }
-            match order {
-                CsOrder::Raise { chunk, since, version, replicas } => {
-                    let audience = Audience::Order(OrderKind::Raise, version, None);
-                    let raise = Control::Raise { chunk, since, version, replicas, audience };
-                    self.order_control(now, chunk, version, OrderKind::Raise, raise, out);
-                }
-                CsOrder::Delete { chunk, version } => {
-                    self.rebuilds.withdraw(chunk, version);
-                    let delete = Control::Delete { chunk, version };
-                    self.order_control(now, chunk, version, OrderKind::Delete, delete, out);
-                }
-                CsOrder::VerifyRate { chunks_per_minute } => self.set_scrub_rate(now, chunks_per_minute),
-                CsOrder::Check { chunk } => self.order_check(now, chunk),
-                CsOrder::Level(level) if level > self.config.level => {
-                    let reason = format!(
-                        "the cluster was upgraded to {level}, but this chunk server is at release {}: start the \
-                         newer release; nothing on its disk is lost",
-                        self.config.level
-                    );
-                    return self.stop(reason, out);
-                }
-                CsOrder::Level(level) => self.mds.level = level,
-                CsOrder::Fence(volumes) => {
-                    volumes.into_iter().for_each(|(volume, epoch)| self.fence_by_order(now, volume, epoch, out));
-                    // It says that they are refused from now on.
-                    self.mds.urgent = true;
-                }
-                CsOrder::Rebuild { entry, volume, block_count, sources, created, priority } => {
-                    let (chunk, version) = (entry.chunk, entry.version);
-                    let sane = (1..=cairn_store::CHUNK_BLOCKS_MAX).contains(&block_count)
-                        && (1..=cairn_store::VERSION_MAX).contains(&version.0);
-                    if !sane {
-                        let error = Some(format!("a chunk of {block_count} blocks at {version} is invalid"));
-                        self.mds.order_done(OrderDone::new(chunk, version, OrderKind::Rebuild, error));
-                        continue;
-                    }
-                    let own = entry.replicas.iter().find(|replica| Some(replica.cs) == self.mds.cs);
-                    let joined = own.map_or(version, |replica| replica.since);
-                    let own_id = self.mds.cs;
-                    let sources = sources.into_iter().filter(|(cs, _)| Some(*cs) != own_id).collect();
-                    let order = RebuildOrder { entry, volume, block_count, sources, joined, created, priority };
-                    self.order_rebuild(now, order, out);
-                }
-            }
-        }
-    }
-
-    fn order_control(
-        &mut self,
-        now: Now,
-        chunk: ChunkId,
-        version: ChunkVersion,
-        kind: OrderKind,
-        control: Control,
-        out: &mut Effects,
-    ) {
-        let volume: Option<VolumeId> = self.store.chunk(chunk).map(|info| info.volume);
-        match volume.or_else(|| self.rebuilds.volume_of(chunk)) {
-            Some(volume) => self.control(now, volume, control, out),
-            None => {
-                // Nothing to delete is as good as deleted; nothing to raise is not.
-                let error = (kind == OrderKind::Raise).then(|| format!("{chunk} is not on this chunk server"));
-                self.mds.order_done(OrderDone::new(chunk, version, kind, error));
             }
         }
     }

@@ -32,6 +32,8 @@ pub(super) enum Asked {
     Call,
     /// These blocks.
     Blocks { first_block: u32, block_count: u32 },
+    /// Blocks to mend a replica with.
+    Mend,
 }
 
 struct Peer {
@@ -143,11 +145,10 @@ impl CsCore {
         &mut self,
         now: Now,
         link: LinkId,
-        attempt: u64,
+        (attempt, asked): (u64, Asked),
         request: &DataRequest,
         out: &mut Effects,
     ) {
-        let asked = Asked::Blocks { first_block: request.first_block, block_count: request.block_count };
         let id = self.peer_call(link, request.chunk, attempt, asked);
         let peer = self.peers.links.get_mut(&link).expect("the call was just noted");
         peer.tickets.insert(id, peer.window.take(now.mono, request.block_count as usize * BLOCK_SIZE));
@@ -194,6 +195,10 @@ impl CsCore {
                 reply
                     .map(|reply| self.on_blocks(now, chunk, attempt, blocks, reply, frame.payload, out))
                     .map_err(|error| error.to_string())
+            }
+            (Some((_, number, Asked::Mend)), FrameKind::DataReply) => {
+                let reply = cairn_wire::data::DataReply::decode(&frame.prefix, frame.payload.len());
+                reply.map(|reply| self.on_fetched(now, number, reply, frame.payload, out)).map_err(|it| it.to_string())
             }
             (_, kind) => Err(format!("an unexpected frame of kind {kind:?}")),
         };

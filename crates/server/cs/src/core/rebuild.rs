@@ -17,17 +17,18 @@ mod tails;
 use super::CsCore;
 use super::control::{Audience, Control};
 use super::data::weight;
+use super::mend::repair_read;
 use super::pacing::WINDOW_MIN;
-use super::peers::Tail;
-use crate::blocks::{is_in_runs, run_outside};
+use super::peers::{Asked, Tail};
+use crate::blocks::{is_in_runs, merge_runs, run_outside};
 use crate::tag::{ChunkTag, CopyState};
 use cairn_env::Buf;
 use cairn_stdx::checksum::crc64;
 use cairn_stdx::planted;
 use cairn_store::ZERO_BLOCK_CHECKSUM;
-use cairn_types::{BLOCK_SIZE, ChunkId, ChunkVersion, CsId, Duration, Epoch, Instant, Sequence, VolumeId};
+use cairn_types::{BLOCK_SIZE, ChunkId, ChunkVersion, CsId, Duration, Epoch, Instant, VolumeId};
 use cairn_wire::cs::{BlockRange, CsError, CsReply, CsRequest};
-use cairn_wire::data::{BLOCK_UNKNOWN, DataOp, DataReply, DataRequest, DataStatus, FLAG_REPAIR, FLAG_ZERO};
+use cairn_wire::data::{BLOCK_UNKNOWN, DataReply, DataStatus, FLAG_ZERO};
 use cairn_wire::mds::{BLOCKED_COPIES_EXTRA, ChunkEntry, OrderDone, OrderKind, PRIORITY_BLOCKED};
 use cairn_wire::{Effects, Now};
 use lost::Bad;
@@ -129,6 +130,7 @@ struct Job {
     spared: usize,
     /// What any source ever had damaged. Each is asked for it, whether it lists it as changed or not.
     bad: BTreeMap<u32, Bad>,
+    own: lost::Own,
     /// The first block that nobody had, once the copy is complete.
     lost: Option<u32>,
     /// The sources of the order with which it was completed: each was asked for what the others lack.
@@ -359,6 +361,7 @@ impl CsCore {
                 left: 0,
                 spared: 0,
                 bad: BTreeMap::new(),
+                own: lost::Own::default(),
                 lost: None,
                 asked_all: Vec::new(),
                 again: false,
@@ -426,7 +429,7 @@ impl CsCore {
         let (Some(job), Some(copy)) = (self.rebuilds.jobs.get_mut(&chunk), self.copies.get(&chunk)) else { return };
         job.work.clear();
         job.suspects = copy.suspects.clone();
-        job.suspects.extend(job.bad.keys().map(|block| (*block, 1)));
+        job.suspects.extend(merge_runs(job.bad.keys().map(|block| (*block, 1)).collect()));
         job.plan_passing_over();
         job.list_from = Some(0);
         job.listing = false;
@@ -527,20 +530,9 @@ impl CsCore {
             self.call_source(link, chunk, attempt, &request, out);
         }
         while let Some((first_block, block_count)) = self.next_read(now, chunk) {
-            let request = DataRequest {
-                op: DataOp::Read,
-                flags: FLAG_REPAIR,
-                volume: self.rebuilds.jobs[&chunk].order.volume,
-                chunk,
-                version,
-                epoch: Epoch(0),
-                sequence: Sequence(0),
-                settled: Sequence(0),
-                first_block,
-                block_count,
-                checksums: Vec::new(),
-            };
-            self.ask_blocks(now, link, attempt, &request, out);
+            let request =
+                repair_read(self.rebuilds.jobs[&chunk].order.volume, chunk, version, (first_block, block_count));
+            self.ask_blocks(now, link, (attempt, Asked::Blocks { first_block, block_count }), &request, out);
         }
         // Holes cost no read; they may have been the last of the work.
         if self.finish_copying(chunk) {
@@ -571,6 +563,9 @@ impl CsCore {
     /// would not do: a holder with an older map could still create the chunk there and write to it without this
     /// copy.
     fn sources_exhausted(&mut self, now: Now, chunk: ChunkId, out: &mut Effects) {
+        if self.rebuilds.jobs.get(&chunk).is_some_and(|job| job.order.sources.is_empty() && job.order.created) {
+            return self.refill(now, chunk, out);
+        }
         let version = self.store.chunk(chunk).map(|info| info.version);
         let is_new = self.copies.get(&chunk).is_some_and(|copy| copy.base.is_none());
         let Some(job) = self.rebuilds.jobs.get_mut(&chunk) else { return };
@@ -762,8 +757,10 @@ impl CsCore {
             DataStatus::Corrupt
                 if has_block_in(reply.detail, first_block, block_count) && (job.left < LEFT_MAX || job.again) =>
             {
-                job.note_bad(reply.detail as u32, &reply);
-                self.leave_block(now, chunk, reply.detail as u32, blocks);
+                let bad = reply.detail as u32;
+                let bad = bad..(bad + reply.block_count.max(1)).min(first_block + block_count);
+                bad.clone().for_each(|block| job.note_bad(block, &reply));
+                self.leave_blocks(now, chunk, bad, blocks);
                 return self.advance(now, chunk, out);
             }
             status => Some(format!("it answered {status:?} for blocks {first_block}+{block_count}")),

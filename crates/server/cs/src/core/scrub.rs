@@ -3,19 +3,14 @@
 use super::{BUSY_DEPTH, CsCore, Pending};
 use cairn_env::DiskErrorKind;
 use cairn_store::{REQUEST_BLOCKS_MAX, StoreError, StoreReply, StoreRequest};
-use cairn_types::{ChunkId, ChunkVersion, Duration, Instant};
-use cairn_wire::mds::{CsFlags, OrderDone, OrderKind};
+use cairn_types::{ChunkId, Duration, Instant};
+use cairn_wire::mds::CsFlags;
 use cairn_wire::{Effects, Now};
-use std::collections::VecDeque;
 
 /// Pause after a step that was due while clients were busy.
-const YIELD: Duration = Duration::from_millis(100);
+pub(super) const YIELD: Duration = Duration::from_millis(100);
 /// A step is put off at most so often, then done whatever the load: a busy server is scrubbed too.
-const YIELDS_MAX: u32 = 20;
-/// Copies that wait to be read through; the metadata servers repeat what does not fit.
-const CHECKS_MAX: usize = 1024;
-/// From one piece of such a copy to the next: a little faster than the scrub, as repair may wait for the answer.
-const CHECK_PAUSE: Duration = Duration::from_millis(20);
+pub(super) const YIELDS_MAX: u32 = 20;
 /// Pause when there is nothing to verify.
 const IDLE: Duration = Duration::from_secs(60);
 /// The default of `mds.wd.verify_chunks`. With it the period sets the rate, and this is the least. Any other value is
@@ -38,16 +33,6 @@ pub(super) struct Scrub {
     /// Damage that a client met is being looked for.
     searching: bool,
     yields: u32,
-    /// Copies to be read through by order, the first of them now.
-    checks: VecDeque<ChunkId>,
-    /// Its next block, and when that has its turn.
-    check_from: u32,
-    /// How often the next piece is halved, in search of the block that the disk cannot read.
-    check_halved: u32,
-    check_at: Option<Instant>,
-    /// A piece of it is being read.
-    checking: bool,
-    check_yields: u32,
     /// Rounds completed since start.
     rounds: u64,
     round_began: Option<Instant>,
@@ -67,14 +52,8 @@ impl Scrub {
         chunks.div_ceil(minutes).clamp(ordered.into(), RATE_MAX) as u32
     }
 
-    /// Blocks of the next piece of a copy that is read through.
-    fn check_blocks(&self) -> u32 {
-        REQUEST_BLOCKS_MAX >> self.check_halved
-    }
-
     pub(super) fn wake_at(&self) -> Option<Instant> {
-        let check_at = self.check_at.filter(|_| !self.checking && !self.checks.is_empty());
-        self.next_at.filter(|_| !self.running).into_iter().chain(check_at).min()
+        self.next_at.filter(|_| !self.running)
     }
 }
 
@@ -117,7 +96,6 @@ impl CsCore {
     }
 
     pub(super) fn scrub_turn(&mut self, now: Now) {
-        self.check_turn(now);
         if self.config.scrub_chunks_per_minute == 0 || self.failed.is_some() {
             self.scrub.next_at = None;
             return;
@@ -204,86 +182,6 @@ impl CsCore {
             }
             Err(_) => self.scrub.at = None,
         }
-    }
-
-    /// The metadata servers know a copy as damaged, and ask whether it is so still.
-    pub(super) fn order_check(&mut self, now: Now, chunk: ChunkId) {
-        if self.scrub.checks.contains(&chunk) || self.scrub.checks.len() >= CHECKS_MAX {
-            return;
-        }
-        self.scrub.checks.push_back(chunk);
-        assert!(self.scrub.checks.len() <= CHECKS_MAX, "{} checks wait", self.scrub.checks.len());
-        self.scrub.check_at.get_or_insert(now.mono);
-    }
-
-    /// Reads the next piece of a copy that is to be read through, unless clients are busy.
-    fn check_turn(&mut self, now: Now) {
-        if self.failed.is_some() {
-            self.scrub.checks.clear();
-            (self.scrub.check_from, self.scrub.check_halved) = (0, 0);
-        }
-        let Some(chunk) = self.scrub.checks.front().copied() else { return };
-        if self.scrub.checking || self.scrub.check_at.is_some_and(|at| now.mono < at) {
-            return;
-        }
-        if self.client_depth > BUSY_DEPTH && self.scrub.check_yields < YIELDS_MAX {
-            self.scrub.check_yields += 1;
-            self.scrub.check_at = Some(now.mono + YIELD);
-            return;
-        }
-        self.scrub.check_yields = 0;
-        self.scrub.check_at = Some(now.mono + CHECK_PAUSE);
-        self.check_piece(chunk, self.scrub.check_from);
-    }
-
-    /// Reads a piece: unlike verifying, that fails for blocks that were given up, too.
-    fn check_piece(&mut self, chunk: ChunkId, first_block: u32) {
-        let Some(info) = self.store.chunk(chunk) else { return self.check_missing(chunk) };
-        self.scrub.checking = true;
-        let block_count = info.block_count.saturating_sub(first_block).min(self.scrub.check_blocks());
-        let request = StoreRequest::Read { chunk, first_block, block_count };
-        self.submit(Pending::Check { chunk, first_block }, request);
-    }
-
-    /// The metadata servers repeat an order until it is answered.
-    fn check_missing(&mut self, chunk: ChunkId) {
-        let error = format!("{chunk} is not on this chunk server");
-        self.mds.order_done(OrderDone::new(chunk, ChunkVersion(0), OrderKind::Check, Some(error)));
-        self.next_check();
-    }
-
-    pub(super) fn on_checked(&mut self, chunk: ChunkId, first_block: u32, result: Result<StoreReply, StoreError>) {
-        self.scrub.checking = false;
-        if self.scrub.checks.front() != Some(&chunk) {
-            // The disk was out of use meanwhile.
-            return;
-        }
-        let Some((version, end)) = self.store.chunk(chunk).map(|info| (info.version, info.block_count)) else {
-            return self.check_missing(chunk);
-        };
-        let next = first_block + self.scrub.check_blocks();
-        let (lost, error) = match result {
-            Ok(_) if next < end => {
-                (self.scrub.check_from, self.scrub.check_halved) = (next, self.scrub.check_halved.saturating_sub(1));
-                return;
-            }
-            // The very block counts: it tells whether this copy has one that another lacks.
-            Err(StoreError::Io(error)) if error.kind == DiskErrorKind::Io && self.scrub.check_blocks() > 1 => {
-                self.scrub.check_halved += 1;
-                return;
-            }
-            Ok(_) => (None, None),
-            Err(StoreError::Corrupt { blocks, .. }) => (blocks.first().copied().or(Some(first_block)), None),
-            Err(StoreError::Io(error)) if error.kind == DiskErrorKind::Io => (Some(first_block), None),
-            Err(error) => (None, Some(error.to_string())),
-        };
-        self.mds.order_done(OrderDone { lost, ..OrderDone::new(chunk, version, OrderKind::Check, error) });
-        self.next_check();
-    }
-
-    fn next_check(&mut self) {
-        self.scrub.checks.pop_front();
-        (self.scrub.check_from, self.scrub.check_halved) = (0, 0);
     }
 }
 

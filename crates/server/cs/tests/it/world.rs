@@ -696,7 +696,7 @@ impl World {
 fn is_about(order: &CsOrder, done: &OrderDone) -> bool {
     match order {
         // Told with every answer to a heartbeat.
-        CsOrder::VerifyRate { .. } | CsOrder::Level(_) | CsOrder::Fence(_) => false,
+        CsOrder::VerifyRate { .. } | CsOrder::Level(_) | CsOrder::Fence(_) | CsOrder::KeepOwn { .. } => false,
         CsOrder::Raise { chunk, version, .. } => {
             (*chunk, *version, OrderKind::Raise) == (done.chunk, done.version, done.kind)
         }
@@ -708,7 +708,7 @@ fn is_about(order: &CsOrder, done: &OrderDone) -> bool {
         CsOrder::Delete { chunk, version } => {
             (*chunk, *version, OrderKind::Delete) == (done.chunk, done.version, done.kind)
         }
-        CsOrder::Check { chunk } => (*chunk, OrderKind::Check) == (done.chunk, done.kind),
+        CsOrder::Check { chunk } | CsOrder::Mend { chunk, .. } => (*chunk, OrderKind::Check) == (done.chunk, done.kind),
     }
 }
 

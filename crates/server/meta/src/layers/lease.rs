@@ -58,7 +58,11 @@ impl<K: Kv> Meta<K> {
                 layer if layer.state == LayerState::Head => (true, false),
                 layer if layer.state == LayerState::Closing => (holds_head(layer.volume), false),
                 layer if layer.state == LayerState::Receiving => (self.receiver(id) == Some(client), false),
-                layer => (mode == LeaseMode::Exclusive && self.may_rewrite(client, id, &layer), true),
+                layer => {
+                    let may_write =
+                        self.may_rewrite(client, id, &layer) || crate::damage::listing::lacks_header(self, data);
+                    (mode == LeaseMode::Exclusive && may_write, true)
+                }
             },
         };
         if !allowed {

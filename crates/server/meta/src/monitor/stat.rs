@@ -63,6 +63,7 @@ impl<K: Kv> Meta<K> {
             ClusterHealth::Failed
         } else if self.servers.values().any(|server| ill(server.state()))
             || !self.ailing.is_empty()
+            || self.damage.has_losses()
             || self.probation.is_any_ailing(self.globals.clock_ns)
             || !self.kv.scan(&[keys::UNHEALTHY], &[keys::UNHEALTHY + 1], 1).is_empty()
             || counts.offline + counts.blocked + counts.urgent + counts.degraded + counts.standby > 0

@@ -277,6 +277,7 @@ impl<K: Kv> Meta<K> {
             self.delete(&keys::one(keys::GARBAGE, inode.0));
             self.delete(&keys::one(keys::RETARGET, inode.0));
             self.delete(&keys::one(keys::DROP, inode.0));
+            crate::damage::witness::note_compared(self, cairn_types::VolumeId(inode.0));
         } else {
             self.put_inode(inode, &record);
         }

@@ -179,6 +179,9 @@ impl<K: Kv> Meta<K> {
         };
         match known.map_or(Ok(first), |known| known.next(told)) {
             Ok(next) => {
+                if told.follows_dropped_log() && known.is_none_or(|known| known.nonce != told.nonce) {
+                    crate::damage::witness::note_dropped_log(self, cs);
+                }
                 if known != Some(next) {
                     self.put_record(&keys::server(keys::LINEAGE, cs), &next);
                 }

@@ -388,7 +388,9 @@ impl<K: Kv> Meta<K> {
         if others.peek().is_none() {
             return Fate::Lost;
         }
-        if others.any(is_source) { Fate::Kept } else { Fate::Unreachable }
+        // Unsure replicas count only in pairs.
+        let worth = |cs: CsId| 2 - usize::from(crate::damage::witness::is_unsure(self, chunk, cs));
+        if others.filter(|cs| is_source(*cs)).map(worth).sum::<usize>() >= 2 { Fate::Kept } else { Fate::Unreachable }
     }
 
     fn volume_name(&self, volume: VolumeId) -> String {

@@ -1,6 +1,7 @@
 //! Chunk server registration, heartbeats, replica reports and state changes.
 
 use crate::command::Answer;
+use crate::damage::losses;
 use crate::recover::NO_STORE;
 use crate::redundancy::placement::{self, Domains, Slot, TIER_MAX};
 use crate::state::{Meta, short};
@@ -189,6 +190,7 @@ impl<K: Kv> Meta<K> {
         let server = self.known_server(cs)?;
         let was = server.state();
         let failed_before = server.failed.clone();
+        let is_restarted = server.boot != beat.boot;
         let new_flags = beat.stats.flags.without(server.stats.flags);
         server.boot = beat.boot;
         server.stats = beat.stats;
@@ -212,14 +214,23 @@ impl<K: Kv> Meta<K> {
             self.topology_changed();
             self.server_state_changed(cs, was);
         }
+        if is_restarted {
+            losses::recheck(self, cs);
+        }
         let mut damaged: BTreeMap<ChunkId, u32> = BTreeMap::new();
         for (chunk, block) in beat.damaged.into_iter().take(REPORT_MAX) {
             damaged.entry(chunk).or_insert(block);
         }
-        for (chunk, block) in damaged {
+        for (&chunk, &block) in &damaged {
             // A check that meets damage tells of it both ways.
             let tells = |done: &OrderDone| (done.kind, done.chunk, done.lost) == (OrderKind::Check, chunk, Some(block));
-            if !beat.done.iter().take(REPORT_MAX).any(tells) {
+            // A replica that is being mended accounts for what is found meanwhile.
+            let has_ended = |done: &OrderDone| (done.kind, done.chunk) == (OrderKind::Check, chunk);
+            let mut done = beat.done.iter().take(REPORT_MAX);
+            let is_mended = self.place(cs, chunk).is_some_and(|place| {
+                self.chunk(place.0, place.1).is_some_and(|chunk| losses::is_mended(self, place, &chunk))
+            });
+            if if is_mended { done.any(has_ended) } else { !done.any(tells) } {
                 self.call_check_off(cs, chunk);
             }
             self.copy_damaged(cs, chunk, block);
@@ -227,6 +238,9 @@ impl<K: Kv> Meta<K> {
         // Afterwards: others may go because this copy is complete.
         for done in beat.done.into_iter().take(REPORT_MAX) {
             self.order_done(cs, &done);
+        }
+        for place in damaged.keys().filter_map(|chunk| self.place(cs, *chunk)).collect::<Vec<_>>() {
+            losses::review(self, place, Some(cs));
         }
         Ok(MdsReply::Orders(self.orders_for(cs, ORDERS_MAX)))
     }

@@ -203,6 +203,9 @@ impl<K: Kv> Meta<K> {
                 if self.lease_settle(&mut inode.lease) {
                     self.put_inode(InodeId(volume.0), &inode);
                 }
+                if inode.lease.unclean && inode.lease.is_free() && inode.chunks > 0 {
+                    crate::damage::witness::note_writer_gone(self, volume);
+                }
                 self.free_if_orphan(InodeId(volume.0), inode);
             }
         }

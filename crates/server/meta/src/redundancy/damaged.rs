@@ -16,12 +16,13 @@
 //! The replicas are read in full once an hour. One that reads without error, because the blocks were overwritten or are
 //! readable again, is intact, and the chunk is then repaired like any other.
 
-use crate::redundancy::repair::SECOND_NS;
+use crate::redundancy::repair::{RETRY_WAIT_NS, SECOND_NS};
 use crate::state::Meta;
 use crate::storage::keys;
 use crate::storage::kv::Kv;
 use crate::storage::record::{Chunk, Damage, Order, OrderKindRecord, Standing};
 use cairn_types::{ChunkId, CsId, VolumeId};
+use cairn_wire::mds::damage::Place;
 use cairn_wire::mds::{OrderDone, ReplicaRole, Severity};
 
 /// The copies of a torn chunk are read through this often.
@@ -53,6 +54,20 @@ impl<K: Kv> Meta<K> {
         self.damaged.insert((chunk.id, cs));
         let seen_ns = if is_old { 0 } else { self.globals.clock_ns };
         self.put_record(&keys::damaged(cs, chunk.id), &Damage { block, seen_ns });
+    }
+
+    /// The mark of a copy, if it has one, may be out of date.
+    pub(crate) fn doubt_mark(&mut self, chunk: &Chunk, cs: CsId) {
+        if let Some(Damage { block, .. }) = self.damage(chunk, cs).filter(|known| known.seen_ns > 0) {
+            self.mark(chunk, cs, block, true);
+        }
+    }
+
+    /// A copy was found to lack a block, and may lack earlier ones.
+    pub(crate) fn lower_mark(&mut self, chunk: &Chunk, cs: CsId, block: u32) {
+        if self.damage(chunk, cs).is_none_or(|known| known.block > block) {
+            self.mark(chunk, cs, block, true);
+        }
     }
 
     /// True when none of the current copies in reach is whole. Without any in reach all count.
@@ -119,7 +134,15 @@ impl<K: Kv> Meta<K> {
     }
 
     /// A copy is complete but for blocks that none of its sources could give, `lost` first.
-    pub(crate) fn note_lost(&mut self, old: &Chunk, new: &mut Chunk, cs: CsId, done: &OrderDone, lost: u32) {
+    pub(crate) fn note_lost(
+        &mut self,
+        place: Place,
+        old: &Chunk,
+        new: &mut Chunk,
+        cs: CsId,
+        done: &OrderDone,
+        lost: u32,
+    ) {
         // One that was damaged meanwhile, or was there before, may lack what others have.
         let covers = old.anew.contains(&cs) && !self.is_marked(old, cs) && !done.sources.is_empty();
         let sources = done.sources.iter().copied().filter(|source| old.currents().any(|other| other == *source));
@@ -128,10 +151,18 @@ impl<K: Kv> Meta<K> {
             self.mark(new, *other, lost, false);
         }
         new.gathered = if covers { all } else { Vec::new() };
+        self.tell_of_loss(place, new.id, cs, lost);
+    }
+
+    pub(crate) fn tell_of_loss(&mut self, (volume, index): Place, id: ChunkId, cs: CsId, block: u32) {
+        // Events are part of the state, so all members of a group must word them alike.
+        let (whose, how) = match crate::damage::is_enabled(self) {
+            true => (format!(" (chunk {index} of {})", self.what_is(volume)), "; `cairn damage list` has the ranges"),
+            false => (String::new(), ""),
+        };
         let text = format!(
-            "no reachable replica of {} has block {lost} intact, and other blocks may be affected: reads of them \
-             fail until they are overwritten, or a server with an intact replica returns",
-            new.id
+            "no reachable replica of {id}{whose} has block {block} intact, and other blocks may be affected: reads of \
+             them fail until they are overwritten, or a server with an intact replica returns{how}"
         );
         self.tell_of_copy(Severity::Error, "MDS-5011", cs, text);
     }
@@ -205,6 +236,9 @@ impl<K: Kv> Meta<K> {
         let is_current = |chunk: &Chunk| chunk.replica(cs).is_some_and(|replica| replica.role == ReplicaRole::Current);
         let Some(old) = old.filter(|old| is_current(old) && self.is_marked(old, cs)) else { return };
         let mut new = old.clone();
+        if done.error.is_some() && crate::damage::is_enabled(self) {
+            new.queued = new.queued.map(|(priority, _)| (priority, self.globals.clock_ns + RETRY_WAIT_NS));
+        }
         match done.lost {
             // Nothing is known: it counts as damaged until the next time.
             _ if done.error.is_some() => {

@@ -4,6 +4,7 @@
 //! Rebuilds, most urgent first, and version raises take precedence, because chunks wait for them. Orders to verify a
 //! replica take a long time, so only a few are sent at once and they do not delay deletions.
 
+use crate::damage::{losses, witness};
 use crate::redundancy::repair::priority_of;
 use crate::state::{Meta, decode_record};
 use crate::storage::keys;
@@ -95,6 +96,8 @@ impl<K: Kv> Meta<K> {
         });
         // Sources have to be raised before anything can be copied from them.
         orders.truncate(max - max / 4);
+        let keeps: Vec<CsOrder> = orders.iter().filter_map(|order| self.keep_own(order)).collect();
+        orders.extend(keeps.into_iter().take(max / 8));
         orders.extend(self.urgent_orders(cs, Urgent::Raise).take(max - orders.len()));
         let checks = CHECKS_MAX.min((max - orders.len()) / 2);
         orders.extend(self.urgent_orders(cs, Urgent::Check).take(checks));
@@ -102,6 +105,14 @@ impl<K: Kv> Meta<K> {
             orders.extend(self.deletes(cs, max).into_iter().take(max - orders.len()));
         }
         orders
+    }
+
+    /// What follows an order to rebuild, if an operator accepts older data there.
+    fn keep_own(&self, order: &CsOrder) -> Option<CsOrder> {
+        let CsOrder::Rebuild { entry, volume, .. } = order else { return None };
+        losses::of(self, (*volume, entry.index), entry.chunk)?
+            .is_older_accepted
+            .then_some(CsOrder::KeepOwn { chunk: entry.chunk })
     }
 
     /// The orders of one kind for a server, by chunk.
@@ -133,6 +144,10 @@ impl<K: Kv> Meta<K> {
                 let since = chunk.replica(cs)?.since;
                 Some(CsOrder::Raise { chunk: id, since, version: chunk.version, replicas: chunk.replicas })
             }
+            OrderKindRecord::Check if losses::is_mended(self, (order.volume, order.index), &chunk) => {
+                let others = chunk.currents().filter(|other| *other != cs && self.standing(*other).answers());
+                Some(CsOrder::Mend { chunk: id, sources: others.map(|cs| (cs, self.servers[&cs].addr)).collect() })
+            }
             OrderKindRecord::Check => Some(CsOrder::Check { chunk: id }),
             _ => self.rebuild_order(cs, order, &chunk),
         }
@@ -152,7 +167,10 @@ impl<K: Kv> Meta<K> {
                 [place.host == home.host, place.rack == home.rack, place.room == home.room, place.site == home.site];
             (self.is_marked(chunk, *cs), near.map(|same| !same), server.stats.queue_depth, *cs)
         });
-        if sources.is_empty() {
+        let is_refilling = losses::is_refilling(self, (order.volume, order.index), chunk, cs);
+        if is_refilling {
+            sources.clear();
+        } else if sources.is_empty() || witness::is_lacking(self, chunk) {
             return None;
         }
         Some(CsOrder::Rebuild {
@@ -161,7 +179,8 @@ impl<K: Kv> Meta<K> {
             block_count: u32::try_from(inode.policy.chunk_size() / cairn_types::BLOCK_SIZE_U64)
                 .expect("256 MiB at most"),
             sources: sources.into_iter().map(|(cs, server)| (cs, server.addr)).collect(),
-            created: chunk.replicas.iter().any(|r| r.role == ReplicaRole::Current && chunk.holders.contains(&r.cs)),
+            created: is_refilling
+                || chunk.replicas.iter().any(|r| r.role == ReplicaRole::Current && chunk.holders.contains(&r.cs)),
             priority: priority_of(self.evaluate(chunk).0),
         })
     }

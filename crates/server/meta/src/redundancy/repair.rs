@@ -6,6 +6,7 @@
 //! on returning servers are resynchronized in preference to building new ones. Surplus and damaged replicas are removed
 //! only after the others are current.
 
+use crate::damage::{losses, witness};
 use crate::redundancy::locality::Home;
 use crate::redundancy::placement::{self, PlacementRequest};
 use crate::redundancy::probation;
@@ -113,6 +114,9 @@ impl<K: Kv> Meta<K> {
     /// A chunk below its minimum only because servers have just become silent is blocked, but nothing is copied for it:
     /// as long as nobody writes, they are expected back; who writes takes them out of the set, and then it is.
     pub(crate) fn evaluate(&self, chunk: &Chunk) -> (ChunkState, Option<u8>) {
+        if witness::is_lacking(self, chunk) {
+            return (ChunkState::Offline, None);
+        }
         let census = self.census(chunk);
         let (normal, minimum) = (usize::from(chunk.replicas_normal), usize::from(chunk.minimum));
         let stale = chunk.stale.iter().any(|stale| !stale.deleting);
@@ -175,7 +179,7 @@ impl<K: Kv> Meta<K> {
     }
 
     /// True when every server with a current copy was removed from the cluster.
-    fn is_given_up(&self, chunk: &Chunk) -> bool {
+    pub(crate) fn is_given_up(&self, chunk: &Chunk) -> bool {
         chunk.currents().all(|cs| self.servers.get(&cs).is_none_or(|server| server.dropped))
     }
 
@@ -205,17 +209,18 @@ impl<K: Kv> Meta<K> {
                     retry_ns = RETRY_OLD_NS;
                 }
                 PRIORITY_TIDY => self.tidy(&mut new),
-                _ => retry_ns = self.plan_copies(&mut new, &inode.policy),
+                _ => retry_ns = self.plan_copies((volume, index), &mut new, &inode.policy),
             }
         }
         new.queued = Some((priority, self.globals.clock_ns + retry_ns + self.backlog_delay_ns(priority, new.id)));
         self.change_chunk(volume, index, &old, &mut new);
         self.check_copies(volume, index, &new);
+        losses::review(self, (volume, index), None);
     }
 
     /// Adds rebuilding replicas where copies are missing, and takes out what is lost or too much. All of it is one
     /// version change. Returns when to look again if work remains.
-    fn plan_copies(&mut self, chunk: &mut Chunk, policy: &Policy) -> u64 {
+    fn plan_copies(&mut self, place: (VolumeId, u64), chunk: &mut Chunk, policy: &Policy) -> u64 {
         let being_made = chunk.replicas.iter().filter(|replica| replica.role == ReplicaRole::Rebuilding);
         let mut lost: Vec<CsId> = being_made.map(|replica| replica.cs).collect();
         let census = self.census(chunk);
@@ -255,7 +260,10 @@ impl<K: Kv> Meta<K> {
                 chunk.replicas.push(Replica { cs, role, since: chunk.version });
             }
         }
-        if stuck && let Some(cs) = self.replaceable_in_place(chunk) {
+        if stuck && losses::is_mended(self, place, chunk) && !planted!("repair_in_place_deletes_first") {
+            let damaged = chunk.currents().filter(|cs| self.standing(*cs).answers() && self.is_damaged(chunk, *cs));
+            damaged.collect::<Vec<_>>().into_iter().for_each(|cs| losses::order_mend(self, place, chunk, cs));
+        } else if stuck && let Some(cs) = self.replaceable_in_place(chunk) {
             chunk.bump();
             chunk.take_out(cs, true);
             return RETRY_BUSY_NS;
@@ -464,6 +472,9 @@ impl<K: Kv> Meta<K> {
         {
             return;
         }
+        if done.error.is_none() && witness::is_lacking(self, &old) {
+            return;
+        }
         let inode: Inode = self.record(&keys::inode(InodeId(volume.0))).expect("a chunk has a volume");
         let mut new = old.clone();
         new.bump();
@@ -478,8 +489,14 @@ impl<K: Kv> Meta<K> {
             let replica = new.replicas.iter_mut().find(|replica| replica.cs == cs).expect("found above");
             *replica = Replica { cs, role: ReplicaRole::Current, since: done.version };
             new.is_held_by(cs);
+            let is_refilled = losses::is_refilling(self, (volume, index), &old, cs);
+            if is_refilled && self.is_given_up(&old) {
+                new.replicas.retain(|replica| old.currents().all(|removed| removed != replica.cs));
+                new.holders.retain(|holder| *holder == cs);
+            }
             match done.lost {
-                Some(block) => self.note_lost(&old, &mut new, cs, done, block),
+                Some(block) if is_refilled => self.mark(&old, cs, block, true),
+                Some(block) => self.note_lost((volume, index), &old, &mut new, cs, done, block),
                 None => {
                     new.gathered.clear();
                     if self.is_marked(&old, cs) {
@@ -491,6 +508,7 @@ impl<K: Kv> Meta<K> {
             self.drop_surplus(&mut new, &inode.policy);
         }
         self.change_chunk(volume, index, &old, &mut new);
+        done.lost.into_iter().for_each(|block| losses::note_first(self, (volume, index), &new, block));
         self.next_for(cs);
     }
 
@@ -526,7 +544,7 @@ impl<K: Kv> Meta<K> {
             if new != old {
                 self.change_chunk(order.volume, order.index, &old, &mut new);
             }
-            return;
+            return losses::review(self, (order.volume, order.index), None);
         }
         self.set_order(cs, done.chunk, Some(order), None);
         // The server does not have what it should: the copy is stale, unless nothing was ever written there. A server

@@ -137,6 +137,12 @@ pub const CHARGE: u8 = b')';
 pub const QUOTA_COUNT: u8 = b'*';
 /// Points and probation of a chunk server: its id.
 pub const CONDUCT: u8 = b'+';
+/// When a server last started after dropping the end of its log: chunk server.
+pub const DROPPED_LOG: u8 = b',';
+/// Since when the replicas of a volume whose writer died have not been compared: volume.
+pub const UNCOMPARED: u8 = b'-';
+/// Lost blocks of a chunk: volume, index.
+pub const LOSS: u8 = b'.';
 
 /// A snapshot by its name.
 pub fn snapshot(volume: VolumeId, name: &str) -> Vec<u8> {

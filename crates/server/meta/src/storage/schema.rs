@@ -2,6 +2,7 @@
 
 use super::record::{Balance, Chunk, Damage, Dentry, Globals, Inode, Order, Server, Session};
 use super::versioned::{Cut, DataRole, Draft, Job, Layer, Sealed, ServiceValue, StripeGroup, VolumeExtras};
+use crate::damage::losses::LostBlocks;
 use crate::directory_quotas::{Charge, Quota, QuotaId};
 use crate::monitor::health_events::{FlapCounter, OutOfReach, Told};
 use crate::moves::Move;
@@ -98,4 +99,5 @@ records! {
     // The cursor of the first count of a quota.
     (QuotaId, Vec<u8>),
     Conduct,
+    LostBlocks,
 }

@@ -74,6 +74,12 @@ impl<K: Kv> Meta<K> {
         chunk.currents().any(|cs| self.standing(cs).answers() && !self.is_marked(chunk, cs))
     }
 
+    /// True when too few shards of a group are intact, also with the servers that may return.
+    pub(crate) fn is_group_lost(&self, id: GroupId) -> bool {
+        let is_left = |chunk: &Chunk| !self.is_given_up(chunk) && chunk.currents().any(|cs| !self.is_marked(chunk, cs));
+        self.load_group(id).is_some_and(|it| it.shards().iter().filter(|it| is_left(&it.chunk)).count() < it.needed())
+    }
+
     /// True for a shard that is not expected to become intact by itself.
     fn is_beyond_waiting(&self, chunk: &Chunk) -> bool {
         chunk.currents().all(|cs| self.standing(cs) == Standing::Gone || self.is_marked(chunk, cs))

@@ -187,6 +187,7 @@ impl<K: Kv> Meta<K> {
             }
         }
         self.index_copies(volume, index, id, old, new);
+        crate::damage::losses::chunk_changed(self, (volume, index), id, new);
         if let Some(new) = new.filter(|new| old.is_some_and(|old| old.current() > new.current())) {
             self.forget_surveys(new);
         }

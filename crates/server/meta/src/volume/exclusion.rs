@@ -10,6 +10,7 @@
 //! server's return.
 
 use crate::command::Answer;
+use crate::damage::witness::{self, Testimony};
 use crate::state::{Meta, decode_record};
 use crate::storage::keys;
 use crate::storage::kv::Kv;
@@ -55,6 +56,8 @@ struct Step {
     /// All of them are there.
     complete: bool,
     changed: bool,
+    /// Of the first chunk whose other replicas are unsure.
+    doubt: Option<Testimony>,
     needed: BTreeSet<CsId>,
 }
 
@@ -187,7 +190,14 @@ impl<K: Kv> Meta<K> {
             let old = self.chunk(volume, index).expect("the index by server names chunks that exist");
             // Chunks of which the server still has a copy are answered whether they changed or not.
             let mut new = old.clone();
-            if is_needed(&old, cs, answering.as_deref()) {
+            let is_current = |_: &&Vec<CsId>| old.currents().any(|own| own == cs);
+            let testimony = answering.as_ref().filter(is_current).map_or(Testimony::Sure, |answering| {
+                witness::testimony(self, &old, |other| other != cs && answering.contains(&other))
+            });
+            step.doubt = step.doubt.or(Some(testimony).filter(|it| *it != Testimony::Sure));
+            if testimony == Testimony::Lacking {
+                step.needed.extend(old.currents().filter(|other| answering.iter().all(|it| !it.contains(other))));
+            } else if is_needed(&old, cs, answering.as_deref()) {
                 // What is lost for good by the word of an operator is not waited for.
                 if old.currents().any(|cs| self.servers.get(&cs).is_some_and(|server| !server.dropped)) {
                     step.needed.extend(old.currents());
@@ -208,6 +218,7 @@ impl<K: Kv> Meta<K> {
                 step.entries.push(self.map_entry(volume, index, &new));
             }
         }
+        step.doubt.into_iter().for_each(|testimony| witness::tell(self, volume, cs, testimony));
         step
     }
 

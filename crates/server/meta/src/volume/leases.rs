@@ -5,6 +5,7 @@
 //! writing. So its next grant is exclusive, even if a shared lease was requested.
 
 use crate::command::{Answer, Recipient};
+use crate::damage::witness;
 use crate::state::{Meta, decode_record, errno, posix};
 use crate::storage::keys;
 use crate::storage::kv::Kv;
@@ -65,6 +66,9 @@ impl<K: Kv> Meta<K> {
         inode: &mut Inode,
         mode: LeaseMode,
     ) -> LeaseGrant {
+        if inode.lease.unclean && inode.chunks > 0 {
+            witness::note_writer_gone(self, volume);
+        }
         let lease = &mut inode.lease;
         let held = lease.holders().any(|holder| holder == client);
         // A holder that asks again gave up what it had: its old epoch is fenced like anybody's.
@@ -113,7 +117,7 @@ impl<K: Kv> Meta<K> {
     }
 
     /// Whether a chunk server has a replica of a volume.
-    fn has_replica(&self, cs: CsId, volume: VolumeId) -> bool {
+    pub(crate) fn has_replica(&self, cs: CsId, volume: VolumeId) -> bool {
         let (from, to) = (keys::replica(cs, volume, 0), keys::replica(cs, VolumeId(volume.0 + 1), 0));
         !self.kv.scan(&from, &to, 1).is_empty()
     }
@@ -175,6 +179,7 @@ impl<K: Kv> Meta<K> {
             if lease.exclusive == Some(client) {
                 lease.exclusive = None;
                 lease.unclean = false;
+                witness::note_compared(self, volume);
             }
             lease.shared.retain(|holder| *holder != client);
             self.put_inode(InodeId(volume.0), &inode);

@@ -242,12 +242,12 @@ impl Cluster {
                 let sources = sources.iter().map(|(from, _)| *from).collect();
                 done.map(|done| OrderDone { lost, sources, ..done })
             }
-            CsOrder::Check { chunk } => {
+            CsOrder::Check { chunk } | CsOrder::Mend { chunk, .. } => {
                 let version = copies.get(&chunk)?.version;
                 let lost = self.lacking.contains(&(cs, chunk)).then_some(3);
                 done(chunk, version, OrderKind::Check, None).map(|done| OrderDone { lost, ..done })
             }
-            CsOrder::VerifyRate { .. } | CsOrder::Level(_) | CsOrder::Fence(_) => None,
+            CsOrder::VerifyRate { .. } | CsOrder::Level(_) | CsOrder::Fence(_) | CsOrder::KeepOwn { .. } => None,
         }
     }
 

@@ -220,6 +220,12 @@ impl GroupHeader {
         fits && (linked || planted!("store_session_reused"))
     }
 
+    /// True for a slot that is no intact header, but was once the one that follows `position`.
+    pub(crate) fn is_remnant(slot: &[u8], store_uuid: &[u8; 16], position: &ChainPosition) -> bool {
+        let names_group = slot[16..32] == store_uuid[..] && slot[32..40] == (position.group + 1).to_le_bytes();
+        names_group || slot[48..56] == position.header_checksum.to_le_bytes()
+    }
+
     /// True when this header is of the next group or a later one.
     pub(crate) fn is_beyond(&self, position: &ChainPosition) -> bool {
         self.group > position.group && self.session >= position.session

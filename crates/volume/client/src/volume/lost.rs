@@ -2,19 +2,21 @@
 //! where it loses data (`cairn rm-cs -f --lose-data`). A removed server never comes back with what it had, so nobody
 //! waits for it.
 //!
-//! What needs such a chunk ends with an error, and so do writes: in a chunk made anew for them the rest would read as
-//! zeros. A trim ends well and changes nothing, or no file could be cut short. Once all of the chunk is zeroed or cut
-//! off the map has a hole in its place, which can be written again. The last chunk of a file counts as whole up to the
-//! end of the file; see [`BlockOp::ZeroRest`](cairn_env::block::BlockOp::ZeroRest).
+//! Reads of such a chunk end with an error. A write or trim has it *refilled*: replaced by a chunk in which every block
+//! is lost until it is written. Where that is refused, writes fail, and a trim ends well and changes nothing, or no
+//! file could be cut short. Once all of the chunk is zeroed or cut off the map has a hole in its place. A file's last
+//! chunk counts as whole up to the end of the file; see [`BlockOp::ZeroRest`](cairn_env::block::BlockOp::ZeroRest).
 
-use super::Volume;
 use super::map::Entry;
-use super::ops::{IfLost, Kind};
+use super::ops::{Done, IfLost, Kind};
 use super::write::{Body, Part};
+use super::{Volume, VolumeCall};
 use crate::io::Ctx;
 use crate::servers::Ask;
 use cairn_env::block::BlockError;
 use cairn_types::{BLOCK_SIZE_U64, Instant};
+use cairn_wire::mds::damage::DamageRequest;
+use cairn_wire::mds::{MdsError, MdsReply, MdsRequest};
 use std::collections::BTreeSet;
 
 impl Volume {
@@ -83,12 +85,59 @@ impl Volume {
             ctx.servers.cancel(server.number, self.key, is_theirs);
         }
         self.drop_revived(|_, of| of == index);
+        let may_refill = !std::mem::take(&mut self.chunk(index).is_refill_refused) && self.is_open();
+        let mut writes = Vec::new();
         for part in &parts {
-            self.end_lost_part(ctx, *part, &why);
+            match may_refill && self.begin_anew(*part) {
+                true => writes.push(*part),
+                false => self.end_lost_part(ctx, *part, &why),
+            }
         }
         self.tracker.drop_chunks(index, index + 1);
+        if !writes.is_empty() {
+            let chunk = self.chunk(index);
+            chunk.waiting.append(&mut writes);
+            chunk.allocating = true;
+            let request = DamageRequest::Refill { volume: self.id, epoch: self.epoch, index };
+            ctx.call(MdsRequest::Damage(request), self.waiter(VolumeCall::Refill { index }));
+        }
         self.advance(ctx);
         self.recheck_flushes(ctx, None);
+    }
+
+    /// Takes a user's write or trim back to its beginning. False for any other part, and for one that drops the chunk.
+    fn begin_anew(&mut self, id: u64) -> bool {
+        let Some(Part { op, index, body: Body::Write(write), .. }) = self.parts.get_mut(id) else { return false };
+        let Some(op) = self.ops.get(op).filter(|op| matches!(op.done, Done::User(_))) else { return false };
+        let drops = matches!(op.kind, Kind::Zero { if_lost, .. } if if_lost == IfLost::Drop { index: *index });
+        if drops || write.undoing {
+            return false;
+        }
+        if write.sequence != 0 {
+            self.tracker.void(write.take_sent().sequence);
+        }
+        self.throttled.retain(|other| *other != id);
+        true
+    }
+
+    pub(super) fn on_refilled(&mut self, ctx: &mut Ctx<'_>, index: u64, result: Result<MdsReply, MdsError>) {
+        if let Err(error) = &result {
+            ctx.log(format!("chunk {index} of {} cannot be replaced: {error}", self.id));
+        }
+        let chunk = self.chunk(index);
+        (chunk.allocating, chunk.is_refill_refused) = (false, result.is_err());
+        self.refetch(ctx, index);
+    }
+
+    /// True while a chunk has new replicas under way, and no current one that could answer.
+    pub(super) fn is_being_refilled(&self, ctx: &Ctx<'_>, entry: &Entry) -> bool {
+        entry.current().all(|slot| ctx.servers.is_removed(self.server(slot).number))
+    }
+
+    /// True for a part of a mere trim, which leaves a partial block alone if that cannot be read.
+    pub(super) fn is_part_of_trim(&self, id: u64) -> bool {
+        let op = self.parts.get(id).and_then(|part| self.ops.get(&part.op));
+        op.is_some_and(|op| matches!(op.kind, Kind::Zero { if_lost: IfLost::Skip, .. }))
     }
 
     fn end_lost_part(&mut self, ctx: &mut Ctx<'_>, id: u64, why: &str) {

@@ -83,7 +83,7 @@ pub(super) struct Chunk {
     pub hint: bool,
     /// A hole that is to be allocated.
     pub want: bool,
-    allocating: bool,
+    pub allocating: bool,
     /// It was trimmed or cut off since it was asked for: the answer may name the chunk that is gone.
     dropped: bool,
     /// Allocated by us and not created everywhere yet.
@@ -106,6 +106,8 @@ pub(super) struct Chunk {
     pub seems_lost_since: Option<u64>,
     /// The log says that it is lost by this entry.
     pub loss_logged: bool,
+    /// It is lost, and the metadata servers would not replace it for the writes that wait.
+    pub is_refill_refused: bool,
     /// The last look at the map for it that was answered.
     pub last_look: u64,
     delayed: bool,
@@ -333,6 +335,14 @@ impl Volume {
         let (create, raise) = (chunk.create, chunk.raise);
         if self.is_lost(ctx, &entry) {
             self.judge_lost(ctx, index, &entry);
+            return;
+        }
+        if self.is_being_refilled(ctx, &entry) {
+            let chunk = self.chunk(index);
+            (chunk.ready, chunk.fetch) = (false, true);
+            if chunk.active > 0 || chunk.unsettled > 0 {
+                self.delay_chunk(ctx, index, SOON);
+            }
             return;
         }
         let mut blocked = false;

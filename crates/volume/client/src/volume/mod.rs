@@ -6,8 +6,10 @@
 //!   settling ([`tracker`]).
 //! - [`explain`]: what it waits for, in words. [`fail`]: replicas that fail, [`full`]: that have no room.
 //! - [`reconcile`]: making replicas equal after a take-over. [`lost`]: chunks that were given up.
+//! - [`blocked`]: writes that wait for their chunk, and must not hold up the others.
 //! - this file: the state, opening and closing.
 
+mod blocked;
 mod damaged;
 mod explain;
 mod fail;
@@ -32,6 +34,7 @@ use cairn_env::block::BlockError;
 use cairn_stdx::{FixedMap, RangeLocks, Slab, planted};
 use cairn_types::{BLOCK_SIZE_U64, CsId, Duration, Epoch, Instant, VolumeId};
 use cairn_wire::cs::{CsError, CsReply, CsRequest};
+use cairn_wire::mds::damage::DamageRequest;
 use cairn_wire::mds::layers::LayerRequest;
 use cairn_wire::mds::{LeaseGrant, LeaseMode, MdsError, MdsReply, MdsRequest};
 use fail::RollCall;
@@ -62,6 +65,7 @@ pub(crate) enum VolumeCall {
     Full { index: u64 },
     Drop { op: u64, first: u64, count: u64 },
     GiveUp { index: u64 },
+    Refill { index: u64 },
     Locate { op: u64, index: u64 },
     Map,
 }
@@ -99,6 +103,8 @@ struct VolServer {
     told: u64,
     /// It may be a new process, or have made copies: it vouches for nothing before it hears that nothing is missing.
     doubts: bool,
+    /// See [`blocked`].
+    held_mark: Option<blocked::HeldMark>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -422,6 +428,7 @@ impl Volume {
             chunks: Vec::new(),
             told: 0,
             doubts: false,
+            held_mark: None,
         });
         self.slots.insert(u64::from(cs.0), slot);
         slot
@@ -523,6 +530,10 @@ impl Volume {
                  the next flush will fail",
                 self.id
             ));
+        }
+        if !self.clean && self.mode == LeaseMode::Exclusive {
+            let request = DamageRequest::Reconciled { volume: self.id, epoch: self.epoch };
+            ctx.call(MdsRequest::Damage(request), Waiter::Nobody);
         }
         self.tracker.acknowledge(self.opening_sequence, None);
         // It is in no log.
@@ -686,6 +697,7 @@ impl Volume {
             VolumeCall::Full { index } => self.on_room(ctx, index, result),
             VolumeCall::Drop { op, first, count } => self.on_dropped(ctx, op, (first, count), result),
             VolumeCall::GiveUp { index } => self.on_given_up(ctx, index, result),
+            VolumeCall::Refill { index } => self.on_refilled(ctx, index, result),
             VolumeCall::Locate { op, index } => self.on_located(ctx, op, index, result),
             VolumeCall::Map => self.on_reconcile_map(ctx, result),
         }
@@ -728,6 +740,7 @@ impl Volume {
         if self.death().is_none() {
             self.settle_if_idle(ctx);
             self.fail_spared(ctx);
+            self.pass_stuck_writes(ctx);
             self.advance(ctx);
             self.pump(ctx);
         }
@@ -757,6 +770,9 @@ impl Volume {
 
     /// Runs what became ready, until nothing is.
     fn pump(&mut self, ctx: &mut Ctx<'_>) {
+        if !self.throttled.is_empty() {
+            self.pass_stuck_writes(ctx);
+        }
         for index in std::mem::take(&mut self.forgotten) {
             self.drive(ctx, index);
         }

@@ -15,9 +15,10 @@ use crate::timers::Timer;
 use crate::{Workers, checksums};
 use cairn_env::Buf;
 use cairn_env::block::{BlockError, Extent};
+use cairn_stdx::planted;
 use cairn_types::{BLOCK_SIZE, BLOCK_SIZE_U64, ChunkId, ChunkVersion, Duration, Sequence};
 use cairn_wire::cs::{CsError, CsReply, CsRequest};
-use cairn_wire::data::{DataOp, DataReply, DataRequest, DataStatus, FLAG_ZERO};
+use cairn_wire::data::{BLOCK_UNKNOWN, DataOp, DataReply, DataRequest, DataStatus, FLAG_ZERO};
 use cairn_wire::mds::LeaseMode;
 use std::ops::Range;
 use std::rc::Rc;
@@ -121,7 +122,7 @@ impl Volume {
             version: entry.version,
             epoch: self.epoch,
             sequence: Sequence(0),
-            settled: Sequence(self.mark_for_servers()),
+            settled: Sequence(self.mark_for([slot])),
             first_block: first,
             block_count: count,
             checksums: Vec::new(),
@@ -175,7 +176,7 @@ impl Volume {
             version: ChunkVersion(0),
             epoch: self.epoch,
             sequence: Sequence(0),
-            settled: Sequence(self.mark_for_servers()),
+            settled: Sequence(self.mark_for(self.all_slots())),
             first_block: 0,
             block_count: 0,
             checksums: Vec::new(),
@@ -326,6 +327,13 @@ impl Volume {
             self.start_part(ctx, id);
         } else if count > 1 && said(DataStatus::Corrupt) > 0 {
             self.split_read(ctx, id);
+        } else if said(DataStatus::DiskFailed) > 0 && !planted!("failed_disk_fails_reads") {
+            // It may have the data when it is back, as a server that cannot be reached may.
+            self.read_part(id).expect("just seen").0.bad.clear();
+            self.refresh(ctx, index);
+            ctx.io.timers.after(ctx.io.now, 5 * SOON, Timer::Part(self.key, id));
+        } else if self.is_part_of_trim(id) {
+            self.finish_part(ctx, id, Ok(None));
         } else {
             let block = index * self.chunk_blocks + u64::from(first);
             let detail: Vec<String> =
@@ -400,8 +408,13 @@ impl Volume {
             self.start_part(ctx, id);
             return;
         };
+        let is_timeout = status == DataStatus::Corrupt && detail == BLOCK_UNKNOWN && count == 1;
         let detail = ChunkVersion(detail);
         match status {
+            // A disk that does not answer in time has lost nothing.
+            _ if is_timeout && self.parts.get(id).is_some_and(|part| !part.internal) && !self.has_sources(id) => {
+                self.read_part(id).expect("just seen").0.bad.push((slot, DataStatus::DiskFailed));
+            }
             DataStatus::StaleEpoch => {
                 self.taken_over(ctx);
                 return;

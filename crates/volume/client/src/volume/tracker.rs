@@ -112,6 +112,21 @@ impl Tracker {
         self.last()
     }
 
+    /// Gives an unacknowledged write the next number. Its old one needs nobody.
+    pub(crate) fn reissue(&mut self, old: u64) -> u64 {
+        let entry = self.entry(old).expect("an unacknowledged write is not settled");
+        let (index, bytes, servers, version) = (entry.index, entry.bytes, entry.servers, entry.version);
+        self.void(old);
+        let sequence = self.issue(index, bytes);
+        servers.as_slice().iter().for_each(|slot| self.sent(sequence, *slot, version));
+        sequence
+    }
+
+    /// The last acknowledged write that is not settled.
+    pub(crate) fn last_kept(&self) -> Option<u64> {
+        self.entries.iter().rposition(|entry| entry.kept.is_some()).map(|at| self.base + at as u64)
+    }
+
     /// The last number given.
     pub(crate) fn last(&self) -> u64 {
         self.base + self.entries.len() as u64 - 1

@@ -148,6 +148,8 @@ pub(super) struct WritePart {
     timer: bool,
     /// Every target has it, but the chunk is below its minimum.
     parked: bool,
+    /// Some replicas may have its data under an earlier sequence.
+    is_repeated: bool,
 }
 
 impl WritePart {
@@ -169,7 +171,22 @@ impl WritePart {
             refused_since: None,
             timer: false,
             parked: false,
+            is_repeated: false,
         }
+    }
+
+    /// Returns what was sent, and leaves a write of the same data that has not begun.
+    pub(super) fn take_sent(&mut self) -> Self {
+        let (data, checksums) = (self.data.clone(), self.checksums.clone());
+        let again = Self { unmap: self.unmap, data, checksums, is_repeated: true, ..Self::unmap(self.fua) };
+        Self { packet: None, ..std::mem::replace(self, again) }
+    }
+
+    /// It is to be sent under another sequence. Returns the servers that may have the old one.
+    pub(super) fn renumber(&mut self, sequence: u64) -> Vec<u16> {
+        (self.sequence, self.packet, self.is_repeated) = (sequence, None, true);
+        self.targets.iter_mut().for_each(|target| *target = Target::unsent(target.slot));
+        self.targets.iter().map(|target| target.slot).collect()
     }
 
     /// What it writes to one of its blocks, counted from its first: `zeros` when it unmaps. None when the block is no
@@ -211,6 +228,11 @@ impl WritePart {
 
     /// What its user hears.
     pub(super) fn why_refused(&self) -> BlockError {
+        if self.is_repeated {
+            return BlockError::Other(
+                "a write that had waited for replicas was refused, and may have been made".to_owned(),
+            );
+        }
         if !self.is_damaged() {
             return BlockError::NoSpace;
         }
@@ -398,7 +420,8 @@ impl Volume {
     /// Sends a write to every target that does not have it and is not being asked.
     pub(super) fn send_unsent(&mut self, ctx: &mut Ctx<'_>, id: u64) {
         let (volume, epoch, key) = (self.id, self.epoch, self.key);
-        let mark = self.mark_for_servers();
+        let Some(Part { body: Body::Write(write), .. }) = self.parts.get(id) else { return };
+        let mark = self.mark_for(write.targets.iter().map(|target| target.slot));
         let Some(part) = self.parts.get_mut(id) else { return };
         let Body::Write(write) = &mut part.body else { return };
         if write.undoing {
@@ -665,6 +688,9 @@ impl Volume {
             return;
         }
         let below = self.chunks[&index].entry.as_deref().is_some_and(Entry::is_below_minimum);
+        if below && !needs_no_minimum && !write.given_back && !planted!("one_chunk_blocks_its_volume") {
+            return self.settle_unacknowledged(ctx, id);
+        }
         if below && !needs_no_minimum {
             write.parked = true;
             self.refetch_later(ctx, index);

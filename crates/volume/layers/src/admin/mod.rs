@@ -1,6 +1,7 @@
 //! What operators do with snapshots, clones, templates and jobs.
 
 mod catalog;
+mod damage;
 mod diff;
 mod files;
 mod snapshots;

@@ -195,7 +195,9 @@ impl Shared {
             self.write_unaligned(view, edge.start, &[0; BLOCK_SIZE][..(edge.end - edge.start) as usize], fua).await?;
         }
         if start < end {
-            view.open[0].zero(cover(&(start..end)), fua, is_discard).await?;
+            view.open[0]
+                .zero_within(cover(&(start..end)), self.size.get().div_ceil(BLOCK_SIZE_U64), fua, is_discard)
+                .await?;
         }
         Ok(())
     }

@@ -4,15 +4,21 @@
 //! The copy ends without these: to wait for such a block would leave the chunk with too few copies, and all of it would
 //! go with the next disk. It is an error in the copy, too, until it is written (I10). Before that every source is asked
 //! for it again and again, for as long as any of them is given. And the sources know the checksum of what they lost: a
-//! copy that comes back may still have it.
+//! copy that comes back may still have it. Where they have lost the checksum too, nobody knows whether its block is
+//! outdated. It is then neither used nor destroyed until an operator decides: the rebuild fails.
 
 use super::{Copied, CsCore, Job, Rebuilds, RepairWrite};
-use crate::blocks::has_block;
+use crate::blocks::{has_block, merge_runs, run_outside};
+use crate::core::Pending;
 use cairn_stdx::planted;
-use cairn_types::{ChunkId, CsId, Epoch, Sequence};
+use cairn_store::{REQUEST_BLOCKS_MAX, StoreError, StoreReply, StoreRequest};
+use cairn_types::{ChunkId, CsId, Epoch, Level, Sequence};
 use cairn_wire::cs::BlockRange;
 use cairn_wire::data::DataReply;
+use cairn_wire::mds::damage::UnreadableBlocks;
 use cairn_wire::{Effects, Now};
+use std::collections::BTreeMap;
+use std::ops::Range;
 
 /// Blocks given up that are named in the log.
 const LOGGED_MAX: usize = 16;
@@ -32,6 +38,21 @@ pub(super) struct Bad {
     checksum: u64,
 }
 
+/// What a copy that comes back has in the blocks of which no source knows anything.
+#[derive(Default)]
+pub(super) struct Own {
+    blocks: BTreeMap<u32, Held>,
+    /// An operator accepts them, although they may be outdated.
+    is_accepted: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Held {
+    Data,
+    Hole,
+    Nothing,
+}
+
 impl Job {
     /// All sources are asked from the first one on.
     pub(super) fn begin_round(&mut self) {
@@ -45,8 +66,9 @@ impl Job {
         if std::mem::replace(&mut bad.attempt, self.attempt) != self.attempt {
             bad.sources += 1;
         }
-        let write = reply.labels.first().copied().unwrap_or_default();
-        let checksum = reply.checksums.first().copied().unwrap_or_default();
+        let at = (block - reply.detail as u32) as usize;
+        let write = reply.labels.get(at).copied().unwrap_or_default();
+        let checksum = reply.checksums.get(at).copied().unwrap_or_default();
         if write > bad.write || (write == bad.write && checksum != 0) {
             (bad.write, bad.checksum) = (write, checksum);
         }
@@ -61,6 +83,11 @@ impl Job {
 }
 
 impl Rebuilds {
+    /// See [`cairn_wire::mds::CsOrder::KeepOwn`].
+    pub(in crate::core) fn keep_own(&mut self, chunk: ChunkId) {
+        self.jobs.get_mut(&chunk).into_iter().for_each(|job| job.own.is_accepted = true);
+    }
+
     /// Remembers the sources of a copy that lacks blocks; none when it lacks nothing.
     pub(super) fn note_sources(&mut self, chunk: ChunkId, sources: Option<Vec<CsId>>) {
         match sources {
@@ -85,11 +112,11 @@ impl CsCore {
         job.progress = now.mono;
     }
 
-    /// A block of the source is damaged: all around it is still asked for there.
-    pub(super) fn leave_block(&mut self, now: Now, chunk: ChunkId, bad: u32, blocks: (u32, u32)) {
-        let (first, count) = blocks;
+    /// Blocks of the source are damaged: all around them is still asked for there.
+    pub(super) fn leave_blocks(&mut self, now: Now, chunk: ChunkId, bad: Range<u32>, blocks: (u32, u32)) {
+        let ((first, count), Range { start: bad, end }) = (blocks, bad);
         let Some(job) = self.rebuilds.jobs.get_mut(&chunk) else { return };
-        job.ask_first([(first, bad - first), (bad + 1, first + count - bad - 1)]);
+        job.ask_first([(first, bad - first), (end, first + count - end)]);
         job.left += u32::from(!planted!("cs_repair_passes_damaged_over"));
         job.progress = now.mono;
         let name = job.order.sources.get(job.source).map(|source| source.0);
@@ -131,6 +158,11 @@ impl CsCore {
             self.turn_to(now, chunk, 0, Some(now.mono + super::ROUND_AFTER), out);
             return true;
         }
+        let unknown: Vec<u32> = missing.iter().filter(|(_, bad)| bad.checksum == 0).map(|(block, _)| *block).collect();
+        if copy.base.is_some() && self.spare_own(now, chunk, &unknown, out) {
+            return true;
+        }
+        let Some(job) = self.rebuilds.jobs.get_mut(&chunk) else { return false };
         let (count, named) = (missing.len(), missing.iter().map(|(block, _)| block).take(LOGGED_MAX));
         let blocks: Vec<String> = named.map(u32::to_string).collect();
         out.log.push(format!("{chunk}: damaged in every replica: blocks {}, {count} in total", blocks.join(", ")));
@@ -141,5 +173,78 @@ impl CsCore {
             self.repair(now, RepairWrite { volume, chunk, attempt, first_block, block_count: 1, tail, content });
         }
         true
+    }
+
+    /// Looks what this copy has in the `unknown` blocks, and keeps it. False when they may be given up.
+    fn spare_own(&mut self, now: Now, chunk: ChunkId, unknown: &[u32], out: &mut Effects) -> bool {
+        let may_spare = self.may_say(Level::DAMAGE) && !planted!("cs_gives_up_its_own_blocks");
+        let Some(job) = self.rebuilds.jobs.get_mut(&chunk).filter(|_| may_spare) else { return false };
+        let runs = |wanted: &dyn Fn(Option<Held>) -> bool| {
+            let blocks = unknown.iter().filter(|block| wanted(job.own.blocks.get(block).copied()));
+            merge_runs(blocks.map(|block| (*block, 1)).collect())
+        };
+        let (data, readable) = (runs(&|it| it == Some(Held::Data)), runs(&|it| it != Some(Held::Nothing)));
+        if let Some(&(first_block, count)) = runs(&|it| it.is_none()).first() {
+            let (block_count, attempt) = (count.min(REQUEST_BLOCKS_MAX), job.attempt);
+            job.writes += 1;
+            let pending = Pending::Own { chunk, attempt, blocks: (first_block, block_count) };
+            self.submit(pending, StoreRequest::Read { chunk, first_block, block_count });
+        } else if job.own.is_accepted && !readable.is_empty() {
+            out.log.push(format!("{chunk}: keeping blocks that may be outdated, as an operator has decided"));
+            let copy = self.copies.get_mut(&chunk).expect("the caller has found it");
+            readable.into_iter().for_each(|(first, count)| copy.take(first, count));
+            self.advance(now, chunk, out);
+        } else if let Some(&(block, _)) = data.first() {
+            let sources = job.order.sources.iter().map(|source| source.0).collect();
+            let runs = merge_runs(unknown.iter().map(|block| (*block, 1)).collect());
+            self.mds.note_unreadable(UnreadableBlocks { chunk, runs, sources, has_older: true });
+            let why = format!("no source knows what block {block} held, and what it holds here may be outdated");
+            self.rebuild_failed(chunk, why, out);
+        } else {
+            return false;
+        }
+        true
+    }
+
+    pub(in crate::core) fn on_own_read(
+        &mut self,
+        now: Now,
+        (chunk, attempt): (ChunkId, u64),
+        (first, count): (u32, u32),
+        result: Result<StoreReply, StoreError>,
+        out: &mut Effects,
+    ) {
+        let Some(job) = self.rebuilds.job(chunk, attempt) else { return };
+        job.writes -= 1;
+        let bad = match result {
+            Ok(_) => Vec::new(),
+            Err(StoreError::Corrupt { blocks, .. }) => blocks,
+            Err(error) => return self.rebuild_failed(chunk, error.to_string(), out),
+        };
+        let held = |block: u32| match self.store.checksum(chunk, block) {
+            _ if bad.contains(&block) => Held::Nothing,
+            Some(_) => Held::Data,
+            None => Held::Hole,
+        };
+        job.own.blocks.extend((first..first + count).map(|block| (block, held(block))));
+        self.advance(now, chunk, out);
+    }
+
+    /// The chunk replaces one whose servers were all removed: each block is given up that no client has written.
+    pub(super) fn refill(&mut self, now: Now, chunk: ChunkId, out: &mut Effects) {
+        let (Some(job), Some(copy)) = (self.rebuilds.jobs.get_mut(&chunk), self.copies.get(&chunk)) else { return };
+        if job.writes > 0 {
+            return;
+        }
+        let missing = run_outside(&copy.fresh, 0, job.order.block_count, 4 * REQUEST_BLOCKS_MAX);
+        let Some((first, count)) = missing.filter(|_| !planted!("cs_refills_with_zeros")) else {
+            return self.end_rebuild(now, chunk, out);
+        };
+        job.writes += count;
+        let (volume, attempt) = (job.order.volume, job.attempt);
+        for first_block in first..first + count {
+            let content = Copied::Lost { checksum: 0 };
+            self.repair(now, RepairWrite { volume, chunk, attempt, first_block, block_count: 1, tail: None, content });
+        }
     }
 }

@@ -156,13 +156,13 @@ impl Model {
                 }
                 Some(OrderDone::new(chunk, version, OrderKind::Delete, error))
             }
-            CsOrder::Check { chunk } => {
+            CsOrder::Check { chunk } | CsOrder::Mend { chunk, .. } => {
                 let copy = copy.filter(|copy| copy.joined.is_none())?;
                 let lost = copy.blocks.iter().position(|block| !block.readable).map(|block| block as u32);
                 Some(OrderDone { lost, ..OrderDone::new(chunk, copy.version, OrderKind::Check, None) })
             }
             CsOrder::Rebuild { entry, sources, .. } => self.rebuild(cs, &entry, &sources),
-            CsOrder::VerifyRate { .. } | CsOrder::Level(_) | CsOrder::Fence(_) => None,
+            CsOrder::VerifyRate { .. } | CsOrder::Level(_) | CsOrder::Fence(_) | CsOrder::KeepOwn { .. } => None,
         }
     }
 

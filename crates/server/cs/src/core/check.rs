@@ -1,0 +1,220 @@
+//! Reads a replica through that the metadata servers know as damaged, one replica at a time. A plain check ends at the
+//! first damaged block. One with sources has each damaged piece [mended](super::mend), reads it again, and reports
+//! what is still unreadable.
+
+use super::mend::Fetch;
+use super::scrub::{YIELD, YIELDS_MAX};
+use super::{BUSY_DEPTH, CsCore, Pending};
+use crate::blocks::{is_in_runs, merge_runs, widen_runs};
+use cairn_env::DiskErrorKind;
+use cairn_store::{REQUEST_BLOCKS_MAX, StoreError, StoreReply, StoreRequest};
+use cairn_types::{ChunkId, ChunkVersion, CsId, Duration, Instant};
+use cairn_wire::mds::damage::UnreadableBlocks;
+use cairn_wire::mds::{OrderDone, OrderKind};
+use cairn_wire::{Effects, Now};
+use std::collections::{BTreeMap, VecDeque};
+use std::net::SocketAddr;
+
+/// Replicas that wait to be read through; the metadata servers repeat what does not fit.
+const CHECKS_MAX: usize = 1024;
+/// From one piece to the next: a little faster than the scrub, as repair may wait for the answer.
+const PAUSE: Duration = Duration::from_millis(20);
+/// Replicas whose unreadable blocks are remembered, and runs of each.
+const KNOWN_MAX: (usize, usize) = (65_536, 256);
+
+pub(super) type Sources = Vec<(CsId, SocketAddr)>;
+
+/// The check that is under way.
+#[derive(Debug, Default)]
+pub(super) struct Pass {
+    /// The first block of the present piece.
+    from: u32,
+    /// How often it is halved, in search of the block that the disk cannot read.
+    halved: u32,
+    is_reading: bool,
+    pub fetch: Option<Fetch>,
+    /// The present piece has had its turn to be mended.
+    pub is_mended: bool,
+    /// Runs before the present piece that nobody could give.
+    lost: Vec<(u32, u32)>,
+    /// Sources that did not answer, and why the last of them did not.
+    pub silent: Vec<CsId>,
+    pub trouble: Option<String>,
+    /// Something before the present piece has changed since it was read.
+    is_outdated: bool,
+}
+
+impl Pass {
+    fn piece_blocks(&self) -> u32 {
+        REQUEST_BLOCKS_MAX >> self.halved
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Checks {
+    /// The first is under way.
+    pub queue: VecDeque<(ChunkId, Option<Sources>)>,
+    pub pass: Pass,
+    /// Numbers the requests to sources.
+    pub asked: u64,
+    next_at: Option<Instant>,
+    yields: u32,
+    /// What was reported as unreadable. Reading it again is no news, and writing it is.
+    known: BTreeMap<ChunkId, Vec<(u32, u32)>>,
+}
+
+fn overlaps(runs: &[(u32, u32)], first: u32, count: u32) -> bool {
+    runs.iter().any(|run| run.0 < first + count && first < run.0 + run.1)
+}
+
+impl Checks {
+    pub fn order(&mut self, now: Instant, chunk: ChunkId, sources: Option<Sources>) {
+        if self.queue.iter().all(|check| check.0 != chunk) && self.queue.len() < CHECKS_MAX {
+            self.queue.push_back((chunk, sources));
+            self.next_at.get_or_insert(now);
+        }
+        assert!(self.queue.len() <= CHECKS_MAX, "{} checks wait", self.queue.len());
+    }
+
+    pub fn wake_at(&self) -> Option<Instant> {
+        self.next_at.filter(|_| !self.pass.is_reading && !self.queue.is_empty())
+    }
+
+    fn is_mending(&self, chunk: ChunkId) -> bool {
+        self.queue.front().is_some_and(|(first, sources)| *first == chunk && sources.is_some())
+    }
+
+    /// True for a damaged block that was reported, or that the check under way is about to report.
+    pub fn knows(&self, chunk: ChunkId, block: u32) -> bool {
+        let Pass { from, lost, .. } = &self.pass;
+        match self.is_mending(chunk) {
+            true => block >= *from || is_in_runs(lost, block),
+            false => self.known.get(&chunk).is_some_and(|runs| is_in_runs(runs, block)),
+        }
+    }
+
+    /// A block was found damaged. False when the metadata servers need not hear of it.
+    pub fn is_news(&mut self, chunk: ChunkId, block: u32) -> bool {
+        let is_news = !self.knows(chunk, block);
+        self.pass.is_outdated |= is_news && self.is_mending(chunk);
+        is_news
+    }
+
+    /// Blocks were written. Returns one of them if that may have ended a loss.
+    pub fn written(&mut self, chunk: ChunkId, first: u32, count: u32) -> Option<u32> {
+        if self.is_mending(chunk) {
+            let is_being_read = self.pass.is_reading && overlaps(&[(self.pass.from, REQUEST_BLOCKS_MAX)], first, count);
+            self.pass.is_outdated |= overlaps(&self.pass.lost, first, count) || (is_being_read && self.pass.is_mended);
+            return None;
+        }
+        let first_lost = self.known.get(&chunk).filter(|runs| overlaps(runs, first, count))?[0].0;
+        self.known.remove(&chunk);
+        Some(first_lost)
+    }
+
+    /// The replica is deleted, or is brought up to date.
+    pub fn forget(&mut self, chunk: ChunkId) {
+        self.known.remove(&chunk);
+    }
+}
+
+impl CsCore {
+    /// Reads the next piece, unless clients are busy.
+    pub(super) fn check_turn(&mut self, now: Now, out: &mut Effects) {
+        let checks = &mut self.checks;
+        if self.failed.is_some() {
+            checks.queue.clear();
+            checks.pass = Pass::default();
+        }
+        let Some(chunk) = checks.queue.front().map(|check| check.0) else { return };
+        if checks.pass.is_reading || checks.next_at.is_some_and(|at| now.mono < at) {
+            return;
+        }
+        checks.next_at = Some(now.mono + PAUSE);
+        if checks.pass.fetch.is_some() {
+            return self.fetch_next(now, out);
+        }
+        if self.client_depth > BUSY_DEPTH && checks.yields < YIELDS_MAX {
+            checks.yields += 1;
+            checks.next_at = Some(now.mono + YIELD);
+            return;
+        }
+        checks.yields = 0;
+        self.check_piece(chunk);
+    }
+
+    /// Reads the present piece: unlike verifying, that fails for blocks that were given up, too.
+    pub(super) fn check_piece(&mut self, chunk: ChunkId) {
+        let Some(info) = self.store.chunk(chunk) else { return self.check_missing(chunk) };
+        let (first_block, pass) = (self.checks.pass.from, &mut self.checks.pass);
+        pass.is_reading = true;
+        let block_count = info.block_count.saturating_sub(first_block).min(pass.piece_blocks());
+        self.submit(Pending::Check { chunk, first_block }, StoreRequest::Read { chunk, first_block, block_count });
+    }
+
+    /// The metadata servers repeat an order until it is answered.
+    fn check_missing(&mut self, chunk: ChunkId) {
+        self.end_check(chunk, ChunkVersion(0), None, Some(format!("{chunk} is not on this chunk server")));
+    }
+
+    pub(super) fn on_checked(&mut self, now: Now, chunk: ChunkId, first: u32, result: Result<StoreReply, StoreError>) {
+        // Otherwise the disk was out of use meanwhile.
+        let Some((_, sources)) = self.checks.queue.front().filter(|check| check.0 == chunk) else { return };
+        let (mends, pass) = (sources.is_some(), &mut self.checks.pass);
+        pass.is_reading = false;
+        let Some((version, end)) = self.store.chunk(chunk).map(|info| (info.version, info.block_count)) else {
+            return self.check_missing(chunk);
+        };
+        let bad = match result {
+            Ok(_) => Vec::new(),
+            // The very block counts: it tells whether this copy has one that another lacks.
+            Err(StoreError::Io(error)) if error.kind == DiskErrorKind::Io && pass.piece_blocks() > 1 => {
+                pass.halved += 1;
+                return;
+            }
+            Err(StoreError::Corrupt { blocks, .. }) if !blocks.is_empty() => blocks,
+            Err(StoreError::Io(error)) if error.kind == DiskErrorKind::Io => vec![first],
+            Err(error) => return self.end_check(chunk, version, None, Some(error.to_string())),
+        };
+        if !bad.is_empty() && !mends {
+            return self.end_check(chunk, version, Some(bad[0]), None);
+        }
+        let runs = merge_runs(bad.iter().map(|block| (*block, 1)).collect());
+        if !std::mem::take(&mut pass.is_mended) && !runs.is_empty() {
+            pass.fetch = Some(Fetch::new(now.mono, runs));
+            self.checks.next_at = Some(now.mono);
+            return;
+        }
+        pass.lost = merge_runs([&pass.lost[..], &runs].concat());
+        (pass.from, pass.halved) = (first + pass.piece_blocks(), pass.halved.saturating_sub(1));
+        if pass.from >= end {
+            self.end_pass(chunk, version);
+        }
+    }
+
+    fn end_pass(&mut self, chunk: ChunkId, version: ChunkVersion) {
+        let Pass { lost, trouble, is_outdated, .. } = std::mem::take(&mut self.checks.pass);
+        // A source that did not answer may have the rest.
+        let (first, error) = (lost.first().map(|run| run.0), trouble.filter(|_| !lost.is_empty()));
+        self.checks.known.remove(&chunk);
+        if let Some((_, Some(sources))) = self.checks.queue.front().filter(|_| first.is_some()) {
+            let sources = sources.iter().map(|source| source.0).collect();
+            if self.checks.known.len() < KNOWN_MAX.0 {
+                self.checks.known.insert(chunk, widen_runs(&lost, KNOWN_MAX.1));
+            }
+            if error.is_none() {
+                self.mds.note_unreadable(UnreadableBlocks { chunk, runs: lost, sources, has_older: false });
+            }
+        }
+        assert!(self.checks.known.len() <= KNOWN_MAX.0, "the damage of {} replicas is kept", self.checks.known.len());
+        if !is_outdated {
+            self.end_check(chunk, version, first, error);
+        }
+    }
+
+    fn end_check(&mut self, chunk: ChunkId, version: ChunkVersion, lost: Option<u32>, error: Option<String>) {
+        self.mds.order_done(OrderDone { lost, ..OrderDone::new(chunk, version, OrderKind::Check, error) });
+        self.checks.queue.pop_front();
+        self.checks.pass = Pass::default();
+    }
+}

@@ -1,0 +1,210 @@
+//! Mends a current replica in place: its damaged blocks are fetched from the other replicas, while it goes on serving.
+//!
+//! A fetched block is stored only if it has the checksum that the index keeps for it. It then changes no content,
+//! whatever clients do meanwhile. If the checksum is lost too, the source must be at the same version and have the
+//! block's latest unsettled write, and the block must still be damaged.
+
+use super::CsCore;
+use super::control::{Control, Done};
+use super::peers::Asked;
+use cairn_env::Buf;
+use cairn_stdx::checksum::crc64;
+use cairn_store::{StoreRequest, ZERO_BLOCK_CHECKSUM};
+use cairn_types::{BLOCK_SIZE, ChunkId, ChunkVersion, Duration, Epoch, Instant, Sequence, VolumeId};
+use cairn_wire::data::{BLOCK_UNKNOWN, DataOp, DataReply, DataRequest, DataStatus, FLAG_REPAIR, FLAG_ZERO};
+use cairn_wire::{Effects, Now};
+use std::collections::VecDeque;
+
+/// How long a source may take. A disk can need seconds to say that it cannot read.
+const SOURCE_PATIENCE: Duration = Duration::from_secs(15);
+/// How long a source may be without a link.
+const LINK_PATIENCE: Duration = Duration::from_secs(3);
+
+/// The damaged blocks of one piece, on their way.
+#[derive(Debug)]
+pub(super) struct Fetch {
+    source: usize,
+    /// Runs to ask the present source for, and those left for the next.
+    wanted: VecDeque<(u32, u32)>,
+    left: Vec<(u32, u32)>,
+    /// The version that the source has named, if that is not this replica's.
+    version: Option<ChunkVersion>,
+    /// The number of the unanswered request, and the version that it names.
+    asked: Option<(u64, ChunkVersion)>,
+    since: Instant,
+    /// Fetched runs that wait in the volume's line, and writes at the store.
+    storing: u32,
+}
+
+impl Fetch {
+    pub fn new(now: Instant, runs: Vec<(u32, u32)>) -> Self {
+        Self { source: 0, wanted: runs.into(), left: Vec::new(), version: None, asked: None, since: now, storing: 0 }
+    }
+
+    fn next_source(&mut self, now: Instant) {
+        let wanted = self.left.drain(..).chain(self.wanted.drain(..)).collect();
+        *self = Self { source: self.source + 1, storing: self.storing, ..Self::new(now, wanted) };
+    }
+}
+
+/// Blocks as a source had them.
+#[derive(Debug)]
+pub(super) struct Fetched {
+    chunk: ChunkId,
+    version: ChunkVersion,
+    first_block: u32,
+    reply: DataReply,
+    data: Buf,
+}
+
+impl CsCore {
+    /// Asks for the next run, or reads the piece again when all sources have had their turn.
+    pub(super) fn fetch_next(&mut self, now: Now, out: &mut Effects) {
+        let (pass, check) = (&mut self.checks.pass, self.checks.queue.front());
+        let (Some(fetch), Some((chunk, Some(sources)))) = (&mut pass.fetch, check) else { return };
+        let is_over = |fetch: &Fetch, cs| fetch.wanted.is_empty() || pass.silent.contains(cs);
+        while fetch.storing == 0 && sources.get(fetch.source).is_some_and(|source| is_over(fetch, &source.0)) {
+            fetch.next_source(now.mono);
+        }
+        let (chunk, info) = (*chunk, self.store.chunk(*chunk));
+        if fetch.storing > 0 {
+            fetch.since = now.mono;
+            return;
+        }
+        let (Some(&(_, addr)), Some(info)) = (sources.get(fetch.source), info) else {
+            (pass.fetch, pass.is_mended) = (None, true);
+            return self.check_piece(chunk);
+        };
+        let waited = now.mono.saturating_since(fetch.since);
+        if waited >= if fetch.asked.is_some() { SOURCE_PATIENCE } else { LINK_PATIENCE } {
+            if fetch.asked.is_some() {
+                self.drop_peer(now, addr, out);
+                self.source_down(now, addr, "it is unreachable", false, out);
+            }
+            return self.pass_source_over(now, "it does not answer");
+        }
+        let (volume, version) = (info.volume, fetch.version.unwrap_or(info.version));
+        let Some(&(first_block, block_count)) = fetch.wanted.front().filter(|_| fetch.asked.is_none()) else { return };
+        let Some(link) = self.peer_link(now, addr, out).filter(|_| self.peers.has_room(addr)) else { return };
+        self.checks.asked += 1;
+        if let Some(fetch) = &mut self.checks.pass.fetch {
+            (fetch.asked, fetch.since) = (Some((self.checks.asked, version)), now.mono);
+        }
+        let request = repair_read(volume, chunk, version, (first_block, block_count));
+        self.ask_blocks(now, link, (self.checks.asked, Asked::Mend), &request, out);
+    }
+
+    fn pass_source_over(&mut self, now: Now, why: &str) {
+        let (pass, check) = (&mut self.checks.pass, self.checks.queue.front());
+        let (Some(fetch), Some((_, Some(sources)))) = (&mut pass.fetch, check) else { return };
+        let cs = sources[fetch.source].0;
+        pass.silent.push(cs);
+        pass.trouble = Some(format!("{cs} could not be asked for its blocks: {why}"));
+        fetch.next_source(now.mono);
+    }
+
+    pub(super) fn on_fetched(&mut self, now: Now, number: u64, reply: DataReply, data: Buf, out: &mut Effects) {
+        let (Some(fetch), Some(&(chunk, _))) = (&mut self.checks.pass.fetch, self.checks.queue.front()) else { return };
+        let Some((_, version)) = fetch.asked.take_if(|asked| asked.0 == number) else { return };
+        let (first, count) = fetch.wanted.pop_front().expect("what is asked for is wanted");
+        let (end, bad) = (first + count, u32::try_from(reply.detail).unwrap_or(u32::MAX));
+        let is_intact = data.chunks_exact(BLOCK_SIZE).zip(&reply.checksums).all(|(block, sum)| crc64(block) == *sum);
+        fetch.since = now.mono;
+        let mut ask_first = |runs: &[(u32, u32)]| {
+            runs.iter().rev().filter(|run| run.1 > 0).for_each(|run| fetch.wanted.push_front(*run));
+        };
+        match reply.status {
+            DataStatus::Ok if reply.block_count == count && is_intact => {
+                if let Some(volume) = self.store.chunk(chunk).map(|info| info.volume) {
+                    fetch.storing += 1;
+                    let fetched = Fetched { chunk, version, first_block: first, reply, data };
+                    self.control(now, volume, Control::Mend(Box::new(fetched)), out);
+                }
+            }
+            DataStatus::Corrupt if reply.detail == BLOCK_UNKNOWN && count > 1 => {
+                ask_first(&[(first, count / 2), (first + count / 2, count - count / 2)]);
+            }
+            DataStatus::Corrupt if (first..end).contains(&bad) => {
+                let bad_end = end.min(bad + reply.block_count.max(1));
+                ask_first(&[(first, bad - first), (bad_end, end - bad_end)]);
+                fetch.left.push((bad, bad_end - bad));
+            }
+            // The replicas of an idle chunk need not be at one version.
+            DataStatus::VersionMismatch if reply.detail > 0 && fetch.version.is_none() => {
+                ask_first(&[(first, count)]);
+                fetch.version = Some(ChunkVersion(reply.detail));
+            }
+            status => {
+                ask_first(&[(first, count)]);
+                self.pass_source_over(now, &format!("it answered {status:?}"));
+            }
+        }
+        self.fetch_next(now, out);
+    }
+
+    /// Stores those of the fetched blocks that are what this replica should have. Its volume has no write under way.
+    pub(super) fn store_fetched(&mut self, id: VolumeId, fetched: &Fetched) {
+        let Fetched { chunk, first_block, ref reply, ref data, .. } = *fetched;
+        let version = self.store.chunk(chunk).map(|info| info.version).filter(|_| !self.copies.contains_key(&chunk));
+        let (settled, mut refused, mut writes) = (self.settled_mark(id), Vec::new(), 0);
+        for (at, block) in (first_block..first_block + reply.block_count).enumerate() {
+            let Some(version) = version else { break };
+            let checksum = if reply.flags & FLAG_ZERO == 0 { reply.checksums[at] } else { ZERO_BLOCK_CHECKSUM };
+            let own = self.store.tail_latest(chunk, block).filter(|write| *write > settled);
+            let theirs = reply.labels.get(at).copied().filter(|write| *write > settled);
+            let is_unknown = self.store.is_unknown(chunk, block);
+            let label = match self.store.checksum(chunk, block) {
+                Some(wanted) if wanted == checksum => own,
+                None if is_unknown && version == fetched.version && theirs >= own => theirs,
+                known => {
+                    refused.extend((known.is_some() || is_unknown).then_some((block, 1)));
+                    continue;
+                }
+            };
+            let volume = self.volumes.get_mut(&id).expect("its line is moving");
+            let (epoch, sequence) = label.unwrap_or((volume.fenced, Sequence(0)));
+            if epoch == volume.fenced {
+                volume.marks.copied(sequence);
+            }
+            let (first_block, durable, copied) = (block, true, true);
+            let request = if checksum == ZERO_BLOCK_CHECKSUM && (is_unknown || reply.flags & FLAG_ZERO != 0) {
+                StoreRequest::Unmap { chunk, version, epoch, sequence, first_block, block_count: 1, durable, copied }
+            } else {
+                let (data, checksums) = (data.slice(at * BLOCK_SIZE, BLOCK_SIZE), vec![checksum]);
+                StoreRequest::Write { chunk, version, epoch, sequence, first_block, checksums, data, durable, copied }
+            };
+            writes += 1;
+            self.submit_control(id, Done::Mended, request);
+        }
+        if !refused.is_empty() {
+            self.checks.pass.trouble = Some("another replica has other content in a damaged block".to_owned());
+        }
+        if let Some(fetch) = &mut self.checks.pass.fetch {
+            fetch.storing = fetch.storing + writes - 1;
+            fetch.left.extend(crate::blocks::merge_runs(refused));
+        }
+    }
+
+    pub(super) fn on_mended(&mut self, error: Option<String>) {
+        let pass = &mut self.checks.pass;
+        pass.trouble = error.or(pass.trouble.take());
+        pass.fetch.iter_mut().for_each(|fetch| fetch.storing -= 1);
+    }
+}
+
+/// A read by another chunk server: it needs no lease.
+pub(super) fn repair_read(volume: VolumeId, chunk: ChunkId, version: ChunkVersion, blocks: (u32, u32)) -> DataRequest {
+    DataRequest {
+        op: DataOp::Read,
+        flags: FLAG_REPAIR,
+        volume,
+        chunk,
+        version,
+        epoch: Epoch(0),
+        sequence: Sequence(0),
+        settled: Sequence(0),
+        first_block: blocks.0,
+        block_count: blocks.1,
+        checksums: Vec::new(),
+    }
+}

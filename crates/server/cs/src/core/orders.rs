@@ -1,0 +1,85 @@
+//! Carries out the orders of the metadata servers.
+
+use super::CsCore;
+use super::control::{Audience, Control};
+use super::rebuild::RebuildOrder;
+use cairn_types::{ChunkId, ChunkVersion, VolumeId};
+use cairn_wire::mds::{CsOrder, OrderDone, OrderKind};
+use cairn_wire::{Effects, Now};
+
+impl CsCore {
+    /// Carries out orders. All are idempotent, so repeated ones do no harm.
+    pub(super) fn take_orders(&mut self, now: Now, orders: Vec<CsOrder>, out: &mut Effects) {
+        for order in orders {
+            if self.failed.is_some() {
+                return;
+            }
+            match order {
+                CsOrder::Raise { chunk, since, version, replicas } => {
+                    let audience = Audience::Order(OrderKind::Raise, version, None);
+                    let raise = Control::Raise { chunk, since, version, replicas, audience };
+                    self.order_control(now, chunk, version, OrderKind::Raise, raise, out);
+                }
+                CsOrder::Delete { chunk, version } => {
+                    self.rebuilds.withdraw(chunk, version);
+                    let delete = Control::Delete { chunk, version };
+                    self.order_control(now, chunk, version, OrderKind::Delete, delete, out);
+                }
+                CsOrder::VerifyRate { chunks_per_minute } => self.set_scrub_rate(now, chunks_per_minute),
+                CsOrder::Check { chunk } => self.checks.order(now.mono, chunk, None),
+                CsOrder::Mend { chunk, sources } => self.checks.order(now.mono, chunk, Some(sources)),
+                CsOrder::KeepOwn { chunk } => self.rebuilds.keep_own(chunk),
+                CsOrder::Level(level) if level > self.config.level => {
+                    let reason = format!(
+                        "the cluster was upgraded to {level}, but this chunk server is at release {}: start the \
+                         newer release; nothing on its disk is lost",
+                        self.config.level
+                    );
+                    return self.stop(reason, out);
+                }
+                CsOrder::Level(level) => self.mds.level = level,
+                CsOrder::Fence(volumes) => {
+                    volumes.into_iter().for_each(|(volume, epoch)| self.fence_by_order(now, volume, epoch, out));
+                    // It says that they are refused from now on.
+                    self.mds.heartbeat_now();
+                }
+                CsOrder::Rebuild { entry, volume, block_count, sources, created, priority } => {
+                    let (chunk, version) = (entry.chunk, entry.version);
+                    let sane = (1..=cairn_store::CHUNK_BLOCKS_MAX).contains(&block_count)
+                        && (1..=cairn_store::VERSION_MAX).contains(&version.0);
+                    if !sane {
+                        let error = Some(format!("a chunk of {block_count} blocks at {version} is invalid"));
+                        self.mds.order_done(OrderDone::new(chunk, version, OrderKind::Rebuild, error));
+                        continue;
+                    }
+                    let own = entry.replicas.iter().find(|replica| Some(replica.cs) == self.mds.cs());
+                    let joined = own.map_or(version, |replica| replica.since);
+                    let own_id = self.mds.cs();
+                    let sources = sources.into_iter().filter(|(cs, _)| Some(*cs) != own_id).collect();
+                    let order = RebuildOrder { entry, volume, block_count, sources, joined, created, priority };
+                    self.order_rebuild(now, order, out);
+                }
+            }
+        }
+    }
+
+    fn order_control(
+        &mut self,
+        now: Now,
+        chunk: ChunkId,
+        version: ChunkVersion,
+        kind: OrderKind,
+        control: Control,
+        out: &mut Effects,
+    ) {
+        let volume: Option<VolumeId> = self.store.chunk(chunk).map(|info| info.volume);
+        match volume.or_else(|| self.rebuilds.volume_of(chunk)) {
+            Some(volume) => self.control(now, volume, control, out),
+            None => {
+                // Nothing to delete is as good as deleted; nothing to raise is not.
+                let error = (kind == OrderKind::Raise).then(|| format!("{chunk} is not on this chunk server"));
+                self.mds.order_done(OrderDone::new(chunk, version, kind, error));
+            }
+        }
+    }
+}

@@ -1,0 +1,47 @@
+//! Reads what is left of a damaged journal, and changes nothing.
+
+use crate::format::{BLOCK, BLOCK_U64, Cursor, Found, HEADER_COPIES, Header, Record, Ring};
+use crate::{Config, JournalError};
+use cairn_env::{Buf, DiskOp};
+use std::collections::BTreeMap;
+
+/// Blocks of the longest record.
+const RECORD_BLOCKS_MAX: u64 = 257;
+
+/// For each block of the main disk that the journal has, the offset of its newest content there. The chain ends at
+/// the first record that is not intact. With `passes_damage`, damaged data does not end it: the store has checksums of
+/// its own. `read` returns nothing for what the device cannot read.
+///
+/// # Errors
+/// When the journal is of another server or a later release.
+pub fn salvage(
+    config: &Config,
+    passes_damage: bool,
+    mut read: impl FnMut(DiskOp) -> Option<Buf>,
+) -> Result<BTreeMap<u64, u64>, JournalError> {
+    let (ring, mut blocks, mut headers) = (Ring::of(config.log_size), BTreeMap::new(), Vec::new());
+    for copy in 0..HEADER_COPIES {
+        let block = read(DiskOp::Read { offset: copy * BLOCK_U64, len: BLOCK as u32 });
+        headers.extend(block.map(|block| Header::decode(&block)).transpose()?.flatten());
+    }
+    let Some(header) = headers.into_iter().max_by_key(|header| header.generation) else { return Ok(blocks) };
+    if header.id != config.id {
+        return Err(JournalError::Foreign);
+    }
+    let mut at: Cursor = header.tail;
+    while header.block_count == config.log_size / BLOCK_U64 && at.position - header.tail.position < ring.block_count {
+        let Some(block) = read(ring.read(at.position, 1)) else { break };
+        let Some(record) = Record::decode(&block, &config.id).filter(|record| record.at == at) else { break };
+        let count = (1 + record.checksums.len() as u64).min(RECORD_BLOCKS_MAX);
+        let mut is_intact = || {
+            let bytes = read(ring.read(at.position, count));
+            bytes.is_some_and(|bytes| matches!(Record::find(&bytes, at, &config.id), Found::Record(..)))
+        };
+        if record.target.saturating_add(count - 1) > config.main_size / BLOCK_U64 || !(passes_damage || is_intact()) {
+            break;
+        }
+        blocks.extend(record.blocks().map(|(target, location)| (target, ring.offset(location.position))));
+        at = record.encode(&config.id).1;
+    }
+    Ok(blocks)
+}

@@ -1,0 +1,90 @@
+//! Lists what is lost: recorded blocks, chunks whose servers were all removed, and stripe groups without enough shards.
+
+use super::losses;
+use crate::command::Answer;
+use crate::state::Meta;
+use crate::storage::keys;
+use crate::storage::kv::Kv;
+use crate::storage::versioned::DataRole;
+use cairn_stdx::{limit, planted};
+use cairn_types::{BLOCK_SIZE_U64, InodeId, VolumeId};
+use cairn_wire::mds::damage::{DamageReply, Loss, LossCause, Place};
+use cairn_wire::mds::layers::{LAYER_HEADER_OFFSET, LayerState};
+use cairn_wire::mds::{InodeKind, MdsReply};
+use std::collections::BTreeSet;
+
+/// Layers above a lost one that are searched for clones.
+const LAYERS_MAX: usize = 1024;
+
+/// See [`cairn_wire::mds::damage::DamageRequest::List`].
+pub(crate) fn list<K: Kv>(meta: &Meta<K>, from: Place) -> Answer {
+    let (page, mut places, mut last) = (limit!(1024, 2), BTreeSet::new(), None::<Place>);
+    let removed = meta.servers.iter().filter(|(_, server)| server.dropped);
+    let prefixes = removed.map(|(cs, _)| keys::server(keys::REPLICA, *cs).to_vec());
+    for prefix in prefixes.chain([vec![keys::LOSS], vec![keys::UNHEALTHY]]) {
+        let first = [&prefix[..], &from.0.0.to_be_bytes(), &from.1.to_be_bytes()].concat();
+        let place = |key: &[u8]| (VolumeId(keys::number(key, prefix.len())), keys::number(key, prefix.len() + 8));
+        let rows = meta.kv.scan(&first, &keys::after(&prefix), page);
+        places.extend(rows.iter().map(|(key, _)| place(key)));
+        last = last.into_iter().chain(rows.get(page - 1).map(|(key, _)| place(key))).min();
+    }
+    let last = last.into_iter().chain(places.iter().nth(page).copied()).min();
+    let places = places.into_iter().take_while(|place| last.is_none_or(|last| *place <= last));
+    let losses = places.filter_map(|place| loss_at(meta, place)).collect();
+    Ok(MdsReply::Damage(DamageReply::Lost { losses, next: last.map(|(volume, index)| (volume, index + 1)) }))
+}
+
+/// True when a part of the header or the whiteout bitmap of a layer is lost.
+pub(crate) fn lacks_header<K: Kv>(meta: &Meta<K>, data: VolumeId) -> bool {
+    let Some(inode) = meta.inode(InodeId(data.0)).ok().filter(|_| super::is_enabled(meta)) else { return false };
+    let first = keys::chunk(data, LAYER_HEADER_OFFSET / inode.policy.chunk_size());
+    let chunks = meta.kv.scan(&first, &keys::after(&keys::one(keys::CHUNK, data.0)), 64);
+    chunks.iter().any(|(key, _)| loss_at(meta, (data, keys::number(key, 9))).is_some())
+}
+
+fn loss_at<K: Kv>(meta: &Meta<K>, place: Place) -> Option<Loss> {
+    let (volume, index) = place;
+    let inode = meta.inode(InodeId(volume.0)).ok().filter(|_| !meta.dropping(volume).contains(&index))?;
+    let (size, mut older) = (inode.policy.chunk_size(), None);
+    let (cause, ranges) = match meta.chunk(volume, index) {
+        _ if meta.is_group_lost(place) => (LossCause::Shards, Vec::new()),
+        Some(chunk) if meta.group_of(volume, &chunk).is_some() => return None,
+        Some(chunk) if meta.is_given_up(&chunk) => (LossCause::Removed, vec![(index * size, size)]),
+        chunk => {
+            let chunk = chunk.filter(|chunk| losses::holds(meta, chunk))?;
+            let lost = losses::of(meta, place, chunk.id).filter(|_| !planted!("lost_blocks_are_not_named"))?;
+            older = lost.older.filter(|cs| chunk.servers().any(|other| other == *cs));
+            let bytes = |blocks: u32| u64::from(blocks) * BLOCK_SIZE_U64;
+            let ranges = lost.runs.iter().map(|run| (index * size + bytes(run.0), bytes(run.1))).collect();
+            (if lost.is_refilled { LossCause::Removed } else { LossCause::Damaged }, ranges)
+        }
+    };
+    let (mut owner, mut is_frozen, mut clones) = (volume, false, BTreeSet::new());
+    let layer = if let Some(DataRole::Layer(id)) = meta.role(volume) { Some(id) } else { None };
+    if let Some(id) = layer {
+        let layer = meta.layer(id).ok()?;
+        (owner, is_frozen) = (layer.volume, layer.state == LayerState::Frozen);
+        let (mut above, mut at) = (meta.children(id, LAYERS_MAX), 0);
+        while let Some(&child) = above.get(at) {
+            clones.extend(meta.layer(child).ok().map(|layer| layer.volume).filter(|volume| *volume != owner));
+            above.extend(meta.children(child, LAYERS_MAX.saturating_sub(above.len())));
+            at += 1;
+        }
+    }
+    let is_volume = meta.inode(InodeId(owner.0)).is_ok_and(|owner| owner.kind == InodeKind::Volume);
+    let name = if is_volume { meta.shown_name(volume, &inode) } else { String::new() };
+    let owner = crate::packs::pack_of_layer(meta, volume).unwrap_or(owner);
+    let is_sealed = meta.sealed(volume).is_some();
+    Some(Loss {
+        place,
+        owner,
+        name,
+        layer,
+        is_sealed,
+        is_frozen,
+        clones: clones.into_iter().collect(),
+        ranges,
+        cause,
+        older,
+    })
+}

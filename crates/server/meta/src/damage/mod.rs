@@ -1,0 +1,58 @@
+//! Damaged and lost data, from level 5. Design: `docs/design/damage.md`.
+
+pub(crate) mod listing;
+pub(crate) mod losses;
+pub(crate) mod salvage;
+pub(crate) mod witness;
+
+use crate::command::Answer;
+use crate::state::Meta;
+use crate::storage::keys;
+use crate::storage::kv::Kv;
+use crate::storage::versioned::decode_row;
+use cairn_types::{ChunkId, ClientId, CsId, Level};
+use cairn_wire::mds::MdsError;
+use cairn_wire::mds::damage::DamageRequest;
+use losses::LostBlocks;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// What is kept in memory, so that undamaged chunks cost no look at the store.
+#[derive(Debug, Default)]
+pub(crate) struct DamageIndex {
+    /// The table [`keys::DROPPED_LOG`].
+    dropped_logs: BTreeMap<CsId, u64>,
+    /// The chunks that have a row in [`keys::LOSS`].
+    losses: BTreeSet<ChunkId>,
+}
+
+impl DamageIndex {
+    pub fn load(kv: &impl Kv) -> Self {
+        let table = |table: u8| kv.scan(&[table], &[table + 1], usize::MAX).into_iter();
+        let dropped = |(key, value): (Vec<u8>, Vec<u8>)| (CsId(keys::number(&key, 1) as u32), decode_row(&value));
+        Self {
+            dropped_logs: table(keys::DROPPED_LOG).map(dropped).collect(),
+            losses: table(keys::LOSS).map(|(_, value)| decode_row::<LostBlocks>(&value).chunk).collect(),
+        }
+    }
+
+    /// True while some blocks have no intact replica that can be reached.
+    pub fn has_losses(&self) -> bool {
+        !self.losses.is_empty()
+    }
+}
+
+pub(crate) fn is_enabled<K: Kv>(meta: &Meta<K>) -> bool {
+    meta.level() >= Level::DAMAGE
+}
+
+pub(crate) fn call<K: Kv>(meta: &mut Meta<K>, client: ClientId, request: DamageRequest) -> Answer {
+    match request {
+        DamageRequest::Unreadable { cs, boot, blocks } => losses::unreadable(meta, cs, boot, blocks),
+        DamageRequest::Reconciled { volume, epoch } => witness::reconciled(meta, client, volume, epoch),
+        DamageRequest::Refill { volume, epoch, index } => losses::refill(meta, client, epoch, (volume, index)),
+        DamageRequest::AcceptOlder { place } => losses::accept_older(meta, place),
+        DamageRequest::Salvage { cs, from } => salvage::salvage(meta, cs, from),
+        DamageRequest::Readmit { cs } => salvage::readmit(meta, cs),
+        DamageRequest::List { .. } => Err(MdsError::Invalid("a listing changes nothing".to_owned())),
+    }
+}
