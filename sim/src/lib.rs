@@ -15,7 +15,7 @@ pub mod sites;
 pub mod stamp;
 pub mod world;
 
-pub use scenario::overload;
+pub use scenario::{damage, overload};
 
 /// Where a run of fresh seeds begins, by a random number: among those that draw every kind of fault there is,
 /// at the current release level.

@@ -2,6 +2,7 @@
 //! cannot reach: docs/design/simulator.md.
 
 use crate::checkers::shadow::Invariant;
+use crate::damage::Scene as Damage;
 use crate::many::run_many;
 use crate::overload::Scene;
 use crate::run::{Options, Outcome, run};
@@ -205,6 +206,15 @@ pub const PLANTED: &[Planted] = &[
     among(Scene::Moves.seeds(), exactly(bug("dropped_replica_pauses_writer", Invariant::Overload, 40))),
     among(Scene::KnownDown.seeds(), exactly(bug("client_waits_for_server_known_down", Invariant::Overload, 40))),
     among(Scene::SlowServer.seeds(), exactly(bug("slow_reads_name_nobody", Invariant::Overload, 40))),
+    among(Damage::LogEnd.seeds(), bug("store_forgets_dropped_log", Invariant::I10, 200)),
+    among(Damage::LogEnd.seeds(), bug("unsure_replica_is_a_witness", Invariant::I10, 200)),
+    among(Damage::NoSpare.seeds(), bug("repair_in_place_deletes_first", Invariant::I1, 40)),
+    among(Damage::LostJournal.seeds(), bug("salvage_trusts_versions", Invariant::I10, 200)),
+    among(Damage::LostLeaf.seeds(), bug("cs_gives_up_its_own_blocks", Invariant::I1, 40)),
+    among(Damage::Removed.seeds(), bug("cs_refills_with_zeros", Invariant::I10, 40)),
+    among(Damage::Removed.seeds(), bug("lost_blocks_are_not_named", Invariant::I10, 40)),
+    among(Damage::FailedDisk.seeds(), bug("failed_disk_fails_reads", Invariant::I1, 40)),
+    among(Damage::Blocked.seeds(), bug("one_chunk_blocks_its_volume", Invariant::I17, 40)),
 ];
 
 /// What came of proving planted bugs.

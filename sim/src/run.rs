@@ -99,6 +99,11 @@ pub fn run(seed: u64, options: &Options) -> Outcome {
     let small_limits = planted::available() && SEEDS_SMALL_LIMITS.contains(&(seed % SEEDS_SMALL_LIMITS_OF));
     planted::activate(options.planted);
     planted::set_small_limits(small_limits);
+    if seed >= crate::damage::SEEDS_FROM {
+        let outcome = crate::damage::run(seed, options);
+        planted::activate(None);
+        return outcome;
+    }
     if seed >= crate::overload::SEEDS_FROM {
         // Its checkers are about the real limits.
         planted::set_small_limits(false);

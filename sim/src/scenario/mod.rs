@@ -8,6 +8,7 @@
 mod allowed_loss;
 pub(crate) mod cluster;
 mod comparison;
+pub mod damage;
 mod disaster;
 mod faults;
 mod faulty_disk;
@@ -134,6 +135,8 @@ pub(crate) struct Scenario {
     leaders: BTreeMap<u64, MdsId>,
     skew: Skew,
     allowed_loss: AllowedLoss,
+    /// Servers whose log a scene of [`damage`] has damaged: they may refuse to start.
+    damaged_logs: Vec<NodeIndex>,
     pending: BTreeMap<u64, Pending>,
     mailbox: Mailbox,
     next_token: u64,
@@ -199,6 +202,7 @@ impl Scenario {
             leaders: BTreeMap::new(),
             skew: Skew::new(rng.split(19)),
             allowed_loss,
+            damaged_logs: Vec::new(),
             pending: BTreeMap::new(),
             mailbox: Mailbox::default(),
             next_token: 1,
@@ -370,8 +374,8 @@ impl Scenario {
         self.cluster.world.wake_driver(LOOK_EVERY, TOKEN_LOOK);
         self.cluster.keep_what_is_told();
         if let Some((node, why)) = self.cluster.world.fatal.pop() {
-            let has_forked = self.note_fork(node, &why);
-            if !has_forked && !self.may_give_up(node) && !self.may_leave(node) && !self.is_too_old(node) {
+            let is_excused = self.note_fork(node, &why) || self.damaged_logs.contains(&node);
+            if !is_excused && !self.may_give_up(node) && !self.may_leave(node) && !self.is_too_old(node) {
                 return Err(broken(Invariant::I17, format!("{node:?} gave up: {why}")));
             }
             self.start_after_stall(node);

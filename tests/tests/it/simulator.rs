@@ -1,6 +1,6 @@
 //! `cairn sim` on the regression seeds and on ranges of seeds, which are fixed in the gate and fresh in the soak.
 
-use cairn_sim::{overload, sites};
+use cairn_sim::{damage, overload, sites};
 use cairn_testkit::size;
 use cairn_tests::process::{self, HANGS};
 use std::process::Command;
@@ -112,6 +112,13 @@ fn seeds_of_small_files_hold() {
 fn seeds_with_busy_links_and_slow_servers_hold() {
     let first = overload::first_fresh_seed(cairn_testkit::seed(0)).to_string();
     let count = size(1, 20) * overload::SCENES.len() as u64;
+    assert_eq!(simulate(&["--first", &first, "--seeds", &count.to_string()]).0, count);
+}
+
+#[test]
+fn seeds_with_damage_on_several_replicas_hold() {
+    let first = damage::first_fresh_seed(cairn_testkit::seed(0)).to_string();
+    let count = size(2, 100) * damage::SCENES.len() as u64;
     assert_eq!(simulate(&["--first", &first, "--seeds", &count.to_string()]).0, count);
 }
 

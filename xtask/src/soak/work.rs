@@ -50,9 +50,10 @@ impl Soak<'_> {
     }
 
     fn simulator(&self) -> Outcome {
-        let minutes = ((self.time.as_secs() / 4 + 30) / 60).max(1).to_string();
+        let minutes = ((self.time.as_secs() / 5 + 30) / 60).max(1).to_string();
         // It draws its own first seed and prints how to replay each seed that fails.
-        steps::all([None, Some("--processes"), Some("--small-files"), Some("--overload")].map(|kind| {
+        let kinds = [None, Some("--processes"), Some("--small-files"), Some("--overload"), Some("--damage")];
+        steps::all(kinds.map(|kind| {
             let mut cairn = Command::new(steps::built("cairn"));
             steps::run(cairn.args(["sim", "--minutes", &minutes]).args(kind).current_dir(self.root))
         }))

@@ -61,6 +61,10 @@ pub struct SimArgs {
     #[arg(long, conflicts_with_all = ["seed", "first", "fsx", "planted", "regressions", "pair", "processes"])]
     #[arg(conflicts_with_all = ["small_files", "faultless"])]
     overload: bool,
+    /// Draws new seeds that damage data, logs, indexes and journals of several replicas.
+    #[arg(long, conflicts_with_all = ["seed", "first", "fsx", "planted", "regressions", "pair", "processes"])]
+    #[arg(conflicts_with_all = ["small_files", "faultless", "overload"])]
+    damage: bool,
 }
 
 /// Runs the verb.
@@ -86,6 +90,7 @@ pub fn run(args: &SimArgs) -> Result<i32> {
         SimArgs { processes: true, .. } => cairn_sim::sites::first_fresh_seed,
         SimArgs { small_files: true, .. } => cairn_sim::sites::first_fresh_small_files_seed,
         SimArgs { overload: true, .. } => cairn_sim::overload::first_fresh_seed,
+        SimArgs { damage: true, .. } => cairn_sim::damage::first_fresh_seed,
         _ => cairn_sim::first_fresh_seed,
     };
     let first = args.first.unwrap_or_else(|| fresh(u64::from_le_bytes(cairn_env_real::random_bytes())));
