@@ -27,6 +27,7 @@ mod server;
 mod session;
 #[cfg(test)]
 mod tests;
+mod ticket;
 
 pub use disk::Disk;
 pub use migratable::MigratableVolume;

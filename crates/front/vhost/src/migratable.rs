@@ -1,10 +1,14 @@
 //! A volume whose lease follows its guest from one server to the next. Design: `docs/design/vhost.md`.
 
+use crate::{ring, ticket};
 use cairn_access::{Attachment, OnLoss, Options, Site};
 use cairn_env::block::{BlockDevice, BlockDone, BlockError, BlockOp};
 use cairn_layers::admin::Target;
+use cairn_types::{Level, VolumeId};
 use cairn_wire::mds::layers::ChainOf;
+use cairn_wire::mds::{MdsReply, MdsRequest};
 use std::cell::{Cell, RefCell};
+use std::rc::Rc;
 use std::time::Duration;
 use tokio::task::JoinSet;
 
@@ -14,6 +18,10 @@ const SIZE_WAIT_MAX: Duration = Duration::from_secs(2);
 enum State {
     /// No guest has started the disk since the last front end left.
     Idle,
+    /// Requests wait until the task has found that this copy of the guest may run. It keeps what was released.
+    Arriving(Vec<(BlockOp, BlockDone)>, JoinSet<()>, Option<Attachment>),
+    /// It may not.
+    Refused(&'static str),
     /// The volume is open, or requests wait for that. The task logs a loss.
     Held(Attachment, JoinSet<()>),
     /// The guest has stopped for a migration, and may still come back.
@@ -33,6 +41,13 @@ pub struct MigratableVolume {
     /// The failure of a flush of ours, which the guest's next flush reports.
     flush_error: RefCell<Option<BlockError>>,
     is_suspended: Cell<bool>,
+    /// All servers of the cluster know tickets.
+    has_tickets: Cell<bool>,
+    /// What the guest's memory is marked with at its next stop, or was at the last.
+    token: Cell<u16>,
+    is_stopped: Cell<bool>,
+    /// A ticket with that token was issued.
+    is_issued: Cell<bool>,
 }
 
 impl MigratableVolume {
@@ -62,6 +77,10 @@ impl MigratableVolume {
             is_dirty: Cell::new(false),
             flush_error: RefCell::default(),
             is_suspended: Cell::new(false),
+            has_tickets: Cell::new(false),
+            token: Cell::new(ring::next_token(cairn_env_real::clock::wall_ns() as u16)),
+            is_stopped: Cell::new(false),
+            is_issued: Cell::new(false),
         })
     }
 
@@ -83,6 +102,9 @@ impl MigratableVolume {
                 return false;
             }
             let ChainOf::Volume(volume) = self.of else { return true };
+            if let Ok(MdsReply::Levels { cluster, .. }) = self.site.cluster.call(MdsRequest::Levels).await {
+                self.has_tickets.set(cluster >= Level::DAMAGE);
+            }
             !self.site.info(volume).await.map(|info| self.size.set(info.size)).is_err_and(|it| it.is_not_found())
         };
         tokio::time::timeout(SIZE_WAIT_MAX, look).await.unwrap_or(true)
@@ -93,13 +115,53 @@ impl MigratableVolume {
         self.state.replace(State::Idle);
     }
 
-    /// A queue starts, so the guest runs here.
-    pub(crate) fn started(&self) {
-        let attachment = match &*self.state.borrow() {
-            State::Held(..) => return,
-            State::Idle => cairn_access::open_when_free(&self.site, self.of, self.options.clone()),
-            State::Released(earlier) => earlier.take_back(),
+    /// The volume, if a guest can change it.
+    fn writable(&self) -> Option<VolumeId> {
+        if let (ChainOf::Volume(volume), false) = (self.of, self.options.read_only) { Some(volume) } else { None }
+    }
+
+    /// What a queue that stops now is to be marked with.
+    pub(crate) fn token(&self) -> Option<u16> {
+        self.writable().filter(|_| self.has_tickets.get()).map(|_| self.token.get())
+    }
+
+    /// A queue starts, so the guest runs here. `token` is what it was marked with on another server.
+    pub(crate) fn started(self: &Rc<Self>, token: Option<u16>) {
+        let last = self.token.get();
+        if self.is_stopped.take() {
+            self.token.set(ring::next_token(last));
+        }
+        let (earlier, token) = match &*self.state.borrow() {
+            State::Held(..) | State::Arriving(..) | State::Refused(_) => return,
+            State::Idle => (None, token),
+            State::Released(earlier) => (Some(earlier.clone()), self.is_issued.take().then_some(last)),
         };
+        self.token.set(ring::next_token(token.unwrap_or(last)));
+        let (mut task, this, kept) = (JoinSet::new(), Rc::clone(self), earlier.clone());
+        task.spawn_local(async move {
+            let needs_ticket = token.is_some() || (earlier.is_none() && this.has_tickets.get());
+            let admitted = match this.writable().filter(|_| needs_ticket) {
+                Some(volume) => ticket::admit(&this.site, volume, token).await,
+                None => Ok(None),
+            };
+            let state = match (admitted, earlier) {
+                (Ok(_), Some(earlier)) => this.hold(earlier.take_back()),
+                (Ok(baseline), None) => {
+                    this.hold(cairn_access::resume_when_free(&this.site, this.of, this.options.clone(), baseline))
+                }
+                (Err(why), _) => {
+                    tracing::error!("{}: all requests of this guest fail: {why}", this.options.name);
+                    State::Refused(why)
+                }
+            };
+            if let State::Arriving(requests, ..) = this.state.replace(state) {
+                requests.into_iter().for_each(|(op, done)| this.submit(op, done));
+            }
+        });
+        self.state.replace(State::Arriving(Vec::new(), task, kept));
+    }
+
+    fn hold(&self, attachment: Attachment) -> State {
         if self.is_suspended.get() {
             attachment.suspend();
         }
@@ -108,12 +170,21 @@ impl MigratableVolume {
             let error = watched.failed().await;
             tracing::error!("{name}: all requests of this guest fail: {error}");
         });
-        self.state.replace(State::Held(attachment, watcher));
+        State::Held(attachment, watcher)
+    }
+
+    /// Records what the disk is now, for the server at which the guest goes on.
+    async fn issue(&self, attachment: &Attachment, is_switchover: bool) -> Result<(), cairn_service::Error> {
+        let (Some(volume), Some(token)) = (self.writable(), self.token()) else { return Ok(()) };
+        ticket::issue(&self.site, volume, (token, attachment.baseline()), is_switchover).await?;
+        self.is_issued.set(true);
+        Ok(())
     }
 
     /// All queues have stopped. The guest's writes become durable in any case, because a guest that is paused migrates
     /// without a message to us.
     pub(crate) async fn stopped(&self, is_migrating: bool) {
+        self.is_stopped.set(true);
         let (Some(attachment), name) = (self.held(), &self.options.name) else { return };
         if (self.is_dirty.take() || (is_migrating && !self.options.read_only))
             && let Err(error) = attachment.run(BlockOp::Flush).await
@@ -127,6 +198,10 @@ impl MigratableVolume {
             return std::future::pending().await;
         }
         if is_migrating {
+            while let Err(error) = self.issue(&attachment, true).await {
+                tracing::warn!("{name}: the guest waits for its migration to be recorded: {error}");
+                tokio::time::sleep(SIZE_WAIT_MAX).await;
+            }
             self.size.set(self.size());
             self.state.replace(State::Released(attachment.clone()));
             match attachment.close().await {
@@ -140,11 +215,25 @@ impl MigratableVolume {
     pub(crate) async fn disconnected(&self) {
         self.size.set(self.size());
         self.is_dirty.set(false);
-        self.flush_error.take();
+        let is_whole = self.flush_error.take().is_none();
         let attachment = match self.state.replace(State::Idle) {
             State::Idle => return,
+            State::Refused(why) => return drop(self.state.replace(State::Refused(why))),
+            State::Arriving(requests, task, earlier) => {
+                drop(task);
+                self.state.replace(earlier.map_or(State::Idle, State::Released));
+                return requests.into_iter().for_each(|(_, done)| done(Err(BlockError::Closed)));
+            }
             State::Held(attachment, watcher) => {
                 drop(watcher);
+                // A guest that is paused migrates without a message to us.
+                let issue = || tokio::time::timeout(SIZE_WAIT_MAX, self.issue(&attachment, false));
+                if self.is_stopped.get() && is_whole && !matches!(issue().await, Ok(Ok(()))) {
+                    tracing::warn!(
+                        "{}: the guest cannot resume elsewhere, as its stop is not recorded",
+                        self.options.name
+                    );
+                }
                 attachment
             }
             State::Released(attachment) => attachment,
@@ -167,7 +256,13 @@ impl BlockDevice for MigratableVolume {
     }
 
     fn submit(&self, op: BlockOp, done: BlockDone) {
-        let Some(attachment) = self.held() else { return done(Err(BlockError::Closed)) };
+        if let State::Arriving(requests, ..) = &mut *self.state.borrow_mut() {
+            return requests.push((op, done));
+        }
+        let Some(attachment) = self.held() else {
+            let why = if let State::Refused(why) = *self.state.borrow() { Some(why.to_owned()) } else { None };
+            return done(Err(why.map_or(BlockError::Closed, BlockError::Other)));
+        };
         match op {
             BlockOp::Read { .. } => {}
             BlockOp::Flush => {

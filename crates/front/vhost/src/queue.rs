@@ -168,9 +168,9 @@ impl Queue {
     }
 
     /// Follows [`Queue::ended`] if the guest may go on under another front end.
-    pub fn mark_drained(&self) {
+    pub fn mark_drained(&self, token: Option<u16>) {
         if self.phase.get() == Phase::Stopping {
-            let marked = self.ring.borrow().set_drained(true);
+            let marked = self.ring.borrow().mark_drained(token);
             marked.unwrap_or_else(|error| self.fail(&error));
         }
     }

@@ -21,6 +21,18 @@ const INDEX_AT: u64 = 2;
 const ENTRIES_AT: u64 = 4;
 /// In the flags of the used ring while a queue is stopped with no request in flight. Drivers look only at bit 0.
 const DRAINED: u16 = 0xca00;
+/// The same with the token of a [ticket](crate::ticket), in the bits of `TOKEN`.
+const DRAINED_WITH_TOKEN: u16 = 0xd000;
+const TOKEN: u16 = 0x0ffe;
+
+/// The token that follows another.
+pub(crate) fn next_token(token: u16) -> u16 {
+    token.wrapping_add(2) & TOKEN
+}
+
+fn token_in(flags: u16) -> Option<u16> {
+    (flags & !TOKEN == DRAINED_WITH_TOKEN).then_some(flags & TOKEN)
+}
 /// Most descriptors in a request. It also ends a chain that loops.
 const CHAIN_MAX: usize = 1024;
 
@@ -86,7 +98,11 @@ pub(crate) fn check_arrival(memory: &Memory, layout: Layout, inflight: &Inflight
     let load = |ring, offset| -> Result<u16> { Ok(u16::from_le(memory.load(at(ring, offset)?, Acquire)?)) };
     let (flags, used) = (load(layout.used, 0)?, load(layout.used, INDEX_AT)?);
     require(
-        !inflight.is_new()? || flags == DRAINED || used == 0 || used == load(layout.available, INDEX_AT)?,
+        !inflight.is_new()?
+            || flags == DRAINED
+            || token_in(flags).is_some()
+            || used == 0
+            || used == load(layout.available, INDEX_AT)?,
         "its guest has migrated while the source's server was not running, and requests were lost; reset the guest",
     )
 }
@@ -142,9 +158,20 @@ impl Ring {
         u64::from(index & (self.layout.size - 1))
     }
 
-    /// Tells [`check_arrival`] that every request that was taken is complete, or no longer.
-    pub fn set_drained(&self, is_drained: bool) -> Result<()> {
-        let (used, [old, new]) = (self.layout.used, if is_drained { [0, DRAINED] } else { [DRAINED, 0] });
+    /// Marks a queue that has stopped with all its requests answered.
+    pub fn mark_drained(&self, token: Option<u16>) -> Result<()> {
+        self.replace_flags(0, token.map_or(DRAINED, |token| DRAINED_WITH_TOKEN | token))
+    }
+
+    /// Clears that mark, and returns its token.
+    pub fn take_mark(&self) -> Result<Option<u16>> {
+        let flags = self.load(self.layout.used, 0)?;
+        let token = token_in(flags).filter(|_| self.next_used != 0);
+        self.replace_flags(if token.is_some() { flags } else { DRAINED }, 0).map(|()| token)
+    }
+
+    fn replace_flags(&self, old: u16, new: u16) -> Result<()> {
+        let used = self.layout.used;
         // After a kexec, the guest has put the memory to another use before it resets the disk.
         let found = (self.load(used, 0)?, self.load(used, INDEX_AT)?);
         let last = last_element(&self.memory, self.layout, self.next_used)?;

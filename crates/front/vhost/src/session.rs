@@ -58,12 +58,12 @@ impl Vring {
         self.log_address.map(|address| UsedLog { log: Rc::clone(log), address })
     }
 
-    async fn stop(&mut self, can_migrate: bool) {
+    async fn stop(&mut self, migratable: Option<&MigratableVolume>) {
         if let Some(queue) = &self.queue {
             queue.stop();
             self.base = queue.ended().await;
-            if can_migrate {
-                queue.mark_drained();
+            if let Some(volume) = migratable {
+                queue.mark_drained(volume.token());
             }
         }
         self.queue = None;
@@ -259,7 +259,7 @@ impl Session {
             FrontendReq::SET_VRING_KICK | FrontendReq::SET_VRING_CALL => u16::from(message.u64(0)? as u8),
             _ => queue_index(message.u32(0)?)?,
         };
-        let (vring, can_migrate) = (self.vrings.entry(index).or_default(), self.migratable.is_some());
+        let (vring, migratable) = (self.vrings.entry(index).or_default(), self.migratable.clone());
         match request {
             FrontendReq::SET_VRING_NUM => {
                 vring.layout.size = message.u32(4)?.try_into().map_err(|_| Error::Protocol("a queue is too large"))?;
@@ -277,19 +277,19 @@ impl Session {
                 vring.queue.iter().for_each(|queue| queue.set_call(vring.call.clone()));
             }
             FrontendReq::SET_VRING_KICK => {
-                vring.stop(can_migrate).await;
+                vring.stop(migratable.as_deref()).await;
                 vring.kick = Some(message.file()?);
                 self.start(index)?;
             }
             FrontendReq::SET_VRING_ENABLE => {
                 vring.is_disabled = message.u32(4)? == 0;
                 if vring.is_disabled {
-                    vring.stop(can_migrate).await;
+                    vring.stop(migratable.as_deref()).await;
                 }
                 self.start(index)?;
             }
             _ => {
-                vring.stop(can_migrate).await;
+                vring.stop(migratable.as_deref()).await;
                 (vring.kick, vring.is_disabled) = (None, false);
                 let state = [index, vring.base].map(|it| u32::from(it).to_ne_bytes()).concat();
                 if let Some(volume) = self.migratable.as_ref().filter(|_| self.queues().next().is_none()) {
@@ -317,10 +317,12 @@ impl Session {
         if let (Some(_), Some(inflight)) = (&self.migratable, &inflight) {
             ring::check_arrival(&memory, layout, inflight)?;
         }
+        // With an inflight region that is in use, the guest has stayed, and this server has restarted.
+        let has_moved = inflight.as_ref().map_or(Ok(true), |inflight| inflight.is_new())?;
         let mut ring = Ring::new(memory, layout, vring.base, has_event_index, inflight)?;
         ring.set_used_log(vring.used_log(&self.shared.log));
-        ring.set_drained(false)?;
-        self.migratable.iter().for_each(|volume| volume.started());
+        let token = ring.take_mark()?.filter(|_| has_moved);
+        self.migratable.iter().for_each(|volume| volume.started(token));
         vring.queue = Some(Queue::start(Rc::clone(&self.shared), ring, kick, vring.call.clone())?);
         Ok(())
     }

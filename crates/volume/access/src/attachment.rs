@@ -138,6 +138,14 @@ pub fn open_when_free(site: &Site, of: ChainOf, options: Options) -> Attachment 
     Attachment::new(site, of, options).start()
 }
 
+/// As [`open_when_free`], in place of an attachment of another process. Operations fail if anybody else has opened the
+/// volume for writing since that had this baseline.
+pub fn resume_when_free(site: &Site, of: ChainOf, options: Options, baseline: Option<Baseline>) -> Attachment {
+    let attachment = Attachment::new(site, of, options);
+    attachment.inner().baseline.set(baseline);
+    attachment.start()
+}
+
 impl Attachment {
     fn new(site: &Site, of: ChainOf, options: Options) -> Self {
         let read_only = options.read_only || matches!(of, ChainOf::Layer(_));

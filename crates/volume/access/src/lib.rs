@@ -14,7 +14,7 @@ mod keeper;
 pub mod route;
 mod unflushed;
 
-pub use attachment::{Attachment, Guard, OnLoss, Options, Stage, open, open_target, open_when_free};
+pub use attachment::{Attachment, Guard, OnLoss, Options, Stage, open, open_target, open_when_free, resume_when_free};
 pub use cairn_peer::Site;
 pub use cairn_peer::continuity::Baseline;
 pub use keeper::{Obstacle, revoked};
