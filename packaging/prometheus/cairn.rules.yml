@@ -27,6 +27,13 @@ groups:
         annotations:
           summary: "The metadata servers do not answer."
           command: "cairn -c {{ $labels.cluster }} explain"
+      # data-lost
+      - alert: CairnDataLost
+        expr: max by (cluster) (cairn_damaged_volumes) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "Volumes, files or objects have ranges that no reachable replica can read."
+          command: "cairn -c {{ $labels.cluster }} damage list"
       # chunks-offline
       - alert: CairnChunksOffline
         expr: max by (cluster) (cairn_cluster_chunks{state="offline"}) > 0

@@ -84,6 +84,8 @@ const ROUTES: Record<string, [verb: string, object: string]> = {
   "POST volume-imports": ["import", "a volume"],
   "DELETE trash/*": ["purge", "volume $1 from the trash"],
   "POST trash/*/restore": ["restore", "volume $1 from the trash"],
+  "POST damage/*/accept-older": ["accept", "older data for $1"],
+  "POST damage/*/reset-header": ["reset", "the lost header of $1"],
   "POST attachments": ["attach", "a volume"],
   "DELETE attachments/*/*": ["detach", "volume $2 from host $1"],
   "DELETE clients/*": ["revoke", "client $1"],

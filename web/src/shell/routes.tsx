@@ -34,6 +34,7 @@ import { Replication } from "../pages/protection/Replication";
 import { Security } from "../pages/security/Security";
 import { Settings } from "../pages/Settings";
 import { Attachments } from "../pages/volumes/Attachments";
+import { Damage } from "../pages/volumes/Damage";
 import { Quotas } from "../pages/volumes/Quotas";
 import { Templates } from "../pages/volumes/Templates";
 import { Trash } from "../pages/volumes/Trash";
@@ -60,7 +61,7 @@ export const SECTIONS: Section[][] = [
       href: "/volumes",
       title: "Volumes",
       key: "v",
-      also: ["/trash", "/templates", "/attachments", "/quotas"],
+      also: ["/trash", "/templates", "/attachments", "/quotas", "/damage"],
       audience: "anyone",
     },
     { href: "/files", title: "Files", key: "f" },
@@ -107,6 +108,7 @@ export function Routes() {
       <Route path="/templates" component={Templates} />
       <Route path="/attachments" component={Attachments} />
       <Route path="/quotas" component={Quotas} />
+      <Route path="/damage" component={Damage} />
       <Route path="/files" component={Files} />
       <Route path="/exports">
         <Redirect to="/exports/iscsi" replace />

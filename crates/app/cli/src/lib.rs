@@ -92,6 +92,8 @@ pub enum Verb {
     MakeCs(verbs::cs::MakeCsArgs),
     /// Adds, moves, resizes or removes the journal of a chunk server on this host, also while it runs.
     ConfigureCs(verbs::journal::ConfigureCsArgs),
+    /// Keeps what is left of a stopped chunk server whose journal or log is damaged or gone, or that was rejected.
+    SalvageCs(verbs::damage::SalvageArgs),
     /// Drains a chunk server and removes it.
     RmCs(verbs::cs::RmCsArgs),
     /// Replaces the disk of a chunk server. The server keeps its id and its location.
@@ -157,6 +159,9 @@ pub enum Verb {
     /// Manages the keys of encryption at rest.
     #[command(subcommand)]
     Key(verbs::key::KeyCommand),
+    /// Lists the volumes, files and objects that have lost data, and gets back what is left.
+    #[command(subcommand)]
+    Damage(verbs::damage::DamageCommand),
     /// Manages snapshot policies: schedules and retention.
     #[command(subcommand)]
     Policy(verbs::policy::PolicyCommand),
@@ -300,6 +305,8 @@ fn dispatch(cli: &Cli) -> anyhow::Result<i32> {
         Verb::Volume(verb) => verbs::volume::run(&context, verb)?,
         Verb::Snapshot(verb) => verbs::snapshot::run(&context, verb)?,
         Verb::Template(verb) => verbs::template::run(&context, verb)?,
+        Verb::Damage(command) => verbs::damage::run(&context, command)?,
+        Verb::SalvageCs(args) => verbs::damage::salvage(&context, args)?,
         Verb::Key(command) => verbs::key::run(&context, command)?,
         Verb::Policy(command) => verbs::policy::run(&context, command)?,
         Verb::Backup(command) => verbs::backups::run(&context, command)?,

@@ -148,6 +148,17 @@ pub enum Request {
         bucket: u64,
         epoch: u64,
     },
+    /// Finds some of the bodies with a piece in these bytes of a segment. From level 5.
+    BodiesIn {
+        segment: u64,
+        start: u64,
+        end: u64,
+    },
+    /// Finds some of the keys with one of these bodies, which ascend, from the index key `from` on. From level 5.
+    KeysWith {
+        bodies: Vec<u128>,
+        from: Vec<u8>,
+    },
 }
 
 impl Request {
@@ -193,6 +204,10 @@ pub enum Reply {
     Data(Vec<u32>),
     /// Entries with their index keys, and the first index key that was not examined.
     Entries(Vec<(Vec<u8>, Entry)>, Option<Vec<u8>>),
+    /// Bodies, and the offset from which more may follow.
+    Bodies(Vec<u128>, Option<u64>),
+    /// Buckets and keys, and the first index key that was not examined.
+    Keys(Vec<(u64, String)>, Option<Vec<u8>>),
 }
 
 /// A reply and its data.

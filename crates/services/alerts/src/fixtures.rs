@@ -50,6 +50,7 @@ pub fn view() -> View {
         level: Level::CURRENT,
         leader_level: Level::CURRENT,
         recovery_hold: false,
+        losses: Vec::new(),
         quota: None,
         shortfalls: Vec::new(),
         failing_channels: Vec::new(),

@@ -19,7 +19,8 @@ use tokio::time::Instant;
 const EVENTS_WHILE_DOWN: u64 = 10_000;
 const EVENTS_OTHERWISE: u64 = 256;
 /// The events that the [`Timeline`] reads.
-const CODES: [&str; 7] = ["MDS-4010", "MON-4013", "JRN-1033", "JRN-1035", "JRN-1036", "MON-1039", "MDS-3001"];
+const CODES: [&str; 8] =
+    ["MDS-4004", "MDS-4010", "MON-4013", "JRN-1033", "JRN-1035", "JRN-1036", "MON-1039", "MDS-3001"];
 /// After a change of volumes, their placements are read again, but at most this often for each page of volumes.
 const SCAN_PERIOD: Duration = Duration::from_secs(10);
 const VOLUMES_NAMED_MAX: usize = 3;
@@ -131,6 +132,10 @@ impl Observer {
             shortfalls: self.shortfalls(client).await?,
             timeline: Timeline { now_ns: cairn_env_real::clock::wall_ns(), events, offline_after_ns },
             recovery_hold: number("mds.recovery.hold") == Some(1),
+            losses: match cairn_admin::health::is_flawless(&stat) {
+                true => Vec::new(),
+                false => cairn_admin::damage::known_losses(client).await?,
+            },
             quota: cairn_admin::license::quota(&config),
             stat,
             jobs,

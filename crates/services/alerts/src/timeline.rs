@@ -64,6 +64,13 @@ impl Timeline {
         states.last().is_some_and(|event| event.code == "MON-4013")
     }
 
+    /// True when a process of the server was rejected since it last became active.
+    pub(crate) fn was_rejected(&self, cs: &CsInfo) -> bool {
+        let events = self.events_about(cs.cs, &["MDS-4004", "MDS-4010"]);
+        let last = events.filter(|event| event.code == "MDS-4004" || event.text.ends_with(" is active")).last();
+        last.is_some_and(|event| event.code == "MDS-4004")
+    }
+
     pub(crate) fn is_flapping(&self, cs: &CsInfo) -> bool {
         let states: Vec<&ClusterEvent> = self.events_about(cs.cs, CS_STATE_CODES).collect();
         let Some(report) = states.iter().rposition(|event| reports_flapping(event)) else { return false };

@@ -21,6 +21,8 @@ pub struct View {
     pub leader_level: Level,
     /// True while `mds.recovery.hold` is set.
     pub recovery_hold: bool,
+    /// What has lost data.
+    pub losses: Vec<cairn_wire::mds::damage::Loss>,
     /// The capacity quota.
     pub quota: Option<u64>,
     /// Placements that cannot be met.

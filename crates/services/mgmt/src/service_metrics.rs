@@ -1,7 +1,8 @@
-//! The metrics of alerts, buckets, quotas, trash, policies, backups, peers and replication, and the catalogue of all
-//! metrics.
+//! The metrics of alerts, buckets, quotas, trash, lost data, policies, backups, peers and replication, and the
+//! catalogue of all metrics.
 
 use crate::App;
+use cairn_admin::damage::{self, Damaged};
 use cairn_admin::quotas::Quota;
 use cairn_alerts::{ActiveAlert, Severity};
 use cairn_bridge::replication::{self, Replication};
@@ -26,6 +27,7 @@ pub fn metric_catalogue() -> Families {
     quotas(&mut out, None);
     backups(&mut out, Vec::new());
     trash(&mut out, None);
+    lost(&mut out, None);
     out
 }
 
@@ -43,6 +45,7 @@ pub(crate) async fn render(app: &App, deadline: Duration) -> String {
         within(deadline, replication::list(&app.store)),
         within(deadline, app.run(async |local| cairn_admin::quotas::list(&local).await)),
         within(deadline, cairn_backup::health::outcomes(&app.store)),
+        within(deadline, app.run(async |local| damage::current_losses(&local.client).await)),
     );
     alerts(&mut out, found.0.as_ref().map(|list| &list.alerts[..]));
     buckets(&mut out, found.1);
@@ -51,6 +54,7 @@ pub(crate) async fn render(app: &App, deadline: Duration) -> String {
     replications(&mut out, &found.4.unwrap_or_default());
     quotas(&mut out, found.5);
     backups(&mut out, found.6.unwrap_or_default());
+    lost(&mut out, found.7.map(|losses| damage::summarize(&losses)));
     let volumes = app.cache.volumes();
     let trashed = volumes.iter().map(|it| &it.info).filter(|it| cairn_admin::trash::contains(it));
     trash(&mut out, Some(trashed.map(|it| it.chunks.saturating_mul(it.chunk_size)).collect()));
@@ -121,6 +125,13 @@ fn trash(out: &mut Families, allocated: Option<Vec<u64>>) {
     allocated.iter().for_each(|all| family.set(Vec::new(), all.len() as f64));
     let family = out.gauge("trash_allocated_bytes", &[], "Bytes in their allocated chunks, before replication.");
     allocated.iter().for_each(|all| family.set(Vec::new(), all.iter().fold(0.0, |sum, size| sum + *size as f64)));
+}
+
+fn lost(out: &mut Families, all: Option<Vec<Damaged>>) {
+    let family = out.gauge("damaged_volumes", &[], "Volumes, snapshots, files and packs that have lost data.");
+    all.iter().for_each(|all| family.set(Vec::new(), all.len() as f64));
+    let family = out.gauge("lost_bytes", &[], "Bytes in their ranges that cannot be read.");
+    all.iter().for_each(|all| family.set(Vec::new(), all.iter().map(Damaged::bytes).sum::<u64>() as f64));
 }
 
 fn policies(out: &mut Families, policies: &[cairn_policy::PolicyInfo]) {

@@ -12,6 +12,7 @@ pub mod backup_jobs;
 pub mod clients;
 pub mod cluster;
 pub mod config;
+pub mod damage;
 pub mod dependents;
 pub mod directories;
 mod error;

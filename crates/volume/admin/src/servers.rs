@@ -309,7 +309,7 @@ async fn with_packed_files(client: &LocalClient, found: Vec<LostChunks>) -> Vec<
     all
 }
 
-async fn named(client: &LocalClient, found: Vec<LostChunks>) -> Vec<Lost> {
+pub(crate) async fn named(client: &LocalClient, found: Vec<LostChunks>) -> Vec<Lost> {
     let found = with_packed_files(client, found).await;
     let is_file = |lost: &&LostChunks| lost.name.is_empty() && !is_pack(lost.volume);
     let files: BTreeSet<InodeId> = found.iter().filter(is_file).map(|it| InodeId(it.volume.0)).collect();

@@ -508,6 +508,7 @@ pub async fn remove(local: &Local, info: &VolumeInfo, snapshots: &[SnapshotInfo]
 /// Deletes what gateways and policies have recorded about a volume that is gone.
 pub(crate) async fn delete_records(local: &Local, VolumeId(id): VolumeId) -> Result<()> {
     let mut batch = Batch::new().delete(format!("reservations/{id}")).delete(format!("volume-identity/{id}"));
+    batch = batch.delete(format!("migrations/{id}"));
     for prefix in [
         format!("snapshot-hold/{id}/"),
         format!("policy/copy/{id}/"),

@@ -10,6 +10,7 @@ const HEALTH: Record<Schemas["VolumeHealth"], [Tone, string]> = {
   degraded: ["warn", "Some replicas or shards are missing or unreachable. I/O continues."],
   blocked: ["bad", "Some chunks have fewer reachable replicas than the minimum. Their writes wait."],
   offline: ["bad", "Some data is unreachable. Its reads and writes wait."],
+  damaged: ["bad", "Some data is lost, and its reads fail. The tab Lost data has the ranges."],
 };
 
 export function Health({ health = "unknown" }: { health?: Schemas["VolumeHealth"] }) {

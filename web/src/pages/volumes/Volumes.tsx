@@ -23,7 +23,12 @@ import { ImportAction } from "./images";
 import { tagText } from "./settings";
 
 export function VolumeTabs() {
-  const ofCluster = { "/templates": "Templates", "/attachments": "Attachments", "/quotas": "Directory quotas" };
+  const ofCluster = {
+    "/templates": "Templates",
+    "/attachments": "Attachments",
+    "/quotas": "Directory quotas",
+    "/damage": "Lost data",
+  };
   const tabs = { "/volumes": "Volumes", ...(useSeesCluster() && ofCluster), "/trash": "Trash" };
   return <Tabs label="Volumes and templates" tabs={tabs} />;
 }

@@ -28,6 +28,8 @@ const ROUTES: &str = "
     clone: POST /files/clones
     cluster cmd: POST /peers/{name}/commands
     cluster start: POST /cluster/start
+    damage accept-older: POST /damage/{id}/accept-older
+    damage reset-header: POST /damage/{id}/reset-header
     cluster stop: POST /cluster/stop
     configure-cs: PUT /servers/{id}/journal
     cs grow: POST /servers/{id}/grow
@@ -168,6 +170,7 @@ const WITHOUT_ROUTE: &str = "
     node new-id: it gives a key to a clone, which the cluster cannot ask apart from its original, and lists that key
     node init: it creates the cluster
     configure-mds: it changes the files of a stopped metadata server, and sends no request
+    salvage-cs: it changes the store of a stopped chunk server
     prepare-drive: it formats a local drive, which the administrator then mounts
     recover-metadata: it reads local stores and files while there is no cluster, and so no API
     key load: it notes on this host where that finds a secret, and the cluster never names a command to run

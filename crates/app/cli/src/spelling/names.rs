@@ -29,6 +29,7 @@ pub const ALIASES: &[(&str, &str)] = &[
     ("cs delete", "rm-cs"),
     ("cs replace", "replace-cs"),
     ("cs set-journal", "configure-cs"),
+    ("cs salvage", "salvage-cs"),
     ("directory list", "directory quotas"),
     ("directory show", "directory info"),
     ("disk create", "disk add"),

@@ -11,6 +11,7 @@ pub mod clusters;
 pub mod cs;
 pub mod cs_settings;
 pub mod csi;
+pub mod damage;
 pub mod diagnose;
 pub mod directory;
 pub mod discover;

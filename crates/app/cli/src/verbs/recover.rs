@@ -90,13 +90,16 @@ pub struct ScanArgs {
     /// Directories of stopped chunk servers.
     #[arg(required = true, value_name = "CSDIR")]
     dirs: Vec<PathBuf>,
+    /// Also list stores whose journal is gone for good, or whose log is damaged. They may lack their last writes.
+    #[arg(long)]
+    salvage: bool,
 }
 
 /// Runs `cs scan`.
 pub fn scan(context: &Context, args: &ScanArgs) -> Result<()> {
     let name = context.name()?;
     let (listings, headers): (Vec<Listing>, Vec<_>) =
-        args.dirs.iter().map(|dir| scan::scan_with_layers(dir, name)).collect::<Result<_>>()?;
+        args.dirs.iter().map(|dir| scan::scan_remains(dir, name, args.salvage)).collect::<Result<_>>()?;
     std::fs::write(&args.file, scan::encode(name, &listings, &headers.concat()))
         .with_context(|| format!("write {}", args.file.display()))?;
     let copies: usize = listings.iter().map(|listing| listing.copies.len()).sum();

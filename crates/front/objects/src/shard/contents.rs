@@ -9,7 +9,7 @@ use super::versions;
 use crate::index::{Index, Worker};
 use crate::protocol::{BLOCK_SIZE, Blob, Call, Outcome, Reply, Request};
 use crate::shard_map::Share;
-use crate::{Error, keys, listing};
+use crate::{Error, damage, keys, listing};
 use bytes::Bytes;
 use cairn_env::Buf;
 use std::cell::{Cell, RefCell};
@@ -52,6 +52,8 @@ fn apply(index: &mut Index, request: Request, modulus: u16) -> Result<Reply, Err
         Request::Key(at, request) => versions::apply(index, &at, request),
         Request::Scan(scan) => listing::scan(index, &scan, share),
         Request::Close { bucket, epoch } => versions::close(index, bucket, epoch).map(|()| Reply::Done),
+        Request::BodiesIn { segment, start, end } => damage::bodies_in(index, segment, start..end),
+        Request::KeysWith { bodies, from } => damage::keys_with(index, &bodies, &from),
         Request::Append | Request::Read { .. } | Request::Keep(_) => Ok(Reply::Done),
     }
 }

@@ -47,6 +47,22 @@ fn a_repeated_piece_does_not_turn_an_object_into_garbage() {
 }
 
 #[test]
+fn a_lost_range_names_the_objects_that_overlap_it() {
+    use crate::damage::{bodies_in, keys_with};
+    use crate::protocol::Reply;
+    let mut index = with_piece();
+    put(&mut index, 1).unwrap();
+    for (segment, range, expected) in [(1, 4096..8192, vec![BLOB.body]), (1, 8192..9000, vec![]), (2, 0..9000, vec![])]
+    {
+        let Ok(Reply::Bodies(bodies, None)) = bodies_in(&index, segment, range) else { panic!() };
+        assert_eq!(bodies, expected);
+        let Ok(Reply::Keys(names, Some(uploads))) = keys_with(&index, &bodies, &[]) else { panic!() };
+        assert_eq!(names, Vec::from_iter(expected.iter().map(|_| (1, "k".to_owned()))));
+        assert!(matches!(keys_with(&index, &bodies, &uploads), Ok(Reply::Keys(none, None)) if none.is_empty()));
+    }
+}
+
+#[test]
 fn a_reserved_version_is_added_only_as_the_latest() {
     let mut index = in_memory();
     let at = Target { bucket: 1, epoch: 1, versioning: Versioning::Enabled, key: "k".into() };

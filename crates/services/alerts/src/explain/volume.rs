@@ -9,6 +9,7 @@ use cairn_service::Local;
 use cairn_types::text::shell_quote;
 use cairn_types::{CsId, VolumeId, format_size};
 use cairn_wire::mds::catalog::VolumeDetails;
+use cairn_wire::mds::damage::Loss;
 use cairn_wire::mds::layers::ChainOf;
 use cairn_wire::mds::{ChunkEntry, LIST_MAX, MdsReply, MdsRequest, ReplicaRole, VolumeInfo};
 use std::collections::BTreeSet;
@@ -110,7 +111,10 @@ pub(super) async fn explain(local: &Local, name: &str, view: &View, alerts: &[Al
     let word = if info.name.starts_with('-') { info.volume.0.to_string() } else { shell_quote(&info.name) };
     let census = census(local, &info, view).await?;
     let groups = super::stripes::Groups::fetch(local, info.volume).await?;
-    let mut found = census.findings();
+    let is_own = |loss: &&Loss| loss.owner == info.volume || loss.clones.contains(&info.volume);
+    let damaged = cairn_admin::damage::summarize(&view.losses.iter().filter(is_own).cloned().collect::<Vec<_>>());
+    let mut found = Vec::from_iter((!damaged.is_empty()).then(|| crate::rules::data::lost_finding(&damaged)));
+    found.extend(census.findings());
     found.extend(groups.findings());
     if let Some(why) = Layout::fetch(&local.client).await?.shortfall(Placement::of_volume(&info)) {
         let finding = Finding::new(Warning, format!("{why}."), "It does not get the redundancy that was configured.");

@@ -4,6 +4,7 @@ use super::Condition;
 use crate::Severity::{Critical, SuperCritical, Warning};
 use crate::finding::count;
 use crate::{Finding, Severity, Shortfall, View};
+use cairn_admin::damage::Damaged;
 use cairn_wire::mds::CsInfo;
 
 /// Servers that one finding names.
@@ -37,6 +38,31 @@ pub(super) fn add_space(finding: Finding) -> Finding {
         .run("cairn disk add DEVICE_OR_MOUNT_POINT", "On a host with a new disk, add it")
 }
 
+pub(super) fn lost(view: &View) -> Vec<Condition> {
+    let damaged = cairn_admin::damage::summarize(&view.losses);
+    let Some(first) = damaged.first() else { return Vec::new() };
+    let more = if damaged.len() > 1 { format!(" and {} more", damaged.len() - 1) } else { String::new() };
+    Condition::of_cluster(format!("Data is lost in {}{more}", first.name), lost_finding(&damaged))
+}
+
+/// What these have lost, and what to do.
+pub(crate) fn lost_finding(damaged: &[Damaged]) -> Finding {
+    let word = |it: &Damaged| match (it.bytes(), it.lacks_header) {
+        (0, true) => format!("the header of {}", it.name),
+        (0, false) => format!("erasure-coded data of {}", it.name),
+        (bytes, _) => format!("{} of {}", cairn_types::format_size(bytes), it.name),
+    };
+    let mut words: Vec<String> = damaged.iter().take(5).map(word).collect();
+    words.extend((damaged.len() > 5).then(|| format!("data of {} more", damaged.len() - 5)));
+    Finding::new(
+        Critical,
+        format!("No reachable replica can read {}.", words.join(", ")),
+        "Reads of these ranges fail. Restore them from a backup, or overwrite or discard them. If a server that is down \
+         has them, they are readable again when it returns.",
+    )
+    .run("cairn damage list", "List the ranges, and what else can be done")
+}
+
 pub(super) fn offline(view: &View) -> Vec<Condition> {
     if view.stat.chunks.offline == 0 {
         return Vec::new();
@@ -52,7 +78,7 @@ pub(super) fn offline(view: &View) -> Vec<Condition> {
         None => Finding::new(
             SuperCritical,
             format!("No server is down, so the last replicas of {chunks} were lost or declared lost."),
-            "I/O to these chunks fails. Delete the affected files and volumes, or discard the lost ranges, and restore \
+            "Reads of these chunks fail. Delete the affected files and volumes, or discard the lost ranges, and restore \
              them from a backup.",
         )
         .run("cairn get-event --code MDS-4014", "Show what was declared lost")

@@ -18,7 +18,7 @@ pub(crate) fn is_masked(view: &View, alert: &Alert) -> bool {
     let io_waits = chunks.blocked + chunks.offline > 0;
     let has_mirror = |states: &[&str]| view.protection.mirrors.iter().any(|it| states.contains(&it.state));
     match (rule, Subject::parse(&alert.subject)) {
-        ("chunks-offline" | "replicas-damaged", _) => stat.counting,
+        ("data-lost" | "chunks-offline" | "replicas-damaged", _) => stat.counting,
         ("writes-blocked", _) => stat.counting || chunks.offline > 0,
         ("chunks-degraded", _) => stat.counting || io_waits,
         ("repair-stuck", _) => stat.counting || stat.brake.is_some(),

@@ -1,7 +1,7 @@
 //! The catalogue of alert rules. Each rule is a pure function of a [`View`].
 
 mod backups;
-mod data;
+pub(crate) mod data;
 mod drives;
 mod gateways;
 mod ha;
@@ -184,6 +184,8 @@ const fn rule(
 pub static RULES: &[Rule] = &[
     rule(OUTAGE, &[SuperCritical], 20, Check::Outage,
         "The metadata servers have no quorum or cannot be reached."),
+    rule("data-lost", &[Critical], 0, Check::State(data::lost),
+        "Volumes, files or objects have ranges that no reachable replica can read."),
     rule("chunks-offline", &[SuperCritical], 10, Check::State(data::offline),
         "Some chunks have no reachable current replica, so their reads and writes wait."),
     rule("writes-blocked", &[SuperCritical], 10, Check::State(data::blocked),

@@ -44,7 +44,11 @@ pub(super) fn health_unknown(view: &View) -> Vec<Condition> {
 pub(super) fn down(view: &View) -> Vec<Condition> {
     let condition = |cs: &CsInfo| {
         let (id, host, since) = (cs.cs, &cs.location.host_name, since(view.timeline.down_since_ns(cs)));
+        let is_rejected = view.timeline.was_rejected(cs);
         let mut cause = match cs.state {
+            _ if is_rejected => {
+                format!("{id} on {host} was rejected, because its store lacks writes. It is down{since}.")
+            }
             CsState::Failed => {
                 format!("The disk of {id} on {host} failed a write or a flush. It serves nothing{since}.")
             }
@@ -54,7 +58,7 @@ pub(super) fn down(view: &View) -> Vec<Condition> {
         let mut neighbors = view.servers().filter(|it| it.location.host == cs.location.host && it.cs != id).peekable();
         if cs.stats.flags.has(CsFlags::FLAPPING) {
             cause += " It is flapping, and may be back in a moment.";
-        } else if cs.state != CsState::Failed && neighbors.peek().is_some() {
+        } else if cs.state != CsState::Failed && !is_rejected && neighbors.peek().is_some() {
             cause += match neighbors.any(|other| other.state.serves()) {
                 true => " Other servers of that host respond, so suspect the process or its disk.",
                 false => " No server of that host responds, so suspect the host or its network.",
@@ -67,6 +71,10 @@ pub(super) fn down(view: &View) -> Vec<Condition> {
             .run(format!("systemctl restart {unit}"), format!("On {host}, start it again"))
             .run(format!("cairn cs run -r {}", shell_quote(&cs.repository)), "Or start it without systemd")
             .run(format!("cairn rm-cs {} -f --dry-run", id.0), "Show what would be lost without it");
+        let finding = match is_rejected {
+            true => finding.run(format!("cairn cs salvage -r {}", shell_quote(&cs.repository)), "Keep what it has"),
+            false => finding,
+        };
         let finding = match cs.draining {
             true => finding.run(format!("cairn disk remove {}", id.0), "If it is lost, finish its removal"),
             false => replace(finding, cs, "If the disk is lost"),

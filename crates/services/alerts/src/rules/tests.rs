@@ -2,6 +2,7 @@ use super::*;
 use crate::fixtures::view;
 use crate::{FailingChannel, Figures, Latency, Shortfall};
 use cairn_types::{CsId, LayerId, Level, MdsId};
+use cairn_wire::mds::damage::{Loss, LossCause};
 use cairn_wire::mds::jobs::{JobInfo, JobKind, JobState};
 use cairn_wire::mds::{ClusterEvent, ClusterHealth, CsFlags, CsState, MdsCondition, MdsLag};
 
@@ -53,6 +54,21 @@ fn ill(view: &mut View, ids: &[u64], no_room: bool, lag: MdsLag) {
 /// A change to a healthy cluster, and the alerts that follow.
 type Case = (fn(&mut View), &'static str);
 
+fn lose(view: &mut View) {
+    view.losses.push(Loss {
+        place: Default::default(),
+        owner: cairn_types::VolumeId(7),
+        name: "vm1".into(),
+        layer: None,
+        is_sealed: false,
+        is_frozen: false,
+        clones: Vec::new(),
+        ranges: vec![(0, 4096)],
+        cause: LossCause::Removed,
+        older: None,
+    });
+}
+
 fn split_machine(view: &mut View) {
     view.protection.split_machines.push(cairn_bridge::replication::SplitMachine {
         name: "db".into(),
@@ -72,6 +88,7 @@ const CASES: &[Case] = &[
         },
         "",
     ),
+    (lose, "data-lost CRITICAL"),
     (|v| v.stat.chunks.offline = 1, "chunks-offline SUPER-CRITICAL"),
     (|v| v.stat.chunks.blocked = 1, "writes-blocked SUPER-CRITICAL"),
     (|v| v.stat.chunks.urgent = 1, "chunks-degraded WARNING"),

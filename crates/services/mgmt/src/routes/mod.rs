@@ -6,6 +6,7 @@ mod backups;
 mod cluster;
 mod config;
 mod csi;
+mod damage;
 mod directories;
 mod drives;
 mod events;
@@ -82,6 +83,7 @@ fn api() -> OpenApiRouter<App> {
         images::routes,
         snapshots::routes,
         trash::routes,
+        damage::routes,
         templates::routes,
         directories::routes,
         keys::routes,

@@ -46,6 +46,15 @@ impl State {
     pub fn new(config: ClientConfig) -> Self {
         Self { config, objects: OnceCell::new() }
     }
+
+    /// The store, which this instance joins as a guest when it first needs it.
+    pub(super) async fn objects(&self, app: &App) -> ApiResult<Objects> {
+        let join = || {
+            let config = self.config.clone();
+            app.handle.run(async move |local: Local| Node::guest(&local, &config).await)
+        };
+        Ok(self.objects.get_or_try_init(join).await?.clone())
+    }
 }
 
 /// The bucket in the path, for a caller with the role admin.
@@ -61,11 +70,7 @@ impl FromRequestParts<App> for AdminBucket {
     async fn from_request_parts(parts: &mut Parts, app: &App) -> ApiResult<Self> {
         let Admin(caller) = Admin::from_request_parts(parts, app).await?;
         let Path(name) = Path::<String>::from_request_parts(parts, app).await?;
-        let join = || {
-            let config = app.s3.config.clone();
-            app.handle.run(async move |local: Local| Node::guest(&local, &config).await)
-        };
-        let objects = app.s3.objects.get_or_try_init(join).await?.clone();
+        let objects = app.s3.objects(app).await?;
         let source = parts.extensions.get::<Peer>().map_or(Ipv4Addr::UNSPECIFIED.into(), |peer| peer.0);
         let access = BucketAccess::new(objects, name, source, proxy::is_https(&parts.headers, app.is_tls));
         // The router has removed the prefix, which other audit events have.

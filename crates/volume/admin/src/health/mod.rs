@@ -32,6 +32,8 @@ pub enum VolumeHealth {
     Blocked,
     /// Some data is unreachable. Its reads and writes wait.
     Offline,
+    /// It has lost data, or a snapshot that it reads has. See `cairn damage list`.
+    Damaged,
 }
 
 impl VolumeHealth {
@@ -43,6 +45,7 @@ impl VolumeHealth {
             Self::Degraded => "degraded",
             Self::Blocked => "blocked",
             Self::Offline => "offline",
+            Self::Damaged => "damaged",
         }
     }
 }
@@ -50,7 +53,9 @@ impl VolumeHealth {
 /// True when no chunk of the cluster lacks a replica.
 pub fn is_flawless(stat: &ClusterStat) -> bool {
     let chunks = &stat.chunks;
-    !stat.counting && chunks.standby + chunks.degraded + chunks.urgent + chunks.blocked + chunks.offline == 0
+    stat.health == cairn_wire::mds::ClusterHealth::Healthy
+        && !stat.counting
+        && chunks.standby + chunks.degraded + chunks.urgent + chunks.blocked + chunks.offline == 0
 }
 
 /// True for a volume that has no chunks and reads none of another volume.

@@ -2,6 +2,7 @@
 
 use super::{Census, VolumeHealth};
 use crate::{Error, Local, Result};
+use cairn_client::LocalClient;
 use cairn_export::Cluster;
 use cairn_types::{CsId, VolumeId};
 use cairn_wire::mds::layers::{ChainOf, LayerInfo};
@@ -21,6 +22,7 @@ const SHARED_LAYERS_MAX: usize = 4096;
 
 /// An examination of volumes against one state of the chunk servers.
 pub struct Survey<'a> {
+    client: &'a LocalClient,
     cluster: &'a Cluster,
     serving: BTreeSet<CsId>,
     /// The layers that clones read from their origins, by data volume. Many clones share them.
@@ -31,7 +33,7 @@ impl<'a> Survey<'a> {
     /// `stat` says which chunk servers answer.
     pub fn new(local: &'a Local, stat: &ClusterStat) -> Self {
         let serving = stat.cs.iter().filter(|cs| cs.state.serves()).map(|cs| cs.cs).collect();
-        Self { cluster: &local.cluster, serving, shared: RefCell::default() }
+        Self { client: &local.client, cluster: &local.cluster, serving, shared: RefCell::default() }
     }
 
     /// Counts what a volume and its snapshots read, also from the origin of a clone.
@@ -58,6 +60,14 @@ impl<'a> Survey<'a> {
 
     /// Reports the health of each volume as soon as it is known, so the caller may stop waiting at any time.
     pub async fn report_health(&self, volumes: Vec<VolumeId>, mut report: impl FnMut(VolumeId, VolumeHealth)) {
+        if volumes.is_empty() {
+            return;
+        }
+        let Ok(losses) = crate::damage::known_losses(self.client).await else { return };
+        let damaged: BTreeSet<VolumeId> =
+            losses.into_iter().flat_map(|it| it.clones.into_iter().chain([it.owner])).collect();
+        let (damaged, volumes): (Vec<_>, Vec<_>) = volumes.into_iter().partition(|volume| damaged.contains(volume));
+        damaged.into_iter().for_each(|volume| report(volume, VolumeHealth::Damaged));
         let censuses = futures::stream::iter(volumes).map(|volume| self.census_by_id(volume));
         let mut censuses = censuses.buffer_unordered(VOLUMES_IN_FLIGHT_MAX);
         while let Some((volume, census)) = censuses.next().await {

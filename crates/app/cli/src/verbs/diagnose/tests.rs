@@ -49,6 +49,7 @@ fn troubled() -> View {
         level: Level::OLDEST_PEER,
         leader_level: Level::CURRENT,
         recovery_hold: true,
+        losses: Vec::new(),
         quota: Some(1),
         shortfalls: vec![Shortfall { why: "why".into(), root: true, volume_count: 0, volumes: Vec::new() }],
         failing_channels: vec![FailingChannel { name: "ops".into(), error: "why".into() }],

@@ -5,6 +5,7 @@
 
 use anyhow::{Context as _, Result, bail};
 use cairn_cs::Repository;
+use cairn_cs::journal::{JournalFileError, OfflineStore};
 use cairn_meta::recover::{FoundHeader, Listing};
 use cairn_stdx::checksum::crc64;
 use cairn_store::StoreOptions;
@@ -115,6 +116,11 @@ pub fn scan(dir: &Path, cluster_name: &str) -> Result<Listing> {
 /// # Errors
 /// What cannot be read, and why.
 pub fn scan_with_layers(dir: &Path, cluster_name: &str) -> Result<(Listing, Vec<FoundHeader>)> {
+    scan_remains(dir, cluster_name, false)
+}
+
+/// The same. A damaged journal is read as far as it goes, and `is_journal_gone` accepts one that cannot be opened.
+pub fn scan_remains(dir: &Path, cluster_name: &str, is_journal_gone: bool) -> Result<(Listing, Vec<FoundHeader>)> {
     let repository = Repository::open(dir, cluster_name).map_err(|error| match error {
         cairn_cs::RepositoryError::InUse { dir } => {
             anyhow::anyhow!("the chunk server in {} is running; stop it first", dir.display())
@@ -122,14 +128,28 @@ pub fn scan_with_layers(dir: &Path, cluster_name: &str) -> Result<(Listing, Vec<
         other => other.into(),
     })?;
     let (identity, disks) = (repository.identity().clone(), repository.disks()?);
-    let mut disk = cairn_cs::journal::OfflineStore::open(dir, &identity)?;
+    let (mut disk, is_salvaged) = match OfflineStore::open(dir, &identity) {
+        Err(JournalFileError::Lost { link, reason }) if is_journal_gone || link.exists() => {
+            eprintln!(
+                "warning: {reason}. The store in {} is listed with what is left, and may lack its last writes; run \
+                 `cairn cs salvage` before you start it",
+                dir.display()
+            );
+            (OfflineStore::open_salvaged(dir, &identity)?, true)
+        }
+        opened => (opened?, false),
+    };
     let options = StoreOptions {
         cluster: Some(identity.cluster),
         store_uuid: Some(identity.store),
         cache_bytes: CACHE_BYTES,
         ..StoreOptions::default()
     };
-    let (held, headers) = cairn_cs::scan::scan_with_layers(disk.size(), options, |request| disk.run(request))
+    let mut store = cairn_store::Store::new(disk.size(), options);
+    if is_salvaged || is_journal_gone {
+        store.accept_losses();
+    }
+    let (held, headers) = cairn_cs::scan::scan_store(store, |request| disk.run(request))
         .with_context(|| format!("read the store in {}", dir.display()))?;
     let repository = std::fs::canonicalize(dir).unwrap_or_else(|_| dir.to_owned()).display().to_string();
     let listing = Listing {

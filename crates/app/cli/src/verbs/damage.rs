@@ -1,0 +1,159 @@
+//! `cairn damage` and `cairn cs salvage`.
+
+use crate::confirm;
+use crate::context::Context;
+use crate::quote::escape;
+use crate::table::print_table;
+use anyhow::{Context as _, Result, bail};
+use cairn_admin::damage::{self, Damaged, DamagedKind, Remedy};
+use cairn_cs::{Repository, RepositoryError};
+use cairn_objects::Node;
+use cairn_types::format_size;
+use cairn_wire::mds::SessionKind;
+use cairn_wire::mds::damage::Loss;
+use serde_json::json;
+use std::path::PathBuf;
+
+/// What is done about lost data.
+#[derive(clap::Subcommand, Debug)]
+pub enum DamageCommand {
+    /// Lists the volumes, snapshots, files and objects that have lost data, with the ranges.
+    List,
+    /// Takes lost blocks from an older replica. They may have been written since, and then read as their old content.
+    AcceptOlder(Repair),
+    /// Makes a volume or file readable whose header is lost. What was discarded there may show its older data again.
+    ResetHeader(Repair),
+}
+
+/// Arguments of a remedy.
+#[derive(clap::Args, Debug)]
+pub struct Repair {
+    /// The volume, snapshot or file, as `damage list` names it.
+    name: String,
+    /// Do not ask.
+    #[arg(long, short = 'y')]
+    yes: bool,
+}
+
+/// Arguments of `cs salvage`.
+#[derive(clap::Args, Debug)]
+pub struct SalvageArgs {
+    /// The directory of the chunk server.
+    #[arg(short = 'r', value_name = "DIR")]
+    repository: PathBuf,
+    /// Do not ask.
+    #[arg(long, short = 'y')]
+    yes: bool,
+}
+
+/// Runs the verb.
+pub fn run(context: &Context, command: &DamageCommand) -> Result<()> {
+    match command {
+        DamageCommand::List => list(context),
+        DamageCommand::AcceptOlder(repair) => {
+            apply(context, repair, Remedy::AcceptOlder, "lost blocks")?;
+            done(context, "the older blocks are being taken back; `cairn damage list` shows what is left")
+        }
+        DamageCommand::ResetHeader(repair) => {
+            let losses = apply(context, repair, Remedy::ResetHeader, "discarded ranges")?;
+            if losses.iter().any(|loss| loss.is_sealed) {
+                eprintln!("warning: until it is encoded again, a recovery of the metadata finds it only with a backup");
+            }
+            done(context, "the header is reset; check the file system on it")
+        }
+    }
+}
+
+fn done(context: &Context, text: &str) -> Result<()> {
+    eprintln!("{text}");
+    if context.json() {
+        println!("{}", json!({"ok": true}));
+    }
+    Ok(())
+}
+
+fn agree(yes: bool, risk: &str) -> Result<()> {
+    match if yes { Some(true) } else { confirm::ask(&format!("Go on, although {risk}?"))? } {
+        Some(true) => Ok(()),
+        Some(false) => bail!("nothing was changed"),
+        None => bail!("{risk}; confirm with --yes"),
+    }
+}
+
+fn apply(context: &Context, repair: &Repair, remedy: Remedy, at_risk: &str) -> Result<Vec<Loss>> {
+    let losses = context.block_on(async |client| Ok(remedy.plan(&client, &repair.name).await?))?;
+    agree(repair.yes, &format!("{at_risk} of {} may then read as older data", escape(&repair.name)))?;
+    context.with_local(async |local| Ok(remedy.apply(local, &losses).await?))?;
+    Ok(losses)
+}
+
+fn list(context: &Context) -> Result<()> {
+    let config = context.client_config(SessionKind::Client, "command line")?;
+    let all = context.with_local(async |local| {
+        let mut all = damage::describe(&local.client, &damage::losses(&local.client).await?).await;
+        if all.iter().any(|it| it.kind == DamagedKind::Objects) {
+            Node::guest(local, &config).await?.name_damaged(&mut all).await;
+        }
+        Ok(all)
+    })?;
+    if context.json() {
+        println!("{}", serde_json::to_string_pretty(&all)?);
+        return Ok(());
+    }
+    if all.is_empty() {
+        println!("no data is known to be lost");
+        return Ok(());
+    }
+    let rows = all.iter().flat_map(|it| {
+        let kind = json!(it.kind).as_str().unwrap_or_default().to_owned();
+        let cause = if it.is_declared { "declared lost" } else { "damaged" };
+        let ranges = it.ranges.iter().map(|range| [range.offset, range.length].map(|bytes| bytes.to_string()));
+        let others = [(it.lacks_header, "header"), (it.lacks_shards, "shards")].into_iter().filter(|other| other.0);
+        let places = ranges.chain(others.map(|(_, what)| [what.to_owned(), "-".to_owned()]));
+        places.map(move |[offset, length]| [kind.clone(), it.name.clone(), offset, length, cause.to_owned()])
+    });
+    print_table(["KIND", "NAME", "OFFSET", "LENGTH", "CAUSE"], rows);
+    all.iter().for_each(advise);
+    Ok(())
+}
+
+fn advise(it: &Damaged) {
+    let (name, word) = (escape(&it.name), cairn_types::text::shell_quote(&it.name));
+    if it.kind == DamagedKind::Snapshot && !it.ranges.is_empty() {
+        println!("{name}: its volume reads these {} too, where it has not written since", format_size(it.bytes()));
+    }
+    it.dependents.iter().for_each(|other| println!("{name}: affects {}", escape(other)));
+    if it.lacks_header {
+        println!("{name}: `cairn damage reset-header {}` makes its data readable", escape(&word));
+    }
+    for cs in &it.older_on {
+        println!("{name}: CS#{cs} has older data there; `cairn damage accept-older {}` takes it", escape(&word));
+    }
+}
+
+/// Runs `cs salvage`.
+pub fn salvage(context: &Context, args: &SalvageArgs) -> Result<()> {
+    let dir = args.repository.display();
+    let mut repository = Repository::open(&args.repository, context.name()?).map_err(|error| match error {
+        RepositoryError::InUse { .. } => anyhow::anyhow!("the chunk server in {dir} is running; stop it first"),
+        other => other.into(),
+    })?;
+    let cs = repository.identity().cs.with_context(|| format!("the chunk server in {dir} has never registered"))?;
+    let mut remains = cairn_cs::journal::OfflineStore::open_salvaged(&args.repository, repository.identity())?;
+    cairn_cs::salvage::opens(remains.size(), |request| remains.run(request))
+        .with_context(|| format!("too little is left of {cs}, and nothing was changed"))?;
+    drop(remains);
+    agree(args.yes, &format!("{cs} goes on without a journal, and without the writes that it cannot read"))?;
+    let (outdated, alone) = context.with_local(async |local| Ok(damage::distrust(&local.client, cs).await?))?;
+    alone
+        .iter()
+        .for_each(|what| eprintln!("warning: {} has no other replica, and may lack its last writes", escape(what)));
+    let again = || format!("salvage {cs}, which stays rejected until this command has succeeded");
+    let replicas = cairn_cs::salvage::salvage(&mut repository).with_context(again)?;
+    context.with_local(async |local| Ok(damage::readmit(&local.client, cs).await?)).with_context(again)?;
+    eprintln!("{cs} has {replicas} replicas, and {outdated} will be brought up to date from others; start it now");
+    if context.json() {
+        println!("{}", json!({"ok": true, "cs": cs.0, "replicas": replicas, "outdated": outdated, "alone": alone}));
+    }
+    Ok(())
+}

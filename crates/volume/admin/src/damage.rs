@@ -1,0 +1,259 @@
+//! Lost data: what it is, by the names that users know.
+
+use crate::servers::named;
+use crate::{Error, Local, Result};
+use cairn_client::LocalClient;
+use cairn_types::{CsId, VolumeId};
+use cairn_wire::mds::damage::{DamageReply, DamageRequest, Loss, LossCause, Place};
+use cairn_wire::mds::layers::LAYER_HEADER_OFFSET;
+use cairn_wire::mds::small_files::is_pack;
+use cairn_wire::mds::{LostChunks, MdsError, MdsReply, MdsRequest};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use utoipa::ToSchema;
+
+/// Pages that are read where the list is only consulted. Each covers a thousand chunks.
+const CONSULTED_PAGES_MAX: usize = 32;
+
+/// What has lost data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum DamagedKind {
+    /// A block volume.
+    Volume,
+    /// A snapshot. Its volume and its clones read the same ranges, unless they have written there.
+    Snapshot,
+    /// A file.
+    File,
+    /// A pack of small files.
+    Pack,
+    /// A volume with parts of S3 objects.
+    Objects,
+}
+
+/// Bytes that cannot be read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct LostRange {
+    /// The first byte.
+    pub offset: u64,
+    /// In bytes.
+    pub length: u64,
+}
+
+/// A volume, snapshot or file that has lost data.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct Damaged {
+    /// What it is.
+    pub kind: DamagedKind,
+    /// Its name or path.
+    pub name: String,
+    /// The id of the volume, or the inode of the file.
+    pub id: u64,
+    /// What cannot be read, ascending.
+    pub ranges: Vec<LostRange>,
+    /// Erasure-coded data is lost too, or instead. Its ranges are not known.
+    pub lacks_shards: bool,
+    /// The record of what was discarded since the snapshot before is lost. See `cairn damage reset-header`.
+    pub lacks_header: bool,
+    /// Its servers were removed with `--lose-data`. Otherwise the blocks are damaged in every reachable replica.
+    pub is_declared: bool,
+    /// Chunk servers with data there that may be outdated. See `cairn damage accept-older`.
+    pub older_on: Vec<u32>,
+    /// Clones, small files or objects that may need the lost data.
+    pub dependents: Vec<String>,
+}
+
+impl Damaged {
+    /// The sum of its ranges.
+    pub fn bytes(&self) -> u64 {
+        self.ranges.iter().map(|range| range.length).sum()
+    }
+
+    fn add(&mut self, loss: &Loss) {
+        self.lacks_shards |= loss.cause == LossCause::Shards;
+        self.is_declared |= loss.cause == LossCause::Removed;
+        self.older_on.extend(loss.older.map(|cs| cs.0).filter(|cs| !self.older_on.contains(cs)));
+        for &(offset, length) in &loss.ranges {
+            match self.ranges.last_mut() {
+                _ if offset >= LAYER_HEADER_OFFSET => self.lacks_header = true,
+                Some(last) if last.offset + last.length == offset => last.length += length,
+                _ => self.ranges.push(LostRange { offset, length }),
+            }
+        }
+    }
+}
+
+async fn pages(client: &LocalClient, count_max: usize) -> Result<Vec<Loss>> {
+    let (mut all, mut at) = (Vec::new(), Some(Place::default()));
+    for _ in 0..count_max {
+        let Some(from) = at else { break };
+        match client.call(MdsRequest::Damage(DamageRequest::List { from })).await? {
+            MdsReply::Damage(DamageReply::Lost { losses, next }) => {
+                all.extend(losses);
+                at = next;
+            }
+            other => return Err(Error::unexpected(&other)),
+        }
+    }
+    Ok(all)
+}
+
+/// Everything that is lost, by chunk.
+pub async fn losses(client: &LocalClient) -> Result<Vec<Loss>> {
+    pages(client, usize::MAX).await
+}
+
+/// The first of those. A cluster below level 5 records none.
+pub async fn known_losses(client: &LocalClient) -> Result<Vec<Loss>> {
+    match pages(client, CONSULTED_PAGES_MAX).await {
+        Err(Error::Service(cairn_service::Error::Cluster(cairn_export::Error::Mds(MdsError::Refused(_))))) => {
+            Ok(Vec::new())
+        }
+        outcome => outcome,
+    }
+}
+
+/// The same, without a search where the cluster is known to be flawless.
+pub async fn current_losses(client: &LocalClient) -> Result<Vec<Loss>> {
+    match client.call(MdsRequest::Stat).await? {
+        MdsReply::Stat(stat) if crate::health::is_flawless(&stat) => Ok(Vec::new()),
+        _ => known_losses(client).await,
+    }
+}
+
+/// One entry for each layer. Files have no names yet.
+pub fn summarize(losses: &[Loss]) -> Vec<Damaged> {
+    let mut all: BTreeMap<(VolumeId, VolumeId), Damaged> = BTreeMap::new();
+    for loss in losses {
+        let (kind, name) = match loss.name.as_str() {
+            _ if is_pack(loss.owner) => (DamagedKind::Pack, "a pack of small files".to_owned()),
+            "" => (DamagedKind::File, format!("the file with inode {}", loss.owner.0)),
+            name if crate::volumes::is_of_s3(name) => (DamagedKind::Objects, name.to_owned()),
+            name if name.contains('@') => (DamagedKind::Snapshot, name.to_owned()),
+            name => (DamagedKind::Volume, name.to_owned()),
+        };
+        let new = Damaged {
+            kind,
+            name,
+            id: loss.owner.0,
+            ranges: Vec::new(),
+            lacks_shards: false,
+            lacks_header: false,
+            is_declared: false,
+            older_on: Vec::new(),
+            dependents: Vec::new(),
+        };
+        all.entry((loss.owner, loss.place.0)).or_insert(new).add(loss);
+    }
+    all.into_values().collect()
+}
+
+/// The same with the paths of files, and the names of clones and of the small files in packs.
+pub async fn describe(client: &LocalClient, losses: &[Loss]) -> Vec<Damaged> {
+    let unnamed = |id: u64| LostChunks { volume: VolumeId(id), name: String::new(), only: 0, unreachable: 0 };
+    let mut all = summarize(losses);
+    let files = all.iter().filter(|it| it.kind == DamagedKind::File).map(|it| unnamed(it.id));
+    let paths: BTreeMap<u64, String> =
+        named(client, files.collect()).await.into_iter().map(|it| (it.id, it.name)).collect();
+    for damaged in &mut all {
+        damaged.name = paths.get(&damaged.id).unwrap_or(&damaged.name).clone();
+        let own = losses.iter().filter(|loss| loss.owner.0 == damaged.id);
+        let mut clones: Vec<u64> = own.flat_map(|loss| loss.clones.iter().map(|clone| clone.0)).collect();
+        clones.sort_unstable();
+        clones.dedup();
+        match damaged.kind {
+            DamagedKind::Pack => {
+                let mut members = named(client, vec![unnamed(damaged.id)]).await.into_iter().map(|it| it.name);
+                (damaged.name, damaged.dependents) = (members.next().unwrap_or_default(), members.collect());
+            }
+            DamagedKind::File => {
+                damaged.dependents = named(client, clones.into_iter().map(unnamed).collect())
+                    .await
+                    .into_iter()
+                    .map(|it| it.name)
+                    .collect();
+            }
+            DamagedKind::Snapshot | DamagedKind::Volume | DamagedKind::Objects => {
+                for clone in clones {
+                    if let Ok(MdsReply::Volume(info)) =
+                        client.call(MdsRequest::VolumeGet { name: clone.to_string() }).await
+                    {
+                        damaged.dependents.push(info.name);
+                    }
+                }
+            }
+        }
+    }
+    all
+}
+
+/// A way to make lost data readable that may show older data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Remedy {
+    /// Takes the lost blocks from an older replica.
+    AcceptOlder,
+    /// Replaces a lost header with an empty one.
+    ResetHeader,
+}
+
+impl Remedy {
+    /// The losses that it helps, of what has this name or id. A volume stands for its snapshots too.
+    pub async fn plan(self, client: &LocalClient, name: &str) -> Result<Vec<Loss>> {
+        let mut losses = losses(client).await?;
+        let all = describe(client, &losses).await;
+        losses.retain(|loss| {
+            let is_file = |it: &Damaged| it.id == loss.owner.0 && it.name == name && loss.name.is_empty();
+            let is_volume = !name.is_empty() && (loss.name == name || loss.name.split('@').next() == Some(name));
+            self.helps(loss) && (is_volume || loss.owner.0.to_string() == name || all.iter().any(is_file))
+        });
+        let what = match self {
+            _ if !losses.is_empty() => return Ok(losses),
+            Self::AcceptOlder => "an older replica of its lost blocks",
+            Self::ResetHeader => "a lost header",
+        };
+        Err(Error::NotFound(format!("nothing called {name:?} has {what}; see `cairn damage list`")))
+    }
+
+    fn helps(self, loss: &Loss) -> bool {
+        match self {
+            Self::AcceptOlder => loss.older.is_some(),
+            Self::ResetHeader => loss.ranges.iter().any(|range| range.0 >= LAYER_HEADER_OFFSET),
+        }
+    }
+
+    /// Carries out a plan. Older blocks are copied in the background.
+    pub async fn apply(self, local: &Local, losses: &[Loss]) -> Result<()> {
+        for loss in losses {
+            match self {
+                Self::AcceptOlder => {
+                    local.client.call(MdsRequest::Damage(DamageRequest::AcceptOlder { place: loss.place })).await?;
+                }
+                Self::ResetHeader => local.cluster.reset_header(loss).await?,
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Makes the cluster stop relying on a stopped server wherever it can, and rejects that server until [`readmit`].
+/// Returns how many replicas will be brought up to date, and what the server alone has.
+pub async fn distrust(client: &LocalClient, cs: CsId) -> Result<(u64, Vec<String>)> {
+    let (mut count, mut names, mut at) = (0, Vec::new(), Some(Place::default()));
+    while let Some(from) = at {
+        match client.call(MdsRequest::Damage(DamageRequest::Salvage { cs, from })).await? {
+            MdsReply::Damage(DamageReply::Salvaged { outdated, alone, next }) => {
+                names.extend(alone);
+                (count, at) = (count + outdated, next);
+            }
+            other => return Err(Error::unexpected(&other)),
+        }
+    }
+    names.dedup();
+    Ok((count, names))
+}
+
+/// Admits the next start of a server that was salvaged.
+pub async fn readmit(client: &LocalClient, cs: CsId) -> Result<()> {
+    client.call(MdsRequest::Damage(DamageRequest::Readmit { cs })).await?;
+    Ok(())
+}
