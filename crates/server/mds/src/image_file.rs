@@ -9,7 +9,10 @@
 //! Moving changes into the image needs room even when nothing is added, because a page is never written in place; with
 //! the reserve a server on a full disk can go on deleting. It is filled again when there is room.
 
+mod page_sums;
+
 use crate::base::Room;
+use page_sums::PageSums;
 use redb::StorageBackend;
 use std::fs::{File, OpenOptions};
 use std::io::{Error, ErrorKind, Result};
@@ -105,6 +108,7 @@ pub(crate) struct ImageFile {
     path: PathBuf,
     blocks: Box<dyn Blocks>,
     space: Mutex<Space>,
+    sums: Mutex<PageSums>,
     /// Woken when the image closes.
     wake: Condvar,
     /// Without room it waits; otherwise it fails.
@@ -170,6 +174,7 @@ impl ImageFile {
             path: path.to_owned(),
             blocks,
             space: Mutex::new(Space { backed: Vec::new(), reserve: None }),
+            sums: Mutex::default(),
             wake: Condvar::new(),
             patient: AtomicBool::new(false),
             closing: AtomicBool::new(false),
@@ -182,6 +187,10 @@ impl ImageFile {
 
     fn space(&self) -> MutexGuard<'_, Space> {
         self.space.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn sums(&self) -> MutexGuard<'_, PageSums> {
+        self.sums.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// From now on writes wait for room, and a reserve is kept. Gives the thread that sees to it, which ends at
@@ -279,6 +288,7 @@ impl ImageFile {
                 _ => self.space().set_backed(piece),
             }
         }
+        self.sums().written(offset, data);
         self.file.write_all_at(data, offset)
     }
 }
@@ -320,6 +330,9 @@ impl StorageBackend for Backend {
 
     fn read(&self, offset: u64, out: &mut [u8]) -> Result<()> {
         cairn_env_real::patient::read_exact_at(&self.0.file, offset, out)?;
+        if !cairn_stdx::planted!("mds_image_rot_unseen") {
+            self.0.sums().check(offset, out)?;
+        }
         if offset == 0 {
             distrust(out);
         }
@@ -330,6 +343,7 @@ impl StorageBackend for Backend {
         // Longer means a hole at the end, which takes no room; what lies behind a new end must be reserved anew.
         self.0.file.set_len(len)?;
         self.0.space().cut(len);
+        self.0.sums().cut(len);
         Ok(())
     }
 

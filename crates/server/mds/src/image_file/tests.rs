@@ -208,6 +208,23 @@ fn without_growth_an_image_on_a_full_disk_lives_on_its_reserve() {
 }
 
 #[test]
+fn a_page_that_changes_while_the_image_is_open_is_not_read() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("image.redb");
+    std::fs::write(&path, [1; 3 * 4096]).unwrap();
+    let (backend, mut page) = (Backend(ImageFile::open(&path, Box::new(RealBlocks)).unwrap()), [0; 4096]);
+    backend.read(4096, &mut page).unwrap();
+    backend.write(8192, &[2; 4096]).unwrap();
+    for offset in [4096, 8192] {
+        backend.read(offset, &mut page).unwrap();
+        backend.0.file.write_all_at(&[3], offset + 100).unwrap();
+        assert_eq!(backend.read(offset, &mut page).unwrap_err().kind(), ErrorKind::InvalidData);
+        backend.write(offset + 7, &[4]).unwrap();
+        backend.read(offset, &mut page).unwrap();
+    }
+}
+
+#[test]
 fn redb_is_to_compare_the_checksums_of_the_commit_that_counts() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("image.redb");
