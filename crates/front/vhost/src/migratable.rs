@@ -1,5 +1,6 @@
 //! A volume whose lease follows its guest from one server to the next. Design: `docs/design/vhost.md`.
 
+use crate::ticket::Arrival;
 use crate::{ring, ticket};
 use cairn_access::{Attachment, OnLoss, Options, Site};
 use cairn_env::block::{BlockDevice, BlockDone, BlockError, BlockOp};
@@ -48,6 +49,8 @@ pub struct MigratableVolume {
     is_stopped: Cell<bool>,
     /// A ticket with that token was issued.
     is_issued: Cell<bool>,
+    /// The last one of a guest that had not run here.
+    arrival: Cell<Option<Arrival>>,
 }
 
 impl MigratableVolume {
@@ -81,6 +84,7 @@ impl MigratableVolume {
             token: Cell::new(ring::next_token(cairn_env_real::clock::wall_ns() as u16)),
             is_stopped: Cell::new(false),
             is_issued: Cell::new(false),
+            arrival: Cell::new(None),
         })
     }
 
@@ -125,23 +129,32 @@ impl MigratableVolume {
         self.writable().filter(|_| self.has_tickets.get()).map(|_| self.token.get())
     }
 
-    /// A queue starts, so the guest runs here. `token` is what it was marked with on another server.
-    pub(crate) fn started(self: &Rc<Self>, token: Option<u16>) {
+    /// A queue starts, so the guest runs here. `token` is what it was marked with when it stopped.
+    pub(crate) fn started(self: &Rc<Self>, token: Option<u16>, has_moved: bool) {
         let last = self.token.get();
         if self.is_stopped.take() {
             self.token.set(ring::next_token(last));
         }
-        let (earlier, token) = match &*self.state.borrow() {
-            State::Held(..) | State::Arriving(..) | State::Refused(_) => return,
-            State::Idle => (None, token),
-            State::Released(earlier) => (Some(earlier.clone()), self.is_issued.take().then_some(last)),
+        let new = Arrival { token, has_moved, id: u64::from_le_bytes(cairn_env_real::random_bytes()) };
+        let (earlier, arrival, requests) = match (&mut *self.state.borrow_mut(), self.arrival.get()) {
+            (State::Arriving(requests, _, None), Some(first)) if first.token.is_none() && token.is_some() => {
+                (None, Arrival { token, ..first }, std::mem::take(requests))
+            }
+            (State::Held(..) | State::Arriving(..) | State::Refused(_), _) => return,
+            (State::Idle, _) => (None, new, Vec::new()),
+            (State::Released(earlier), _) => {
+                let token = self.is_issued.take().then_some(last);
+                (Some(earlier.clone()), Arrival { token, has_moved: true, ..new }, Vec::new())
+            }
         };
-        self.token.set(ring::next_token(token.unwrap_or(last)));
+        self.arrival.set(Some(arrival));
+        self.token.set(ring::next_token(arrival.token.unwrap_or(last)));
         let (mut task, this, kept) = (JoinSet::new(), Rc::clone(self), earlier.clone());
         task.spawn_local(async move {
-            let needs_ticket = token.is_some() || (earlier.is_none() && this.has_tickets.get());
+            let needs_ticket =
+                arrival.token.is_some() || (earlier.is_none() && arrival.has_moved && this.has_tickets.get());
             let admitted = match this.writable().filter(|_| needs_ticket) {
-                Some(volume) => ticket::admit(&this.site, volume, token).await,
+                Some(volume) => ticket::admit(&this.site, volume, arrival).await,
                 None => Ok(None),
             };
             let state = match (admitted, earlier) {
@@ -158,7 +171,7 @@ impl MigratableVolume {
                 requests.into_iter().for_each(|(op, done)| this.submit(op, done));
             }
         });
-        self.state.replace(State::Arriving(Vec::new(), task, kept));
+        self.state.replace(State::Arriving(requests, task, kept));
     }
 
     fn hold(&self, attachment: Attachment) -> State {

@@ -321,8 +321,8 @@ impl Session {
         let has_moved = inflight.as_ref().map_or(Ok(true), |inflight| inflight.is_new())?;
         let mut ring = Ring::new(memory, layout, vring.base, has_event_index, inflight)?;
         ring.set_used_log(vring.used_log(&self.shared.log));
-        let token = ring.take_mark()?.filter(|_| has_moved);
-        self.migratable.iter().for_each(|volume| volume.started(token));
+        let token = ring.take_mark()?;
+        self.migratable.iter().for_each(|volume| volume.started(token, has_moved));
         vring.queue = Some(Queue::start(Rc::clone(&self.shared), ring, kick, vring.call.clone())?);
         Ok(())
     }

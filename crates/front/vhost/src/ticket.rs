@@ -14,6 +14,8 @@ use std::time::Duration;
 /// A guest without a token that starts so soon after a switchover is taken for the one that migrates. It has none if it
 /// has made no request since its last reset.
 const SWITCHOVER_MAX: Duration = Duration::from_secs(30);
+/// A queue that has had no request has no token, and waits so long for one that has.
+const OTHER_QUEUES_MAX: Duration = Duration::from_millis(100);
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -22,12 +24,13 @@ struct Ticket {
     baseline: Option<Baseline>,
     /// The wall time of a switchover; none for a guest that was paused or has ended.
     switchover_ns: Option<u64>,
-    is_used: bool,
+    /// A random number of the arrival that has used it.
+    used_by: Option<u64>,
 }
 
 impl Record for Ticket {}
 
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Verdict {
     /// The guest has no history.
     Start,
@@ -37,14 +40,25 @@ enum Verdict {
     Refuse,
 }
 
-fn judge(ticket: Option<Ticket>, token: Option<u16>, now_ns: u64) -> Verdict {
+/// A guest whose queues start.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Arrival {
+    pub token: Option<u16>,
+    /// False if the guest has stayed, and its server has restarted.
+    pub has_moved: bool,
+    /// Random. It tells the arrival's own use of a ticket from that of another copy.
+    pub id: u64,
+}
+
+fn judge(ticket: Option<Ticket>, Arrival { token, has_moved, id }: Arrival, now_ns: u64) -> Verdict {
     let is_recent = |at_ns: u64| u128::from(now_ns.abs_diff(at_ns)) <= SWITCHOVER_MAX.as_nanos();
+    let is_free = ticket.is_some_and(|ticket| ticket.used_by.is_none_or(|user| user == id));
     match (ticket, token) {
-        (Some(ticket), None) if !ticket.is_used && ticket.switchover_ns.is_some_and(is_recent) => Verdict::Resume,
-        (_, None) => Verdict::Start,
-        (Some(ticket), Some(token)) if ticket.token == token && ticket.is_used => Verdict::Refuse,
-        (Some(ticket), Some(token)) if ticket.token == token => Verdict::Resume,
-        (_, Some(_)) => Verdict::Wait,
+        (Some(ticket), None) if has_moved && is_free && ticket.switchover_ns.is_some_and(is_recent) => Verdict::Resume,
+        (Some(ticket), Some(token)) if ticket.token == token && is_free => Verdict::Resume,
+        (Some(ticket), Some(token)) if ticket.token == token => Verdict::Refuse,
+        (_, Some(_)) if has_moved => Verdict::Wait,
+        _ => Verdict::Start,
     }
 }
 
@@ -59,18 +73,21 @@ pub(crate) async fn issue(
     (token, baseline): (u16, Option<Baseline>),
     is_switchover: bool,
 ) -> Result<(), cairn_service::Error> {
-    let ticket = Ticket { token, baseline, switchover_ns: is_switchover.then(clock::wall_ns), is_used: false };
+    let ticket = Ticket { token, baseline, switchover_ns: is_switchover.then(clock::wall_ns), used_by: None };
     site.store.commit(Batch::new().put(key(volume), &ticket)).await.map(drop)
 }
 
 /// Lets a guest start, and returns what its disk must still be. It waits while the cluster does not answer.
-pub(crate) async fn admit(site: &Site, volume: VolumeId, token: Option<u16>) -> Result<Option<Baseline>, &'static str> {
+pub(crate) async fn admit(site: &Site, volume: VolumeId, arrival: Arrival) -> Result<Option<Baseline>, &'static str> {
+    if arrival.token.is_none() && arrival.has_moved {
+        tokio::time::sleep(OTHER_QUEUES_MAX).await;
+    }
     let mut was_free = false;
     loop {
         if let Ok(stored) = site.store.get::<Ticket>(&key(volume)).await {
-            match (judge(stored.as_ref().map(|it| it.value), token, clock::wall_ns()), stored) {
+            match (judge(stored.as_ref().map(|it| it.value), arrival, clock::wall_ns()), stored) {
                 (Verdict::Resume, Some(stored)) => {
-                    let used = Ticket { is_used: true, ..stored.value };
+                    let used = Ticket { used_by: Some(arrival.id), ..stored.value };
                     let batch = Batch::new().expect(key(volume), stored.revision).put(key(volume), &used);
                     if site.store.commit(batch).await.is_ok() {
                         return Ok(used.baseline);
@@ -96,23 +113,27 @@ mod tests {
 
     #[test]
     fn a_ticket_admits_one_copy_of_the_guest_that_it_names() {
-        let (second, paused) =
-            (1_000_000_000, Ticket { token: 7, baseline: None, switchover_ns: None, is_used: false });
-        let moving = Ticket { switchover_ns: Some(100 * second), ..paused };
-        let used = Ticket { is_used: true, ..moving };
-        let verdicts =
-            |token, at| [None, Some(paused), Some(moving), Some(used)].map(|it| judge(it, token, at * second));
+        let paused = Ticket { token: 7, baseline: None, switchover_ns: None, used_by: None };
+        let moving = Ticket { switchover_ns: Some(100_000_000_000), ..paused };
+        let [own, used] = [1, 2].map(|id| Ticket { used_by: Some(id), ..moving });
+        let verdicts = |token, has_moved, second: u64| {
+            let arrival = Arrival { token, has_moved, id: 1 };
+            [None, Some(paused), Some(moving), Some(own), Some(used)]
+                .map(|it| judge(it, arrival, second * 1_000_000_000))
+        };
         use Verdict::*;
-        assert_eq!(verdicts(Some(7), 9000), [Wait, Resume, Resume, Refuse]);
-        assert_eq!(verdicts(Some(6), 101), [Wait, Wait, Wait, Wait]);
-        assert_eq!(verdicts(None, 101), [Start, Start, Resume, Start]);
-        assert_eq!(verdicts(None, 200), [Start, Start, Start, Start]);
+        assert_eq!(verdicts(Some(7), true, 9000), [Wait, Resume, Resume, Resume, Refuse]);
+        assert_eq!(verdicts(Some(7), false, 9000), [Start, Resume, Resume, Resume, Refuse]);
+        assert_eq!(verdicts(Some(6), true, 101), [Wait; 5]);
+        assert_eq!(verdicts(None, true, 101), [Start, Start, Resume, Resume, Start]);
+        assert_eq!(verdicts(None, false, 101), [Start; 5]);
+        assert_eq!(verdicts(None, true, 200), [Start; 5]);
     }
 
     #[test]
     fn a_ticket_of_version_1_is_read() {
-        let json = r#"{"token":7,"baseline":null,"switchover_ns":5,"is_used":true}"#;
-        let ticket = Ticket { token: 7, baseline: None, switchover_ns: Some(5), is_used: true };
+        let json = r#"{"token":7,"baseline":null,"switchover_ns":5,"used_by":9}"#;
+        let ticket = Ticket { token: 7, baseline: None, switchover_ns: Some(5), used_by: Some(9) };
         assert_eq!(serde_json::from_str::<Ticket>(json).unwrap(), ticket);
     }
 }
