@@ -41,13 +41,14 @@ fn kill(cluster: &Cluster, label: &str) {
     poll("the killed server is silent", HANGS, || is_silent().then_some(()));
 }
 
-/// Punches a file of 8 KiB whose chunk was given up: as a whole it reads as zeros from then on.
+/// Punches a file of 8 KiB whose chunk was given up. Each block reads as zeros once it is punched.
 fn punch_lost(path: &Path) {
     let hole = libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE;
     let file = fs::File::options().read(true).write(true).open(path).expect("open a lost file");
-    let error = fallocate(&file, hole, 4096, 4096).expect_err("the first half stays lost, and the chunk with it");
+    fallocate(&file, hole, 4096, 4096).expect("punch the second half");
+    let error = read_block(path).expect_err("the first half stays lost");
     assert_eq!(error.raw_os_error(), Some(libc::EIO), "{error}");
-    fallocate(&file, hole, 0, 8192).expect("punch all of it");
+    fallocate(&file, hole, 0, 4096).expect("punch the first half");
     assert_eq!(fs::read(path).expect("read"), [0; 8192]);
 }
 
@@ -67,10 +68,15 @@ fn give_up_and_delete(cluster: &Cluster, id: &str, lost: &[String]) {
         let error = reader.join().expect("the reader ends").expect_err("what it reads is lost");
         assert_eq!(error.raw_os_error(), Some(libc::EIO), "{error}");
     });
+    let listed = cluster.json(&["damage", "list"]).expect("damage list").to_string();
+    assert!(lost.iter().all(|name| listed.contains(&format!("{name:?}"))), "{listed}");
     punch_lost(&paths[0]);
     paths.iter().for_each(|path| fs::remove_file(path).expect("delete a lost file"));
     let offline = || Some(cluster.json(&["stat"])?["chunks"]["offline"].as_u64().expect("a count"));
     poll("the lost chunks are freed", HANGS, || offline().filter(|count| *count == 0));
+    poll("nothing is listed as lost", HANGS, || {
+        cluster.json(&["damage", "list"])?.as_array()?.is_empty().then_some(())
+    });
 }
 
 /// With two servers left there is no place for a third copy: nobody waits for that.

@@ -15,6 +15,7 @@ use cairn_wire::mds::stripes::Encoding;
 pub(crate) const SHARD_START: u64 = LAYER_HEADER_OFFSET / BLOCK_SIZE_U64;
 /// Blocks that one page of the index covers: 64 MiB.
 pub(crate) const PAGE_SPAN: u64 = 64 * WORDS as u64;
+const _: () = assert!(PAGE_SPAN == cairn_wire::mds::layers::INDEX_PAGE_SPAN);
 const WORDS: usize = 256;
 /// Kind and format version of a page of the index.
 const MAGIC: [u8; 8] = *b"CAIRNIX\x01";

@@ -170,12 +170,20 @@ impl OpenLayer {
             // Durable first: a hole without its whiteout would show what the parent has.
             for part in blocks::split(whole.clone(), WINDOW).filter(|_| !planted!("discard_without_whiteout")) {
                 match self.white_out(part.clone(), end).await {
-                    Err(error) if error.is_damaged() => return self.zero_by_markers(whole, fua).await,
+                    Err(error) if error.is_damaged() => {
+                        self.unmap(whole.start..part.start, fua, is_discard).await?;
+                        self.zero_by_markers(part.clone(), fua).await?;
+                        whole.start = part.end;
+                    }
                     outcome => outcome?,
                 }
             }
         }
-        let (offset, len) = (whole.start * BLOCK_SIZE_U64, blocks::bytes(&whole));
+        self.unmap(whole, fua, is_discard).await
+    }
+
+    async fn unmap(&self, blocks: Blocks, fua: bool, is_discard: bool) -> Result<(), Error> {
+        let (offset, len) = (blocks.start * BLOCK_SIZE_U64, blocks::bytes(&blocks));
         let op = if is_discard { BlockOp::Discard { offset, len } } else { BlockOp::WriteZeroes { offset, len, fua } };
         self.run(op).await.map(drop)
     }
@@ -192,9 +200,12 @@ impl OpenLayer {
     async fn white_out(&self, blocks: Blocks, end: u64) -> Result<(), Error> {
         let (_guard, number) = (self.whiteout_lock.lock().await, blocks.start / WINDOW);
         let is_all = blocks.start == number * WINDOW && blocks.end >= end.min((number + 1) * WINDOW);
-        let old = match self.load_page(number).await {
-            Err(error) if error.is_damaged() && is_all => WhiteoutPage::default(),
-            page => page?,
+        let (old, blocks) = match self.load_page(number).await {
+            // What a shrink has cut off stays hidden too.
+            Err(error) if error.is_damaged() && is_all => {
+                (WhiteoutPage::default(), blocks.start..blocks.start + WINDOW)
+            }
+            page => (page?, blocks),
         };
         let new = old.with(blocks);
         if let Some(data) = new.stored().filter(|_| new != old) {

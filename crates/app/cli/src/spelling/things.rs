@@ -77,6 +77,7 @@ pub static THINGS: &[Thing] = &[
         ("USED", "used"),
         ("SIZE", "capacity"),
     ]),
+    thing("damage", "lost data of", "damage list").by("NAME|ID", "name id").shared(),
     thing("disk", "disk", "disk list").by("ID|DEV|DIR", "id device repository"),
     thing("drive", "drive", "drives").by("NAME|SERIAL", "name serial").shared(),
     thing("event", "event", "get-event --count=4294967295").by("NUMBER", "number"),

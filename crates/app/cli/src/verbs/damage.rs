@@ -6,6 +6,7 @@ use crate::quote::escape;
 use crate::table::print_table;
 use anyhow::{Context as _, Result, bail};
 use cairn_admin::damage::{self, Damaged, DamagedKind, Remedy};
+use cairn_admin::servers::Removal;
 use cairn_cs::{Repository, RepositoryError};
 use cairn_objects::Node;
 use cairn_types::format_size;
@@ -41,6 +42,9 @@ pub struct SalvageArgs {
     /// The directory of the chunk server.
     #[arg(short = 'r', value_name = "DIR")]
     repository: PathBuf,
+    /// Go on although other replicas are on servers that are down. This server then waits for them, and yields to them.
+    #[arg(long, short = 'f')]
+    force: bool,
     /// Do not ask.
     #[arg(long, short = 'y')]
     yes: bool,
@@ -143,6 +147,15 @@ pub fn salvage(context: &Context, args: &SalvageArgs) -> Result<()> {
     cairn_cs::salvage::opens(remains.size(), |request| remains.run(request))
         .with_context(|| format!("too little is left of {cs}, and nothing was changed"))?;
     drop(remains);
+    let needed = context.block_on(async |client| Ok(Removal::examine(&client, cs).await?.lost))?;
+    if let Some(first) = needed.iter().find(|it| it.others_unreachable > 0 && !args.force) {
+        bail!(
+            "{} has its other replicas on servers that are down, so nothing was changed; start those first, or remove \
+             them with --lose-data if they are gone for good. If they need a salvage too, use --force on all but the \
+             least damaged",
+            escape(&first.name)
+        );
+    }
     agree(args.yes, &format!("{cs} goes on without a journal, and without the writes that it cannot read"))?;
     let (outdated, alone) = context.with_local(async |local| Ok(damage::distrust(&local.client, cs).await?))?;
     alone

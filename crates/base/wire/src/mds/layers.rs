@@ -11,6 +11,8 @@ use serde::{Deserialize, Serialize};
 pub const LAYERED_SIZE_MAX: u64 = 1 << 50;
 /// Byte offset, in the data volume of a layer, of its header block. The whiteout bitmap follows it.
 pub const LAYER_HEADER_OFFSET: u64 = 1 << 56;
+/// Blocks that one page of the index of a sealed layer covers: 64 MiB.
+pub const INDEX_PAGE_SPAN: u64 = 16_384;
 /// Most layers in one chain.
 pub const CHAIN_DEPTH_MAX: usize = 1000;
 /// Most volumes in one group snapshot.

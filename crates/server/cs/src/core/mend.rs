@@ -147,6 +147,7 @@ impl CsCore {
         let Fetched { chunk, first_block, ref reply, ref data, .. } = *fetched;
         let version = self.store.chunk(chunk).map(|info| info.version).filter(|_| !self.copies.contains_key(&chunk));
         let (settled, mut refused, mut writes) = (self.settled_mark(id), Vec::new(), 0);
+        let mut is_evicted = false;
         for (at, block) in (first_block..first_block + reply.block_count).enumerate() {
             let Some(version) = version else { break };
             let checksum = if reply.flags & FLAG_ZERO == 0 { reply.checksums[at] } else { ZERO_BLOCK_CHECKSUM };
@@ -157,7 +158,8 @@ impl CsCore {
                 Some(wanted) if wanted == checksum => own,
                 None if is_unknown && version == fetched.version && theirs >= own => theirs,
                 known => {
-                    refused.extend((known.is_some() || is_unknown).then_some((block, 1)));
+                    is_evicted |= known.is_none() && !is_unknown;
+                    refused.push((block, 1));
                     continue;
                 }
             };
@@ -177,7 +179,11 @@ impl CsCore {
             self.submit_control(id, Done::Mended, request);
         }
         if !refused.is_empty() {
-            self.checks.pass.trouble = Some("another replica has other content in a damaged block".to_owned());
+            let why = match is_evicted {
+                true => "the checksum of a damaged block has left the memory",
+                false => "another replica has other content in a damaged block",
+            };
+            self.checks.pass.trouble = Some(why.to_owned());
         }
         if let Some(fetch) = &mut self.checks.pass.fetch {
             fetch.storing = fetch.storing + writes - 1;

@@ -7,11 +7,11 @@ use crate::storage::keys;
 use crate::storage::kv::Kv;
 use crate::storage::versioned::DataRole;
 use cairn_stdx::{limit, planted};
-use cairn_types::{BLOCK_SIZE_U64, InodeId, VolumeId};
+use cairn_types::{BLOCK_SIZE_U64, InodeId, LayerId, VolumeId};
 use cairn_wire::mds::damage::{DamageReply, Loss, LossCause, Place};
-use cairn_wire::mds::layers::{LAYER_HEADER_OFFSET, LayerState};
+use cairn_wire::mds::layers::{INDEX_PAGE_SPAN, LAYER_HEADER_OFFSET, LayerState};
 use cairn_wire::mds::{InodeKind, MdsReply};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Layers above a lost one that are searched for clones.
 const LAYERS_MAX: usize = 1024;
@@ -30,7 +30,13 @@ pub(crate) fn list<K: Kv>(meta: &Meta<K>, from: Place) -> Answer {
     }
     let last = last.into_iter().chain(places.iter().nth(page).copied()).min();
     let places = places.into_iter().take_while(|place| last.is_none_or(|last| *place <= last));
-    let losses = places.filter_map(|place| loss_at(meta, place)).collect();
+    let (mut losses, mut known) = (Vec::new(), BTreeMap::new());
+    for mut loss in places.filter_map(|place| loss_at(meta, place)) {
+        if let Some(layer) = loss.layer {
+            loss.clones = known.entry(layer).or_insert_with(|| clones(meta, layer, loss.owner)).clone();
+        }
+        losses.push(loss);
+    }
     Ok(MdsReply::Damage(DamageReply::Lost { losses, next: last.map(|(volume, index)| (volume, index + 1)) }))
 }
 
@@ -42,6 +48,18 @@ pub(crate) fn lacks_header<K: Kv>(meta: &Meta<K>, data: VolumeId) -> bool {
     chunks.iter().any(|(key, _)| loss_at(meta, (data, keys::number(key, 9))).is_some())
 }
 
+/// The other volumes that have a layer above this one.
+fn clones<K: Kv>(meta: &Meta<K>, layer: LayerId, owner: VolumeId) -> Vec<VolumeId> {
+    let (mut above, mut at, mut found) = (meta.children(layer, LAYERS_MAX), 0, BTreeSet::new());
+    while let Some(&child) = above.get(at) {
+        found.extend(meta.layer(child).ok().map(|layer| layer.volume).filter(|volume| *volume != owner));
+        above.extend(meta.children(child, LAYERS_MAX.saturating_sub(above.len())));
+        at += 1;
+    }
+    found.into_iter().collect()
+}
+
+/// It has no clones yet.
 fn loss_at<K: Kv>(meta: &Meta<K>, place: Place) -> Option<Loss> {
     let (volume, index) = place;
     let inode = meta.inode(InodeId(volume.0)).ok().filter(|_| !meta.dropping(volume).contains(&index))?;
@@ -59,32 +77,26 @@ fn loss_at<K: Kv>(meta: &Meta<K>, place: Place) -> Option<Loss> {
             (if lost.is_refilled { LossCause::Removed } else { LossCause::Damaged }, ranges)
         }
     };
-    let (mut owner, mut is_frozen, mut clones) = (volume, false, BTreeSet::new());
+    let (mut owner, mut is_frozen) = (volume, false);
     let layer = if let Some(DataRole::Layer(id)) = meta.role(volume) { Some(id) } else { None };
     if let Some(id) = layer {
         let layer = meta.layer(id).ok()?;
         (owner, is_frozen) = (layer.volume, layer.state == LayerState::Frozen);
-        let (mut above, mut at) = (meta.children(id, LAYERS_MAX), 0);
-        while let Some(&child) = above.get(at) {
-            clones.extend(meta.layer(child).ok().map(|layer| layer.volume).filter(|volume| *volume != owner));
-            above.extend(meta.children(child, LAYERS_MAX.saturating_sub(above.len())));
-            at += 1;
-        }
     }
     let is_volume = meta.inode(InodeId(owner.0)).is_ok_and(|owner| owner.kind == InodeKind::Volume);
     let name = if is_volume { meta.shown_name(volume, &inode) } else { String::new() };
     let owner = crate::packs::pack_of_layer(meta, volume).unwrap_or(owner);
     let is_sealed = meta.sealed(volume).is_some();
-    Some(Loss {
-        place,
-        owner,
-        name,
-        layer,
-        is_sealed,
-        is_frozen,
-        clones: clones.into_iter().collect(),
-        ranges,
-        cause,
-        older,
-    })
+    // Before its header, a sealed layer has only its index.
+    let end = meta.inode(InodeId(owner.0)).map_or(0, |owner| owner.size);
+    let indexed = |(offset, len): (u64, u64)| match offset < LAYER_HEADER_OFFSET && is_sealed {
+        true => {
+            let [start, len] = [offset, len].map(|bytes| bytes.saturating_mul(INDEX_PAGE_SPAN));
+            let len = len.min(end.saturating_sub(start).max(INDEX_PAGE_SPAN * BLOCK_SIZE_U64));
+            (start < LAYER_HEADER_OFFSET).then_some((start, len))
+        }
+        false => Some((offset, len)),
+    };
+    let ranges = ranges.into_iter().filter_map(indexed).collect();
+    Some(Loss { place, owner, name, layer, is_sealed, is_frozen, clones: Vec::new(), ranges, cause, older })
 }

@@ -122,7 +122,8 @@ pub(super) fn unreadable<K: Kv>(meta: &mut Meta<K>, cs: CsId, boot: u64, blocks:
         let older = if has_older { Some(cs) } else { known.older };
         // A replica that is brought up to date asks only for some blocks.
         let runs = if has_older && !is_worse { known.runs } else { runs };
-        store(meta, place, &LostBlocks { chunk: id, runs, older, ..known });
+        let is_older_accepted = known.is_older_accepted && older == known.older && !is_worse;
+        store(meta, place, &LostBlocks { chunk: id, runs, older, is_older_accepted, ..known });
         if is_worse {
             meta.tell_of_loss(place, id, cs, first);
         }
@@ -149,6 +150,13 @@ pub(super) fn accept_older<K: Kv>(meta: &mut Meta<K>, place: Place) -> Answer {
     new.stale.iter_mut().for_each(|stale| stale.failed = false);
     meta.change_chunk(place.0, place.1, &old, &mut new);
     Ok(MdsReply::Done)
+}
+
+/// The replica on `cs` is current again, so what was accepted of it is used up.
+pub(crate) fn note_rebuilt<K: Kv>(meta: &mut Meta<K>, place: Place, chunk: ChunkId, cs: CsId) {
+    if let Some(lost) = of(meta, place, chunk).filter(|lost| lost.older == Some(cs)) {
+        store(meta, place, &LostBlocks { older: None, is_older_accepted: false, ..lost });
+    }
 }
 
 /// True when the replica on `cs` is to be built with every block lost, from no source.

@@ -91,9 +91,8 @@ pub(crate) fn testimony<K: Kv>(meta: &Meta<K>, chunk: &Chunk, answers: impl Fn(C
     let is_member = |cs: &CsId| meta.servers.get(cs).is_some_and(|server| !server.dropped);
     let absent = || chunk.currents().filter(|cs| !answers(*cs)).filter(is_member);
     let present = || chunk.currents().filter(|cs| answers(*cs));
-    if meta.damage.dropped_logs.is_empty() || absent().next().is_none() || present().next().is_none() {
-        Testimony::Sure
-    } else if present().any(|cs| !is_unsure(meta, chunk, cs)) {
+    let is_moot = meta.damage.dropped_logs.is_empty() || absent().next().is_none() || present().next().is_none();
+    if is_moot || present().any(|cs| !is_unsure(meta, chunk, cs)) {
         Testimony::Sure
     } else if present().count() > 1 && absent().all(|cs| meta.standing(cs) == Standing::Gone) {
         Testimony::Likely
@@ -117,4 +116,23 @@ pub(crate) fn tell<K: Kv>(meta: &mut Meta<K>, volume: VolumeId, cs: CsId, testim
         Testimony::Likely => ("MDS-5013", format!("{what} goes on without {cs}, and may lack its last writes: {why}")),
     };
     meta.tell_of_copy(Severity::Error, code, cs, text);
+}
+
+/// A replica was built from unsure ones alone.
+pub(crate) fn tell_of_rebuild<K: Kv>(meta: &mut Meta<K>, volume: VolumeId, chunk: &Chunk) {
+    let testimony = testimony(meta, chunk, |cs| meta.standing(cs).answers());
+    let absent = chunk.currents().find(|cs| !meta.standing(*cs).answers());
+    absent.into_iter().for_each(|cs| tell(meta, volume, cs, testimony));
+}
+
+/// A take-over replaces a damaged block with what the others have, which is outdated if they have dropped its write.
+pub(crate) fn tell_of_damaged_witness<K: Kv>(meta: &mut Meta<K>, chunk: &Chunk, cs: CsId) {
+    let mut others = chunk.currents().filter(|other| *other != cs && !meta.is_marked(chunk, *other)).peekable();
+    let is_alone = others.peek().is_some() && others.all(|other| is_unsure(meta, chunk, other));
+    drop(others);
+    if let Some((volume, _)) = is_alone.then(|| meta.place(cs, chunk.id)).flatten() {
+        let why = "its writer died, and the other servers have dropped the end of their logs";
+        let text = format!("{} is damaged on {cs}, and may lack its last writes: {why}", meta.what_is(volume));
+        meta.tell_of_copy(Severity::Error, "MDS-5013", cs, text);
+    }
 }

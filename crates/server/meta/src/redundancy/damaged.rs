@@ -51,9 +51,13 @@ impl<K: Kv> Meta<K> {
 
     /// A block of a copy is damaged. `is_old`: it was found long ago, and may be mended since.
     pub(crate) fn mark(&mut self, chunk: &Chunk, cs: CsId, block: u32, is_old: bool) {
-        self.damaged.insert((chunk.id, cs));
+        let is_new = self.damaged.insert((chunk.id, cs));
         let seen_ns = if is_old { 0 } else { self.globals.clock_ns };
         self.put_record(&keys::damaged(cs, chunk.id), &Damage { block, seen_ns });
+        if is_new && crate::damage::is_enabled(self) {
+            self.forget_surveys(chunk);
+            crate::damage::witness::tell_of_damaged_witness(self, chunk, cs);
+        }
     }
 
     /// The mark of a copy, if it has one, may be out of date.

@@ -96,7 +96,7 @@ impl<K: Kv> Meta<K> {
         });
         // Sources have to be raised before anything can be copied from them.
         orders.truncate(max - max / 4);
-        let keeps: Vec<CsOrder> = orders.iter().filter_map(|order| self.keep_own(order)).collect();
+        let keeps: Vec<CsOrder> = orders.iter().filter_map(|order| self.keep_own(cs, order)).collect();
         orders.extend(keeps.into_iter().take(max / 8));
         orders.extend(self.urgent_orders(cs, Urgent::Raise).take(max - orders.len()));
         let checks = CHECKS_MAX.min((max - orders.len()) / 2);
@@ -108,11 +108,10 @@ impl<K: Kv> Meta<K> {
     }
 
     /// What follows an order to rebuild, if an operator accepts older data there.
-    fn keep_own(&self, order: &CsOrder) -> Option<CsOrder> {
+    fn keep_own(&self, cs: CsId, order: &CsOrder) -> Option<CsOrder> {
         let CsOrder::Rebuild { entry, volume, .. } = order else { return None };
-        losses::of(self, (*volume, entry.index), entry.chunk)?
-            .is_older_accepted
-            .then_some(CsOrder::KeepOwn { chunk: entry.chunk })
+        let lost = losses::of(self, (*volume, entry.index), entry.chunk)?;
+        (lost.is_older_accepted && lost.older == Some(cs)).then_some(CsOrder::KeepOwn { chunk: entry.chunk })
     }
 
     /// The orders of one kind for a server, by chunk.

@@ -225,6 +225,11 @@ impl<K: Kv> Meta<K> {
         let mut lost: Vec<CsId> = being_made.map(|replica| replica.cs).collect();
         let census = self.census(chunk);
         if census.online == 0 {
+            let count = lost.len();
+            lost.retain(|cs| !losses::is_refilling(self, place, chunk, *cs) || self.is_lost(chunk, *cs));
+            if count > 0 && lost.is_empty() {
+                return RETRY_WAIT_NS;
+            }
             chunk.bump();
             // They would hold places that others need, for ever; what they have stays, and is freshened one day.
             lost.into_iter().for_each(|cs| chunk.take_out(cs, false));
@@ -489,6 +494,8 @@ impl<K: Kv> Meta<K> {
             let replica = new.replicas.iter_mut().find(|replica| replica.cs == cs).expect("found above");
             *replica = Replica { cs, role: ReplicaRole::Current, since: done.version };
             new.is_held_by(cs);
+            witness::tell_of_rebuild(self, volume, &old);
+            losses::note_rebuilt(self, (volume, index), old.id, cs);
             let is_refilled = losses::is_refilling(self, (volume, index), &old, cs);
             if is_refilled && self.is_given_up(&old) {
                 new.replicas.retain(|replica| old.currents().all(|removed| removed != replica.cs));

@@ -1,6 +1,7 @@
 use crate::verbs::fixtures::{cluster, cs};
 use cairn_alerts::{FailingChannel, Figures, Finding, Latency, RULES, Shortfall, Subject, Timeline, View};
-use cairn_types::{CsId, HostId, LayerId, Level, MdsId};
+use cairn_types::{CsId, HostId, LayerId, Level, MdsId, VolumeId};
+use cairn_wire::mds::damage::{Loss, LossCause};
 use cairn_wire::mds::jobs::{JobInfo, JobKind, JobState};
 use cairn_wire::mds::{ClusterEvent, ClusterHealth, CsFlags, CsState, MdsCondition, MdsInfo, MdsLag, Severity};
 use clap::Parser;
@@ -49,7 +50,18 @@ fn troubled() -> View {
         level: Level::OLDEST_PEER,
         leader_level: Level::CURRENT,
         recovery_hold: true,
-        losses: Vec::new(),
+        losses: vec![Loss {
+            place: Default::default(),
+            owner: VolumeId(7),
+            name: "vm1".into(),
+            layer: None,
+            is_sealed: false,
+            is_frozen: false,
+            clones: Vec::new(),
+            ranges: vec![(0, 4096)],
+            cause: LossCause::Damaged,
+            older: None,
+        }],
         quota: Some(1),
         shortfalls: vec![Shortfall { why: "why".into(), root: true, volume_count: 0, volumes: Vec::new() }],
         failing_channels: vec![FailingChannel { name: "ops".into(), error: "why".into() }],
