@@ -30,6 +30,7 @@ groups:
       # data-lost
       - alert: CairnDataLost
         expr: max by (cluster) (cairn_damaged_volumes) > 0
+        for: 1m
         labels: {severity: critical}
         annotations:
           summary: "Volumes, files or objects have ranges that no reachable replica can read."

@@ -60,6 +60,22 @@ tests:
             exp_annotations:
               summary: "The metadata servers do not answer."
               command: "cairn -c bad explain"
+  - name: CairnDataLost
+    interval: 1m
+    input_series:
+      - series: 'cairn_damaged_volumes{job="cairn",cluster="bad",instance="a"}'
+        values: 1+0x120
+      - series: 'cairn_damaged_volumes{job="cairn",cluster="good",instance="c"}'
+        values: 0+0x120
+    alert_rule_test:
+      - {alertname: CairnDataLost, eval_time: 0m, exp_alerts: []}
+      - alertname: CairnDataLost
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: {severity: critical, cluster: "bad"}
+            exp_annotations:
+              summary: "Volumes, files or objects have ranges that no reachable replica can read."
+              command: "cairn -c bad damage list"
   - name: CairnChunksOffline
     interval: 1m
     input_series:

@@ -121,6 +121,15 @@ fn a_lost_journal_is_flag_s_at_the_start_and_while_the_server_runs() {
         socket.shutdown(std::net::Shutdown::Both).expect("end the writer");
     });
     assert!(node.done(&["stat"]).contains("S: the journal is lost"));
+
+    // The store has what was written before the last orderly stop.
+    kill(&mut node, "cs1");
+    std::fs::remove_file(&file).expect("lose the journal for good");
+    node.cairn(&["cs", "salvage", "-r", "cs1"]).must_fail("a salvage without consent", 1, "--yes");
+    let salvaged = node.json(&["cs", "salvage", "-r", "cs1", "--yes"]);
+    assert_eq!(salvaged["alone"], serde_json::json!(["volume v"]));
+    node.run("cs", "cs1");
+    node.wait_for("it serves without a journal", |stat| active(stat) == 1 && stat["cs"][0]["flags"] == "");
 }
 
 #[test]

@@ -40,7 +40,7 @@ fn a_slow_server_is_named_and_writes_go_on_without_it() {
     let stat = cluster.cairn(&["stat"]).text();
     assert!(stat.lines().any(|line| line.starts_with(&format!("CS#{id} ")) && line.contains("is slow")), "{stat}");
     let explained = cluster.cairn(&["explain", &id.to_string()]).text();
-    assert!(explained.contains("later than the other replicas"), "{explained}");
+    assert!(explained.contains("later than other servers"), "{explained}");
     let alert = format!("chunk-server-slow:{id}");
     poll("the alert fires", HANGS, || cluster.cairn(&["alert", "list"]).text().contains(&alert).then_some(()));
     let mut block = [0; 4096];

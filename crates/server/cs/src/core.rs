@@ -851,7 +851,7 @@ fn why_not_opened(dir: &str, error: &OpenError) -> String {
         error => format!(
             "the chunk store cannot be opened: {error}; `cairn doctor cs {dir}` shows the damage. If it persists, \
              remove this server with `cairn rm-cs -f` and create a new one: chunks that have another replica are \
-             rebuilt from it, and data that would be lost is listed first"
+             rebuilt from it, and data that would be lost is listed first. `cairn cs salvage` can save that"
         ),
     }
 }

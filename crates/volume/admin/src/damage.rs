@@ -3,10 +3,10 @@
 use crate::servers::named;
 use crate::{Error, Local, Result};
 use cairn_client::LocalClient;
-use cairn_types::{CsId, VolumeId};
-use cairn_wire::mds::damage::{DamageReply, DamageRequest, Loss, LossCause, Place};
+use cairn_types::{CsId, InodeId, VolumeId};
+use cairn_wire::mds::damage::{DamageReply, DamageRequest, LOST_RUNS_MAX, Loss, LossCause, Place};
 use cairn_wire::mds::layers::LAYER_HEADER_OFFSET;
-use cairn_wire::mds::small_files::is_pack;
+use cairn_wire::mds::small_files::{PACK_BIT, RECORD_HEADER_SIZE, SmallFileReply, SmallFileRequest, is_pack};
 use cairn_wire::mds::{LostChunks, MdsError, MdsReply, MdsRequest};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -14,6 +14,9 @@ use utoipa::ToSchema;
 
 /// Pages that are read where the list is only consulted. Each covers a thousand chunks.
 const CONSULTED_PAGES_MAX: usize = 32;
+
+/// Files of one pack that are named.
+const MEMBERS_MAX: usize = 100_000;
 
 /// What has lost data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -55,6 +58,10 @@ pub struct Damaged {
     pub lacks_shards: bool,
     /// The record of what was discarded since the snapshot before is lost. See `cairn damage reset-header`.
     pub lacks_header: bool,
+    /// The damage is so scattered that the ranges include intact blocks.
+    pub is_approximate: bool,
+    /// It is in data that a snapshot froze. Whatever has written there since reads its own data.
+    pub is_frozen: bool,
     /// Its servers were removed with `--lose-data`. Otherwise the blocks are damaged in every reachable replica.
     pub is_declared: bool,
     /// Chunk servers with data there that may be outdated. See `cairn damage accept-older`.
@@ -71,6 +78,7 @@ impl Damaged {
 
     fn add(&mut self, loss: &Loss) {
         self.lacks_shards |= loss.cause == LossCause::Shards;
+        self.is_approximate |= loss.ranges.len() >= LOST_RUNS_MAX;
         self.is_declared |= loss.cause == LossCause::Removed;
         self.older_on.extend(loss.older.map(|cs| cs.0).filter(|cs| !self.older_on.contains(cs)));
         for &(offset, length) in &loss.ranges {
@@ -139,6 +147,8 @@ pub fn summarize(losses: &[Loss]) -> Vec<Damaged> {
             ranges: Vec::new(),
             lacks_shards: false,
             lacks_header: false,
+            is_approximate: false,
+            is_frozen: loss.is_frozen,
             is_declared: false,
             older_on: Vec::new(),
             dependents: Vec::new(),
@@ -146,6 +156,24 @@ pub fn summarize(losses: &[Loss]) -> Vec<Damaged> {
         all.entry((loss.owner, loss.place.0)).or_insert(new).add(loss);
     }
     all.into_values().collect()
+}
+
+/// The files of a pack whose records are lost.
+async fn affected_members(client: &LocalClient, pack: &Damaged) -> Vec<u64> {
+    let (mut found, mut after) = (Vec::new(), InodeId(0));
+    while found.len() < MEMBERS_MAX {
+        let request = MdsRequest::SmallFile(SmallFileRequest::Members { pack: VolumeId(pack.id), after });
+        let Ok(MdsReply::SmallFile(SmallFileReply::Members { files, .. })) = client.call(request).await else { break };
+        let Some((last, ..)) = files.last() else { break };
+        after = *last;
+        for (file, pointer, _) in files {
+            let start = u64::from(pointer.offset) + RECORD_HEADER_SIZE;
+            let overlaps = |range: &LostRange| range.offset < pointer.end() && start < range.offset + range.length;
+            found
+                .extend((pack.lacks_shards || pack.lacks_header || pack.ranges.iter().any(overlaps)).then_some(file.0));
+        }
+    }
+    found
 }
 
 /// The same with the paths of files, and the names of clones and of the small files in packs.
@@ -163,8 +191,9 @@ pub async fn describe(client: &LocalClient, losses: &[Loss]) -> Vec<Damaged> {
         clones.dedup();
         match damaged.kind {
             DamagedKind::Pack => {
-                let mut members = named(client, vec![unnamed(damaged.id)]).await.into_iter().map(|it| it.name);
-                (damaged.name, damaged.dependents) = (members.next().unwrap_or_default(), members.collect());
+                damaged.name = format!("pack {} of small files", damaged.id % PACK_BIT);
+                let files = affected_members(client, damaged).await.into_iter().map(unnamed).collect();
+                damaged.dependents = named(client, files).await.into_iter().map(|it| it.name).collect();
             }
             DamagedKind::File => {
                 damaged.dependents = named(client, clones.into_iter().map(unnamed).collect())

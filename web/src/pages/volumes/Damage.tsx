@@ -43,6 +43,7 @@ const COLUMNS: Columns<Row> = [
 function rowsOf(of: Damaged): Row[] {
   return [
     ...of.ranges.map(({ offset, length }) => `${bytes(length)} at byte ${offset}`),
+    ...(of.is_approximate ? ["These ranges include intact blocks"] : []),
     ...(of.lacks_header ? ["Its header"] : []),
     ...(of.lacks_shards ? ["Erasure-coded data"] : []),
     ...of.dependents.map((name) => `Affects ${name}`),

@@ -9,7 +9,6 @@ use cairn_admin::damage::{self, Damaged, DamagedKind, Remedy};
 use cairn_admin::servers::Removal;
 use cairn_cs::{Repository, RepositoryError};
 use cairn_objects::Node;
-use cairn_types::format_size;
 use cairn_wire::mds::SessionKind;
 use cairn_wire::mds::damage::Loss;
 use serde_json::json;
@@ -123,8 +122,19 @@ fn list(context: &Context) -> Result<()> {
 
 fn advise(it: &Damaged) {
     let (name, word) = (escape(&it.name), cairn_types::text::shell_quote(&it.name));
-    if it.kind == DamagedKind::Snapshot && !it.ranges.is_empty() {
-        println!("{name}: its volume reads these {} too, where it has not written since", format_size(it.bytes()));
+    match it.kind {
+        _ if it.ranges.is_empty() => {}
+        DamagedKind::Snapshot => {
+            println!("{name}: its volume and later snapshots read these ranges too, unless they were written since");
+        }
+        DamagedKind::Volume if it.is_frozen => println!(
+            "{name}: a deleted snapshot had these ranges; once they are overwritten, `cairn volume flatten` of the \
+             volume and its clones drops them"
+        ),
+        _ => {}
+    }
+    if it.is_approximate {
+        println!("{name}: the ranges include intact blocks; overwrite only those that cannot be read");
     }
     it.dependents.iter().for_each(|other| println!("{name}: affects {}", escape(other)));
     if it.lacks_header {

@@ -29,7 +29,7 @@ pub fn tell_given_up(context: &Context, cs: CsId) -> Result<()> {
 
 fn print_declared_lost(removal: &Removal, cs: CsId) {
     if !removal.declared_lost().is_empty() {
-        eprintln!("declared lost with {cs}; the lost data of these is unreadable until it is deleted:");
+        eprintln!("declared lost with {cs}; the lost data of these is unreadable until it is overwritten:");
         removal.declared_lost().iter().for_each(|lost| eprintln!("{lost}"));
     }
 }

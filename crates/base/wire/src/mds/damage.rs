@@ -4,7 +4,7 @@ use cairn_types::{ChunkId, CsId, Epoch, LayerId, VolumeId};
 use serde::{Deserialize, Serialize};
 
 /// Most runs of lost blocks that are recorded for one chunk. Beyond that the closest are merged.
-pub const LOST_RUNS_MAX: usize = 64;
+pub const LOST_RUNS_MAX: usize = 1024;
 
 /// A data volume and the index of one of its chunks.
 pub type Place = (VolumeId, u64);

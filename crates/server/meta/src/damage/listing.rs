@@ -15,6 +15,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Layers above a lost one that are searched for clones.
 const LAYERS_MAX: usize = 1024;
+/// A page ends once it has so many ranges and clones.
+const PAGE_ITEMS_MAX: usize = 16_384;
 
 /// See [`cairn_wire::mds::damage::DamageRequest::List`].
 pub(crate) fn list<K: Kv>(meta: &Meta<K>, from: Place) -> Answer {
@@ -28,14 +30,19 @@ pub(crate) fn list<K: Kv>(meta: &Meta<K>, from: Place) -> Answer {
         places.extend(rows.iter().map(|(key, _)| place(key)));
         last = last.into_iter().chain(rows.get(page - 1).map(|(key, _)| place(key))).min();
     }
-    let last = last.into_iter().chain(places.iter().nth(page).copied()).min();
-    let places = places.into_iter().take_while(|place| last.is_none_or(|last| *place <= last));
-    let (mut losses, mut known) = (Vec::new(), BTreeMap::new());
+    let mut last = last.into_iter().chain(places.iter().nth(page).copied()).min();
+    let places = places.into_iter().take_while(move |place| last.is_none_or(|last| *place <= last));
+    let (mut losses, mut known, mut count) = (Vec::<Loss>::new(), BTreeMap::new(), 0);
     for mut loss in places.filter_map(|place| loss_at(meta, place)) {
         if let Some(layer) = loss.layer {
             loss.clones = known.entry(layer).or_insert_with(|| clones(meta, layer, loss.owner)).clone();
         }
+        count += loss.ranges.len() + loss.clones.len();
         losses.push(loss);
+        if count >= PAGE_ITEMS_MAX {
+            last = losses.last().map(|loss| loss.place);
+            break;
+        }
     }
     Ok(MdsReply::Damage(DamageReply::Lost { losses, next: last.map(|(volume, index)| (volume, index + 1)) }))
 }

@@ -94,8 +94,10 @@ pub(crate) fn recheck<K: Kv>(meta: &mut Meta<K>, cs: CsId) {
 
 /// A replica lacks `block`, and so did its sources. What else they lack is not known yet.
 pub(crate) fn note_first<K: Kv>(meta: &mut Meta<K>, place: Place, chunk: &Chunk, block: u32) {
-    if is_mended(meta, place, chunk) && meta.is_torn(chunk) && of(meta, place, chunk.id).is_none() {
-        store(meta, place, &LostBlocks { chunk: chunk.id, runs: vec![(block, 1)], ..LostBlocks::default() });
+    if is_mended(meta, place, chunk) && meta.is_torn(chunk) {
+        if of(meta, place, chunk.id).is_none() {
+            store(meta, place, &LostBlocks { chunk: chunk.id, runs: vec![(block, 1)], ..LostBlocks::default() });
+        }
         chunk.currents().for_each(|cs| meta.doubt_mark(chunk, cs));
     }
 }

@@ -151,6 +151,7 @@ impl Hosts {
         let mds = host.metadata_servers.iter().find(|mds| mds.mds.to_string() == *subject);
         let (unit, was_stopped, is_recent) = match (cs, mds) {
             (Some(cs), _) if cs.state == CsState::Failed || cs.stats.flags.of_disk() != Default::default() => return,
+            (Some(cs), _) if view.timeline.was_rejected(cs) => return,
             (Some(cs), _) => (("csd", &cs.repository), view.timeline.was_stopped(cs), cs.state == CsState::Inactive),
             (_, Some(mds)) => (("mdsd", &mds.repository), view.mds_condition(mds.mds).lag == MdsLag::Stopped, true),
             _ => return,

@@ -49,7 +49,7 @@ pub fn check_loss(lost: &[Lost], lose_data: bool) -> Result<Vec<String>> {
     if !lost.is_empty() && !lose_data {
         return refuse(format!(
             "nothing was changed, because this data would be lost: {}. Bring its disks back if at all possible; \
-             otherwise --lose-data declares it lost, and it stays unreadable until it is deleted",
+             otherwise --lose-data declares it lost, and it stays unreadable until it is overwritten",
             Vec::from_iter(lost.iter().map(ToString::to_string)).join("; ")
         ));
     }
