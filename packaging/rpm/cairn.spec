@@ -35,6 +35,7 @@ if [ -d /run/systemd/system ]; then systemctl daemon-reload || :; fi
 %dir /var/lib/cairn
 /usr/bin/cairn
 /usr/sbin/mount.fuse.cairn
+/usr/sbin/umount.fuse.cairn
 /usr/lib/systemd/system/cairn-*
 /usr/share/bash-completion/completions/cairn
 /usr/share/fish/vendor_completions.d/cairn.fish

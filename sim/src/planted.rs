@@ -13,7 +13,7 @@ use crate::scenario::{
     SEEDS_REPLACED_OF, SEEDS_SKEW, SEEDS_SKEW_OF, SEEDS_STALE, SEEDS_STRIPES, SEEDS_STRIPES_OF, SEEDS_STUCK,
     SEEDS_TAMPERED_OF, SEEDS_WRONG_LOG_OF, SEEDS_WRONG_OF,
 };
-use crate::sites::Kind;
+use crate::sites::{Kind, SEEDS_COUNTERS_FROM};
 use cairn_stdx::planted;
 
 /// A planted bug that this world can reach.
@@ -206,6 +206,9 @@ pub const PLANTED: &[Planted] = &[
     among(Scene::Moves.seeds(), exactly(bug("dropped_replica_pauses_writer", Invariant::Overload, 40))),
     among(Scene::KnownDown.seeds(), exactly(bug("client_waits_for_server_known_down", Invariant::Overload, 40))),
     among(Scene::SlowServer.seeds(), exactly(bug("slow_reads_name_nobody", Invariant::Overload, 40))),
+    among((SEEDS_COUNTERS_FROM, 1), exactly(bug("names_outlive_their_lease", Invariant::Files, 100))),
+    among((SEEDS_COUNTERS_FROM, 1), exactly(bug("names_do_not_linger", Invariant::Files, 1_000))),
+    among(DISASTERS, exactly(bug("recovery_repeats_ids", Invariant::I21, 100))),
     among(Damage::LogEnd.seeds(), bug("store_forgets_dropped_log", Invariant::I10, 200)),
     among(Damage::LogEnd.seeds(), bug("unsure_replica_is_a_witness", Invariant::I10, 200)),
     among(Damage::NoSpare.seeds(), bug("repair_in_place_deletes_first", Invariant::I1, 40)),

@@ -170,8 +170,8 @@ fn install_files(root: &Path, tree: &Path) -> Result<()> {
     for (from, to) in [("packaging/systemd", "usr/lib/systemd/system"), ("docs/guide", "usr/share/doc/cairn/guide")] {
         output(Command::new("cp").arg("-R").arg(root.join(from)).arg(tree.join(to)))?;
     }
-    let helper = tree.join("usr/sbin/mount.fuse.cairn");
-    symlink("../bin/cairn", &helper).map_err(failed("create", &helper))
+    let helpers = ["mount", "umount"].map(|verb| tree.join(format!("usr/sbin/{verb}.fuse.cairn")));
+    helpers.iter().try_for_each(|helper| symlink("../bin/cairn", helper).map_err(failed("create", helper)))
 }
 
 /// Man pages and completion scripts, as the packaged executable generates them.

@@ -3,7 +3,7 @@
 //! is given on it: whatever was acknowledged must be read.
 //!
 //! It happens after the faults, before redundancy is full again: there are copies under way, copies of older versions,
-//! and writes that nobody has settled.
+//! and writes that nobody has settled. In half of the seeds the new metadata are lost too, and the same backup is used.
 
 use super::cluster::{CLUSTER_NAME, Cluster, Recovered};
 use super::{Scenario, Verdict, broken};
@@ -14,7 +14,9 @@ use cairn_mds::Base;
 use cairn_mds::disaster::TERM_MARGIN;
 use cairn_meta::recover::{Listing, Options, recover};
 use cairn_meta::{BaseKv, MemKv, Pairs};
-use cairn_wire::mds::MdsRequest;
+use cairn_types::Level;
+use cairn_wire::mds::small_files::{RESERVED_INODES, SmallFileReply, SmallFileRequest};
+use cairn_wire::mds::{MdsReply, MdsRequest};
 
 /// Seeds in which it happens. No draw decides it, so that all that comes before stays what it was.
 pub(crate) const SEEDS_DISASTER_OF: u64 = 19;
@@ -27,6 +29,9 @@ pub(super) fn is_disaster(seed: u64) -> bool {
 
 /// Virtual time a recovered cluster gets to come up.
 const COMES_UP_WITHIN: u64 = 120 * SECOND;
+
+/// Virtual time in which chunk servers adopt the versions of a recovery.
+const ADOPTED_WITHIN: u64 = 10 * SECOND;
 
 /// What a disaster leaves behind for the verdict.
 #[derive(Default)]
@@ -58,6 +63,35 @@ impl Scenario {
         if !self.has_disaster() {
             return Ok(());
         }
+        self.recover_once()?;
+        if self.seed / SEEDS_DISASTER_OF % 4 < 2 {
+            return Ok(());
+        }
+        // The numbers of small files leave no trace in a listing.
+        let given = self.reserve_inodes()?;
+        self.run_until(self.now() + ADOPTED_WITHIN, |_| false)?;
+        self.recover_once()?;
+        match self.reserve_inodes()? {
+            Some(again) if given.is_some_and(|given| again < given + RESERVED_INODES) => {
+                Err(broken(Invariant::I21, format!("the second recovery gives out inode {again}, as the first did")))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// The first number that a mount would get.
+    fn reserve_inodes(&mut self) -> Result<Option<u64>, Box<Broken>> {
+        if self.cluster.shape.level < Level::PACKS {
+            return Ok(None);
+        }
+        let client = self.add_load();
+        match self.call_through(client, MdsRequest::SmallFile(SmallFileRequest::ReserveInodes))? {
+            MdsReply::SmallFile(SmallFileReply::Reserved(first)) => Ok(Some(first.0)),
+            other => unreachable!("a reservation is answered by {other:?}"),
+        }
+    }
+
+    fn recover_once(&mut self) -> Verdict {
         // What is wrong already has another name.
         self.shadow.check().map_err(Box::new)?;
         self.learn_sets();
@@ -71,7 +105,7 @@ impl Scenario {
         }
         self.cluster.lose_operator();
         let listings = self.cluster.stop_and_list().map_err(|why| broken(Invariant::I21, why))?;
-        let (term, backup) = self.disaster.backup.take().unwrap_or_default();
+        let (term, backup) = self.disaster.backup.clone().unwrap_or_default();
         let backup = (!backup.is_empty()).then(|| backup.into_iter().collect::<MemKv>());
         let options = Options {
             name: CLUSTER_NAME.to_owned(),
@@ -81,6 +115,7 @@ impl Scenario {
             block_volumes: Default::default(),
             all_block_volumes: true,
             removed: Default::default(),
+            records: Vec::new(),
             wall_ns: 0,
         };
         let (state, report) = recover(&options, &listings, backup)

@@ -105,7 +105,7 @@ impl Sites {
         self.shared.workspace.note_trouble(index, self.shared.time.get(), length);
     }
 
-    fn freeze_for(&mut self, index: usize, length: u64) {
+    pub(super) fn freeze_for(&mut self, index: usize, length: u64) {
         self.note_trouble(index, length);
         self.quietly(&format!("freeze {}", self.name(index)), |sites| {
             sites.processes[index].machine.pause(&mut sites.world, true)
@@ -156,7 +156,7 @@ impl Sites {
     }
 
     /// The next batch of a mount is carried out, but it does not hear that and sends it again. No call may fail for it.
-    fn lose_replies(&mut self) {
+    pub(super) fn lose_replies(&mut self) {
         self.shared.workspace.deferring.set(None);
         self.run_until(SECOND, |sites| sites.shared.workspace.deferring.get().is_some());
         let Some(index) = self.shared.workspace.deferring.get() else { return };

@@ -39,6 +39,8 @@ use users::{Guest, Portal};
 pub const SEEDS_FROM: u64 = 6 << 56;
 /// Seeds from here to those of [`crate::overload`] are all of [`Kind::SmallFiles`].
 pub const SEEDS_SMALL_FILES_FROM: u64 = 7 << 56;
+/// From here on, their mounts count under locks.
+pub const SEEDS_COUNTERS_FROM: u64 = SEEDS_SMALL_FILES_FROM + (1 << 55);
 /// The kinds of the seeds below those.
 pub const KINDS: [Kind; 6] = [Kind::Reopen, Kind::Multipath, Kind::Replication, Kind::Move, Kind::Mirror, Kind::Locks];
 
@@ -468,6 +470,9 @@ impl Sites {
 
 /// Runs a seed from [`SEEDS_FROM`] on.
 pub(crate) fn run(seed: u64, options: &Options) -> Outcome {
+    if seed >= SEEDS_COUNTERS_FROM {
+        return Sites::play(seed, Kind::SmallFiles, options, |sites| sites.run_counters(seed, !options.faultless)).0;
+    }
     if seed >= SEEDS_SMALL_FILES_FROM {
         return Sites::play(seed, Kind::SmallFiles, options, |sites| sites.run_small_files(!options.faultless)).0;
     }

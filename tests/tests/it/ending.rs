@@ -8,6 +8,7 @@ use cairn_tests::cluster::Cluster;
 use cairn_tests::nbd::NbdClient;
 use cairn_tests::process::{self, HANGS, poll};
 use std::fs;
+use std::os::unix::fs::FileExt;
 use std::time::Duration;
 
 /// Twice the seconds of `crates/volume/client/src/core.rs` and of the front ends, for machines that are busy.
@@ -60,4 +61,32 @@ fn front_ends_told_to_stop_without_a_cluster_end_and_say_what_was_left() {
     writer.join().expect("it was cut off");
     let log = stop(&mut cluster, "left-mount");
     assert!(log.contains("could not be released in time"), "{log}");
+}
+
+/// The lease is lost while a read waits, so an invalidation waits for that read's page.
+#[test]
+#[ignore = "soak"]
+fn a_mount_that_is_killed_during_an_outage_frees_its_readers() {
+    needs_fuse!();
+    let mut cluster = Cluster::start_sized(HANGS, "512M");
+    fs::write(cluster.mount().join("f"), vec![1; 24 << 20]).expect("write");
+    let dir = MountPoint(cluster.beside("second"));
+    fs::create_dir(&dir.0).expect("make a mount point");
+    cluster.run_by_hand("second", &["mount", dir.0.to_str().expect("utf-8"), "--foreground"]);
+    let file = poll("the mount is there", HANGS, || fs::File::open(dir.0.join("f")).ok());
+    file.read_exact_at(&mut [0; BLOCK], 0).expect("read");
+    let processes = cluster.processes();
+    let servers = processes.iter().filter(|(label, _)| label.starts_with("cs") || label.starts_with("mds"));
+    servers.for_each(|(_, pid)| process::signal(*pid, libc::SIGSTOP));
+    let reader = std::thread::Builder::new().spawn(move || file.read_exact_at(&mut [0; BLOCK], 20 << 20));
+    let (reader, pid) = (reader.expect("start a thread"), processes["second"]);
+    poll("an invalidation waits in the kernel", HANGS, || {
+        let mut threads = fs::read_dir(format!("/proc/{pid}/task")).ok()?.flatten();
+        let stat = |thread: fs::DirEntry| fs::read_to_string(thread.path().join("stat")).unwrap_or_default();
+        threads.any(|thread| stat(thread).contains("(cairn-fuse-tell) D")).then_some(())
+    });
+    process::signal(pid, libc::SIGKILL);
+    poll("the reader is free", HANGS, || reader.is_finished().then_some(()));
+    reader.join().expect("it has ended").expect_err("the mount is dead");
+    cluster.kill_everything();
 }

@@ -97,6 +97,19 @@ mounted 1
 umount m
 fails 'no cluster is mounted' cairn mount m -o remount,ro
 
+# Commands find what async-metadata has deferred, and umount commits it, with its helper and without.
+ln -s "$(command -v cairn)" sbin/umount.fuse.cairn
+for flags in -c -i; do
+  cairn mount m -o "async-metadata,log=$PWD/log"
+  mkdir "m/new$flags"
+  cairn set-attr "m/new$flags" quota-bytes=1G
+  echo deferred > "m/new$flags/file"
+  umount "$flags" "$dir"
+  mounted 0
+  cairn get-attr -p "/new$flags/file"
+done
+rm sbin/umount.fuse.cairn
+
 if [ ! -e /sys/fs/selinux/enforce ]; then
   fails 'needs SELinux' cairn mount m -o "log=$PWD/log,"'context="system_u:object_r:nfs_t:s0:c1,c2"'
   mounted 0

@@ -49,6 +49,13 @@ fn locks_hold_across_mounts() {
 }
 
 #[test]
+fn a_counter_under_a_lock_file_loses_no_update_with_default_options() {
+    needs_fuse!();
+    needs!("python3");
+    Pair::new(Cluster::shared(), "rw").run("counter.py");
+}
+
+#[test]
 fn local_locks_apply_within_their_mount() {
     needs_fuse!();
     let pair = Pair::new(Cluster::shared(), "local-locks");

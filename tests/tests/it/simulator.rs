@@ -115,6 +115,14 @@ fn seeds_with_busy_links_and_slow_servers_hold() {
     assert_eq!(simulate(&["--first", &first, "--seeds", &count.to_string()]).0, count);
 }
 
+/// Consecutive seeds go through all five kinds of lock.
+#[test]
+fn counters_under_each_kind_of_lock_lose_no_update() {
+    let first = (sites::SEEDS_COUNTERS_FROM + cairn_testkit::seed(0) % (1 << 48)).to_string();
+    let count = size(10, 500);
+    assert_eq!(simulate(&["--first", &first, "--seeds", &count.to_string()]).0, count);
+}
+
 #[test]
 fn seeds_with_damage_on_several_replicas_hold() {
     let first = damage::first_fresh_seed(cairn_testkit::seed(0)).to_string();

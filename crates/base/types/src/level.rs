@@ -41,6 +41,10 @@ impl Level {
     pub const PROBATION: Self = Self(5);
     /// Replicas are mended in place, lost ranges are recorded, and a store that dropped its log's end is no witness.
     pub const DAMAGE: Self = Self(5);
+    /// The leader honors names that a kernel has cached, and a deferred unlink spares a file that has changed.
+    pub const CURRENT_NAMES: Self = Self(5);
+    /// Packs follow a change of class while they are written, and a packed file can be changed in a full cluster.
+    pub const OPEN_PACKS: Self = Self(5);
     /// Of this release.
     pub const CURRENT: Self = Self(5);
     /// The oldest level of a process that this release exchanges messages with.

@@ -6,6 +6,7 @@
 //! Invariants: no session thread ever waits for another; no lock is held across I/O; a reply is sent exactly once, from
 //! the completion of what it answers.
 
+mod abort_guard;
 pub mod driver;
 mod kernel;
 pub mod mount;

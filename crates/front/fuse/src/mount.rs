@@ -1,5 +1,6 @@
 //! Mounting, unmounting, and who keeps a mount busy.
 
+use crate::abort_guard::AbortGuard;
 use crate::kernel::dispatch::Kernel;
 use crate::mount_table::MountEntry;
 use crate::options::MountOptions;
@@ -27,6 +28,8 @@ const READ_AHEAD_KIB: u32 = 4096;
 const CLOSE_PATIENCE: Duration = Duration::from_secs(3);
 /// And at the latest after so many times that.
 const CLOSE_ROUNDS_MAX: u32 = 4;
+/// The same while deferred changes wait for chunk servers.
+const COMMIT_ROUNDS_MAX: u32 = 24;
 /// Metadata servers that answer nothing for so long keep no mount that was told to end.
 const STUCK_AFTER: Duration = Duration::from_secs(4);
 /// Neither does a request of a user that waits for so long. A chunk server that falls silent, and another client that
@@ -90,6 +93,9 @@ pub enum EndError {
         /// How many.
         files: usize,
     },
+    /// Changes that `async-metadata` had deferred were not committed.
+    #[error("changes to names and small files that had returned could not be committed, and are lost")]
+    Uncommitted,
     /// Acknowledged writes were not flushed in time, or the mount was revoked.
     #[error(transparent)]
     Client(#[from] CloseError),
@@ -108,6 +114,7 @@ pub struct Mounted {
     id: u64,
     runner: Arc<dyn Runner>,
     session: Option<BackgroundSession>,
+    guard: Option<AbortGuard>,
     mountpoint: PathBuf,
     log: Log,
 }
@@ -154,10 +161,16 @@ pub fn mount_with(runner: Arc<dyn Runner>, options: &MountOptions) -> Result<Mou
         }
     };
     let mountpoint = fs::canonicalize(&options.mountpoint).unwrap_or_else(|_| options.mountpoint.clone());
-    if let Err(error) = raise_read_ahead(&mountpoint) {
+    // Asking the file system itself for its device would wait for the cluster.
+    let entry = MountEntry::named(&mountpoint);
+    let device = || entry.as_ref().map(|entry| &entry.device[..]).ok_or(io::Error::from(io::ErrorKind::NotFound));
+    if let Err(error) = device().and_then(raise_read_ahead) {
         log.line(format_args!("read-ahead stays at the kernel's default: {error}"));
     }
-    Ok(Mounted { id, runner, session: Some(session), mountpoint, log })
+    let guard = device().and_then(AbortGuard::start).inspect_err(|error| {
+        log.line(format_args!("if this mount is killed during an outage, it may need `umount -f`: {error}"));
+    });
+    Ok(Mounted { id, runner, session: Some(session), guard: guard.ok(), mountpoint, log })
 }
 
 /// Makes the directory at `path` the root of mount `id`, and returns it.
@@ -231,10 +244,7 @@ fn start_notifier(
 }
 
 /// The kernel limits read-ahead of a FUSE mount to 128 KiB unless its backing device says otherwise.
-fn raise_read_ahead(mountpoint: &Path) -> io::Result<()> {
-    // Asking the file system itself for its device would wait for the cluster.
-    let entry = MountEntry::all(Path::new("/proc/self")).into_iter().rfind(|entry| entry.mountpoint == mountpoint);
-    let device = entry.ok_or(io::ErrorKind::NotFound)?.device;
+fn raise_read_ahead(device: &str) -> io::Result<()> {
     fs::write(format!("/sys/class/bdi/{device}/read_ahead_kb"), READ_AHEAD_KIB.to_string())
 }
 
@@ -403,35 +413,47 @@ impl Mounted {
         let (id, (closed, all_closed)) = (self.id, mpsc::channel());
         let closing = move || {
             with_core(id, |core| {
-                core.close_all(Box::new(move || {
-                    let _ = closed.send(());
-                }));
+                core.close_all(Box::new(move |outcome| _ = closed.send(outcome.is_ok())));
             });
         };
         self.runner.run(Box::new(closing));
-        let untold = self.wait_until_closed(&all_closed);
+        let outcome = self.wait_until_closed(&all_closed);
         self.runner.run(Box::new(move || remove(id)));
         self.runner.shutdown()?;
-        if untold > 0 { Err(EndError::Untold { files: untold }) } else { Ok(()) }
+        outcome
     }
 
-    /// Waits for the last file to be closed, as long as some are. Returns of how many something could not be told.
-    fn wait_until_closed(&self, all_closed: &mpsc::Receiver<()>) -> usize {
+    /// Waits for the last file to be closed, as long as some are, and for deferred changes while the metadata servers
+    /// answer: those end within a minute.
+    fn wait_until_closed(&self, all_closed: &mpsc::Receiver<bool>) -> Result<(), EndError> {
         let rest = || ask(&*self.runner, self.id, |core| (core.files.borrow().len(), core.dirty.borrow().len()));
+        let is_committing = |core: &Rc<Core>| core.backend.uncommitted() > 0 && core.backend.is_served();
         let mut before = rest();
-        for _ in 0..CLOSE_ROUNDS_MAX {
-            if all_closed.recv_timeout(CLOSE_PATIENCE) != Err(mpsc::RecvTimeoutError::Timeout) {
-                return 0;
+        for round in 1..=COMMIT_ROUNDS_MAX {
+            match all_closed.recv_timeout(CLOSE_PATIENCE) {
+                Ok(false) => return Err(EndError::Uncommitted),
+                Ok(true) | Err(mpsc::RecvTimeoutError::Disconnected) => return Ok(()),
+                Err(mpsc::RecvTimeoutError::Timeout) => {}
             }
             let now = rest();
-            if now >= before {
+            if (now >= before || round >= CLOSE_ROUNDS_MAX) && ask(&*self.runner, self.id, is_committing) != Some(true)
+            {
                 break;
             }
             before = now;
         }
-        let (files, untold) = before.unwrap_or_default();
+        let (files, _) = before.unwrap_or_default();
         self.log.line(format_args!("{files} files could not be closed in time; their leases expire with the session"));
-        untold
+        ask(&*self.runner, self.id, left_behind).unwrap_or(Ok(()))
+    }
+}
+
+/// What is lost if the mount ends now.
+fn left_behind(core: &Rc<Core>) -> Result<(), EndError> {
+    match core.dirty.borrow().len() {
+        0 if core.backend.uncommitted() > 0 => Err(EndError::Uncommitted),
+        0 => Ok(()),
+        files => Err(EndError::Untold { files }),
     }
 }
 
@@ -481,9 +503,9 @@ impl Ender {
     /// [`EndError`] when something acknowledged is left behind.
     pub fn end(&self) -> Result<(), EndError> {
         self.log.line(format_args!("the cluster does not respond to this mount; exiting, requests in flight fail"));
-        let untold = ask(&*self.runner, self.id, |core| core.dirty.borrow().len()).unwrap_or(0);
+        let outcome = ask(&*self.runner, self.id, left_behind).unwrap_or(Ok(()));
         self.runner.shutdown()?;
-        if untold > 0 { Err(EndError::Untold { files: untold }) } else { Ok(()) }
+        outcome
     }
 }
 
@@ -493,7 +515,7 @@ impl Drop for Mounted {
             self.log.line(format_args!("{error}; it stays mounted until it is no longer in use"));
             // The session lives on by itself; only this handle to it ends.
             if let Some(session) = self.session.take() {
-                std::mem::forget(session);
+                std::mem::forget((session, self.guard.take()));
             }
         }
         self.log.drain();

@@ -9,6 +9,8 @@ use std::path::{Path, PathBuf};
 pub(crate) const CLUSTER_ATTRIBUTE: &CStr = c"system.cairn.cluster";
 /// Likewise: the directory of the cluster that is the root of the mount.
 pub(crate) const SUBDIR_ATTRIBUTE: &CStr = c"system.cairn.subdir";
+/// Likewise. Reading it waits for all deferred changes, and fails if one was lost.
+pub(crate) const COMMIT_ATTRIBUTE: &CStr = c"system.cairn.commit";
 
 /// One line of the mount table.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -28,7 +30,11 @@ pub struct MountEntry {
 impl MountEntry {
     /// The topmost mount on `dir`. It is also found when its server is dead or unreachable.
     pub fn at(dir: &Path) -> Option<Self> {
-        let dir = resolve(dir).ok()?;
+        Self::named(&resolve(dir).ok()?)
+    }
+
+    /// The same for a path as the mount table spells it, without a look at the path.
+    pub fn named(dir: &Path) -> Option<Self> {
         Self::all(Path::new("/proc/self")).into_iter().rfind(|entry| entry.mountpoint == dir)
     }
 
@@ -74,22 +80,34 @@ impl MountEntry {
     /// `fsname=` replaces it. It is used for a mount of release 0.1.0, which lacks the attribute.
     pub fn cluster(&self, path: &Path) -> Option<String> {
         let from_source = || self.source.strip_prefix("cairn://")?.split('/').next().map(str::to_owned);
-        self.is_cairn().then(|| attribute(path, CLUSTER_ATTRIBUTE).or_else(from_source))?
+        self.is_cairn().then(|| attribute(path, CLUSTER_ATTRIBUTE).ok().or_else(from_source))?
     }
 
     /// The directory of the cluster that was mounted, as [`crate::MountOptions::subdir`] spells it.
     pub fn subdir(&self) -> String {
-        attribute(&self.mountpoint, SUBDIR_ATTRIBUTE).unwrap_or_else(|| "/".to_owned())
+        attribute(&self.mountpoint, SUBDIR_ATTRIBUTE).unwrap_or_else(|_| "/".to_owned())
+    }
+
+    /// Waits until all changes that `async-metadata` has deferred are durable.
+    ///
+    /// # Errors
+    /// When one was lost. A mount that is dead, or of an older release, cannot tell.
+    pub fn commit(&self) -> io::Result<()> {
+        match attribute(&self.mountpoint, COMMIT_ATTRIBUTE) {
+            Err(error) if matches!(error.raw_os_error(), Some(libc::EIO | libc::ENOSPC)) => Err(error),
+            _ => Ok(()),
+        }
     }
 }
 
-fn attribute(path: &Path, name: &CStr) -> Option<String> {
-    let path = CString::new(path.as_os_str().as_bytes()).ok()?;
+fn attribute(path: &Path, name: &CStr) -> io::Result<String> {
+    let path = CString::new(path.as_os_str().as_bytes())?;
     let mut value = [0u8; 4096];
     // SAFETY: both strings end with NUL, the pointer and length describe `value`, and all live through the call.
     #[expect(unsafe_code, reason = "the standard library has no extended attributes")]
     let len = unsafe { libc::lgetxattr(path.as_ptr(), name.as_ptr(), value.as_mut_ptr().cast(), value.len()) };
-    String::from_utf8(value[..usize::try_from(len).ok()?].to_vec()).ok()
+    let len = usize::try_from(len).map_err(|_| io::Error::last_os_error())?;
+    String::from_utf8(value[..len].to_vec()).map_err(io::Error::other)
 }
 
 /// The path as the mount table spells it.

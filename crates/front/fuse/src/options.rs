@@ -37,6 +37,8 @@ pub struct MountOptions {
     pub shared: bool,
     /// File locks apply only within this mount.
     pub local_locks: bool,
+    /// Nothing can be changed any more once a file lock was lost.
+    pub read_only_on_lost_lock: bool,
     /// How long an open waits for another client to give its lease back before it fails with `EBUSY`.
     pub lease_wait_seconds: u64,
     /// Device nodes work.
@@ -142,6 +144,7 @@ impl MountOptions {
             async_metadata: false,
             shared: false,
             local_locks: false,
+            read_only_on_lost_lock: false,
             lease_wait_seconds: 12,
             dev: false,
             suid: false,
@@ -186,6 +189,7 @@ impl MountOptions {
             fail_on_no_space,
             lease_wait_seconds,
             shared,
+            read_only_on_lost_lock: self.read_only_on_lost_lock,
             ..Settings::default()
         }
     }
@@ -255,6 +259,7 @@ impl MountOptions {
             "async-metadata" | "async_metadata" => self.async_metadata = true,
             "shared" => self.shared = true,
             "local-locks" | "local_locks" => self.local_locks = true,
+            "ro-on-lost-lock" | "ro_on_lost_lock" => self.read_only_on_lost_lock = true,
             "dev" => self.dev = true,
             // mount(8) takes `dev` and `suid` for its defaults, and `shared` for a propagation flag. It passes none of
             // them to a helper.

@@ -34,7 +34,7 @@ pub fn ignored_by_remount<'a>(entry: &MountEntry, options: &'a MountOptions) -> 
         "fsname" => options.fsname != entry.source,
         "subdir" => options.subdir != entry.subdir(),
         "log" | "threads" | "lease-wait" | "fail-on-nospace" | "wait-on-nospace" | "writeback" | "nowriteback" => true,
-        "local-locks" | "shared" => true,
+        "local-locks" | "shared" | "ro-on-lost-lock" | "async-metadata" => true,
         name => name.ends_with("context"),
     };
     options.given.iter().map(String::as_str).filter(is_ignored).collect()

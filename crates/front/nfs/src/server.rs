@@ -155,7 +155,7 @@ impl Server {
     /// Reports the sizes of all files and releases their leases, as far as the cluster answers in time.
     pub async fn stop(self) {
         let (done, closed) = oneshot::channel();
-        self.state.files.close_all(Box::new(move || _ = done.send(())));
+        self.state.files.close_all(Box::new(move |_| _ = done.send(())));
         let _ = tokio::time::timeout(STOP_MAX, closed).await;
     }
 }

@@ -61,6 +61,10 @@ pub enum Commit {
     Data,
     /// The inode is to be durable, with all that was changed before it.
     All,
+    /// All that `async-metadata` has deferred is to be durable.
+    Deferred,
+    /// The same, but a failure is left for the next to report.
+    Barrier,
 }
 
 /// The content of one file under a lease.
@@ -131,6 +135,16 @@ pub trait Backend {
     /// Waits for changes that were answered before they committed, and reports those that failed.
     fn commit(&self, _inode: InodeId, _what: Commit, done: Done<()>) {
         done(Ok(()));
+    }
+
+    /// How many changes were answered, and have not committed.
+    fn uncommitted(&self) -> u64 {
+        0
+    }
+
+    /// How long it is certain that a name leads to `inode`. None for a backend that can never tell.
+    fn name_ttl(&self, _parent: InodeId, _name: &[u8], _inode: Option<InodeId>) -> Option<std::time::Duration> {
+        None
     }
 
     /// This backend with packs and directory leases, if it can have them.

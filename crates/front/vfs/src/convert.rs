@@ -12,8 +12,6 @@ pub const TTL_SHARED: Duration = Duration::from_secs(1);
 pub const TTL_CREATED_IN: Duration = Duration::from_millis(50);
 /// How long it may believe the attributes of a file while this mount holds its exclusive lease.
 pub const TTL_EXCLUSIVE: Duration = Duration::from_secs(30);
-/// How long it may believe that a name does not exist.
-pub const TTL_NEGATIVE: Duration = Duration::from_secs(1);
 /// A file ends below this offset: the range in which client volumes keep files.
 pub const FILE_SIZE_MAX: u64 = 1 << 62;
 

@@ -7,7 +7,7 @@
 
 use crate::Errno;
 use crate::backend::{Backend, Commit, Overwrites};
-use crate::convert::{TTL_EXCLUSIVE, TTL_NEGATIVE, TTL_SHARED, mds_errno};
+use crate::convert::{TTL_EXCLUSIVE, TTL_SHARED, mds_errno};
 use crate::file::out_of_space::Waiting;
 use crate::file::table::{AttrAge, File};
 use crate::kernel::interrupts::Waits;
@@ -104,6 +104,8 @@ pub struct Settings {
     pub checks_permissions: bool,
     /// Writes are forwarded to a mount that has the file open for writing, instead of waiting for it.
     pub shared: bool,
+    /// Nothing may be changed any more once a lock was lost.
+    pub read_only_on_lost_lock: bool,
     /// Allocated blocks are counted instead of estimated. That needs a tokio runtime.
     pub counts_blocks: bool,
 }
@@ -262,8 +264,8 @@ impl Core {
             next_token: Cell::new(1),
             closing: RefCell::new(None),
         });
-        let quotas = Rc::clone(&core.quotas);
-        core.backend.on_quota_news(Box::new(move |news| quotas.hear(news)));
+        let told = Rc::downgrade(&core);
+        core.backend.on_quota_news(Box::new(move |news| told.upgrade().iter().for_each(|it| quotas::hear(it, news))));
         let told = Rc::downgrade(&core);
         core.backend.on_session_end(Box::new(move || {
             if let Some(core) = told.upgrade() {
@@ -296,6 +298,9 @@ impl Core {
         request: MdsRequest,
         then: impl FnOnce(&Rc<Self>, Result<MdsReply, MdsError>) + 'static,
     ) {
+        if self.locks.forbids_changes() && crate::locks::changes_files(&request) {
+            return then(self, Err(MdsError::Posix(libc::EROFS)));
+        }
         let core = Rc::clone(self);
         // Creating and removing files tells what became of the directory; any other change may make that untrue.
         let is_unlink = matches!(request, MdsRequest::UnlinkIn { .. });
@@ -375,13 +380,18 @@ impl Core {
         Errno::EIO
     }
 
-    /// How long the kernel may cache a name of this kind, or its absence. With `shared`, programs on several mounts
-    /// create and remove files under a lock: SQLite would roll back a commit from a journal that is gone.
-    pub fn name_ttl(&self, kind: Option<InodeKind>) -> Duration {
-        match kind {
-            Some(InodeKind::File) | None if self.settings.shared => Duration::ZERO,
-            Some(_) => TTL_SHARED,
-            None => TTL_NEGATIVE,
+    /// How long the kernel may cache that a name leads to an inode, or to none. Programs on several mounts create,
+    /// replace and remove files under a lock, so no name may be outdated. `shared` does not rely on timing for that.
+    pub fn name_ttl(&self, parent: InodeId, name: &[u8], found: Option<(InodeId, InodeKind)>) -> Duration {
+        let kind = found.map(|(_, kind)| kind);
+        if self.settings.shared && matches!(kind, Some(InodeKind::File) | None) {
+            return Duration::ZERO;
+        }
+        match self.backend.name_ttl(parent, name, found.map(|(inode, _)| inode)) {
+            _ if cairn_stdx::planted!("names_outlive_their_lease") => TTL_SHARED,
+            Some(ttl) => ttl,
+            None if kind == Some(InodeKind::Directory) => TTL_SHARED,
+            None => Duration::ZERO,
         }
     }
 
@@ -498,10 +508,11 @@ impl Core {
         self.expire_idle(now);
     }
 
-    /// Closes everything; `done` runs when nothing is left. The kernel's side must be gone already.
-    pub fn close_all(self: &Rc<Self>, done: Box<dyn FnOnce()>) {
+    /// Closes everything; `done` runs when nothing is left, with the error of a deferred change that nobody was told.
+    /// The kernel's side must be gone already.
+    pub fn close_all(self: &Rc<Self>, done: Done<()>) {
         let backend = Rc::clone(&self.backend);
-        let commit = move || backend.commit(InodeId::ROOT, Commit::All, Box::new(|_| done()));
+        let commit = move || backend.commit(InodeId::ROOT, Commit::All, done);
         *self.closing.borrow_mut() = Some(Box::new(commit));
         self.give_up_on_room();
         self.end_all_retries();

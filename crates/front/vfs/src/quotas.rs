@@ -9,8 +9,10 @@ use crate::file::blocks::CLOSE_ROUNDS_MAX;
 use crate::file::table::File;
 use crate::{Errno, completion};
 use cairn_env::block::{BlockOp, BlockReply};
+use cairn_env_real::clock::monotonic;
+use cairn_env_real::runtime::since;
 use cairn_stdx::FixedMap;
-use cairn_types::{BLOCK_SIZE_U64, InodeId};
+use cairn_types::{BLOCK_SIZE_U64, InodeId, Instant};
 use cairn_wire::mds::quotas::{Covering, QuotaNews, QuotaReply, QuotaRequest};
 use cairn_wire::mds::{LeaseMode, MdsError, MdsReply, MdsRequest};
 use std::cell::{Cell, RefCell};
@@ -24,6 +26,9 @@ const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// How often a write near the ceiling looks whether the earlier ones have ended.
 const DRAIN_PAUSE: Duration = Duration::from_millis(1);
 
+/// Other files may use up the space below a ceiling, so it holds only until the answer to the next report is due.
+const CEILING_AGE_MAX: Duration = Duration::from_millis(1200);
+
 /// What one mount has been told of quotas.
 #[derive(Default)]
 pub(crate) struct Quotas {
@@ -36,6 +41,8 @@ pub(crate) struct Quotas {
 
 struct Ceiling {
     allocated_max: u64,
+    /// Absent if it is in doubt.
+    heard_at: Option<Instant>,
     /// It came in this second, perhaps before the answer that opens the file.
     is_new: bool,
     admitted: Rc<Admitted>,
@@ -67,13 +74,28 @@ impl Admitted {
     }
 }
 
-impl Quotas {
-    pub fn hear(&self, news: QuotaNews) {
-        self.is_in_use.set(true);
-        if let QuotaNews::Ceiling { file, allocated_max } = news {
-            let admitted = self.admitted(file).unwrap_or_default();
-            self.ceilings.borrow_mut().insert(file, Ceiling { allocated_max, is_new: true, admitted });
+/// Takes in what the metadata servers say.
+pub(crate) fn hear(core: &Core, news: QuotaNews) {
+    core.quotas.is_in_use.set(true);
+    match news {
+        QuotaNews::Ceiling { file, allocated_max } => core.quotas.set(file, allocated_max, Some(monotonic())),
+        // A quota may have been set above files that are in use.
+        _ => {
+            for file in core.files.borrow().values().filter(|file| file.is_exclusive()) {
+                core.quotas.set(file.inode, core.quotas.allocated_max(file.inode).unwrap_or(u64::MAX), None);
+            }
         }
+    }
+}
+
+impl Quotas {
+    fn set(&self, file: InodeId, allocated_max: u64, heard_at: Option<Instant>) {
+        let admitted = self.admitted(file).unwrap_or_default();
+        self.ceilings.borrow_mut().insert(file, Ceiling { allocated_max, heard_at, is_new: true, admitted });
+    }
+
+    fn allocated_max(&self, file: InodeId) -> Option<u64> {
+        self.ceilings.borrow().get(&file).map(|ceiling| ceiling.allocated_max)
     }
 
     /// Once a second: forgets the ceilings of files that are no longer in use.
@@ -85,10 +107,12 @@ impl Quotas {
         self.ceilings.borrow().get(&file).map(|ceiling| Rc::clone(&ceiling.admitted))
     }
 
-    fn allows(&self, file: &File, added: u64) -> bool {
-        let fits = |Ceiling { allocated_max, admitted, .. }: &Ceiling| {
+    /// An old ceiling counts only while the metadata servers do not answer.
+    fn allows(&self, file: &File, added: u64, is_served: bool) -> bool {
+        let fits = |Ceiling { allocated_max, heard_at, admitted, .. }: &Ceiling| {
+            let is_current = heard_at.is_some_and(|at| since(at) < CEILING_AGE_MAX) || !is_served;
             let expected = allocated(file).saturating_add(admitted.bytes.get()).saturating_add(added);
-            expected <= *allocated_max && !admitted.is_checking.get()
+            expected <= *allocated_max && is_current && !admitted.is_checking.get()
         };
         added == 0 || self.ceilings.borrow().get(&file.inode).is_none_or(fits)
     }
@@ -187,7 +211,7 @@ fn admit_counted<T: 'static>(
     let Some(admitted) = core.quotas.admitted(file.inode).filter(|_| range.1 > 0 && file.holder.get().is_none()) else {
         return write(core, done);
     };
-    if core.quotas.allows(file, added_max) {
+    if core.quotas.allows(file, added_max, core.backend.is_served()) {
         return write(core, admitted.until(added_max, done));
     }
     let (core, file) = (Rc::clone(core), Rc::clone(file));
@@ -208,7 +232,10 @@ fn admit_counted<T: 'static>(
         admitted.is_checking.set(false);
         match outcome {
             Ok(true) => write(&core, admitted.until(added_max, done)),
-            Ok(false) => done(Err(Errno::EDQUOT)),
+            Ok(false) => {
+                core.quotas.ceilings.borrow_mut().values_mut().for_each(|ceiling| ceiling.heard_at = None);
+                done(Err(Errno::EDQUOT));
+            }
             Err(errno) => done(Err(errno)),
         }
     });
@@ -229,7 +256,7 @@ async fn fits(core: &Rc<Core>, file: &Rc<File>, range: (u64, u64)) -> Result<boo
         core.quotas.ceilings.borrow_mut().remove(&file.inode);
         return Ok(true);
     };
-    core.quotas.hear(QuotaNews::Ceiling { file: file.inode, allocated_max });
+    hear(core, QuotaNews::Ceiling { file: file.inode, allocated_max });
     let stored = completion(|done| core.getattr(file.inode, done)).await?.attr.allocated;
     Ok(stored.min(blocks_end(file)).saturating_add(added) <= allocated_max)
 }

@@ -8,7 +8,16 @@ use cairn_meta::recover::{FoundCopy, FoundHeader, is_header_chunk};
 use cairn_store::{OpenError, Store, StoreError, StoreOptions, StoreOutput, StoreReply, StoreRequest};
 use cairn_types::{ChunkId, ChunkVersion, CsId, Epoch, VolumeId};
 use cairn_wire::layer_header::{LayerHeader, StripeHeader};
+use cairn_wire::mds::small_files::is_pack;
 use std::collections::{BTreeMap, BTreeSet};
+
+/// Packs of each kind that are read. That is up to 16 GiB of a store.
+const PACKS_READ_MAX: usize = 256;
+/// A pack of 32 MiB with so many blocks has no space for the largest record.
+const FULL_PACK_BLOCKS: u32 = 8176;
+
+/// Takes the id and the bytes of a pack.
+pub type OnPack<'a> = &'a mut dyn FnMut(VolumeId, &[u8]);
 
 /// Why a store cannot be listed.
 #[derive(Debug, thiserror::Error)]
@@ -58,16 +67,18 @@ pub fn scan_with_layers(
     options: StoreOptions,
     run: impl FnMut(DiskRequest) -> DiskDone,
 ) -> Result<(Held, Vec<FoundHeader>), ScanError> {
-    scan_store(Store::new(size, options), run)
+    scan_store(Store::new(size, options), run, None)
 }
 
-/// The same of a store that has not been started.
+/// The same of a store that has not been started. `on_pack` gets the bytes of the packs that small files may have moved
+/// to lately: the newest, and the newest of those that are not full.
 ///
 /// # Errors
 /// As [`scan`].
 pub fn scan_store(
     store: Store,
     run: impl FnMut(DiskRequest) -> DiskDone,
+    on_pack: Option<OnPack<'_>>,
 ) -> Result<(Held, Vec<FoundHeader>), ScanError> {
     let mut stopped = Stopped::new(store, run);
     stopped.open()?;
@@ -75,6 +86,13 @@ pub fn scan_store(
     let stats = stopped.store.stats();
     let (disk, epochs) = (Lineage::decode(&stopped.store.label()).disk(), stopped.epochs());
     let headers = copies.iter().filter_map(|copy| stopped.header(copy)).collect();
+    if let Some(on_pack) = on_pack {
+        let packs = || copies.iter().rev().filter(|copy| is_pack(copy.volume) && copy.index == 0 && copy.whole);
+        let open = packs().skip(PACKS_READ_MAX).filter(|copy| copy.mapped_blocks < FULL_PACK_BLOCKS);
+        for copy in packs().take(PACKS_READ_MAX).chain(open.take(PACKS_READ_MAX)) {
+            on_pack(copy.volume, &stopped.content(copy));
+        }
+    }
     Ok((Held { disk, capacity: stats.capacity_bytes, used: stats.used_bytes, epochs, copies, mentioned }, headers))
 }
 
@@ -203,6 +221,18 @@ impl<F: FnMut(DiskRequest) -> DiskDone> Stopped<F> {
             header,
             stripe,
         })
+    }
+
+    /// The bytes of a copy, up to the first that cannot be read.
+    fn content(&mut self, copy: &FoundCopy) -> Vec<u8> {
+        let (end, mut bytes) = (copy.end_block.unwrap_or(0), Vec::new());
+        for first_block in (0..end).step_by(256) {
+            let request =
+                StoreRequest::Read { chunk: copy.chunk, first_block, block_count: (end - first_block).min(256) };
+            let Ok(StoreReply::Data(read)) = self.ask(request) else { break };
+            read.data.iter().for_each(|piece| bytes.extend_from_slice(piece));
+        }
+        bytes
     }
 
     /// One past the last block that holds data.

@@ -22,6 +22,7 @@ mod report;
 mod stripes;
 
 pub use layers::{FoundHeader, is_header_chunk};
+pub use packs::FoundRecord;
 pub use report::{FoundCopy, Listing, Options, Problem, RecoverError, RecoveredVolume, Report};
 
 use crate::state::{Meta, decode_record};
@@ -166,6 +167,7 @@ fn make(
     recovery.advance_ids(listings);
     recovery.chunks(listings, &servers);
     recovery.rebuild_layers(listings);
+    recovery.follow_records();
     recovery.finish();
     let Recovery { meta, mut report, .. } = recovery;
     report.problems.sort();
@@ -310,12 +312,16 @@ impl Recovery<'_> {
         }
     }
 
+    /// How many recoveries there may have been, this one included.
+    fn recoveries(&self) -> u64 {
+        self.version.0 / version_after(ChunkVersion(0)).0
+    }
+
     /// A server that joins must not get the id of one that was not given: that could never be recovered any more.
     fn advance_servers(&mut self, listings: &[Listing]) {
         let replaced = listings.iter().flat_map(|listing| &listing.disks).map(|(cs, _)| *cs);
         let highest = listings.iter().flat_map(named).chain(replaced).max().map_or(0, |cs| cs.0.saturating_add(1));
-        let recoveries = self.version.0 / version_after(ChunkVersion(0)).0;
-        let margin = CS_MARGIN.saturating_mul(recoveries as u32);
+        let margin = CS_MARGIN.saturating_mul(self.recoveries() as u32);
         self.meta.globals.next_cs = self.meta.globals.next_cs.max(highest).saturating_add(margin);
     }
 
@@ -394,9 +400,11 @@ impl Recovery<'_> {
         let fenced = listings.iter().flat_map(|listing| &listing.epochs).map(|(volume, _)| volume.0);
         let chunk = copies().map(|copy| copy.chunk.0).max().unwrap_or(0);
         let volume = copies().map(|copy| copy.volume.0).chain(fenced).map(packs::number_of).max().unwrap_or(0);
+        // The numbers of small files are in no listing, so each recovery passes what those before it have given out.
+        let recoveries = if planted!("recovery_repeats_ids") { 1 } else { self.recoveries() };
         let globals = &mut self.meta.globals;
         globals.next_chunk = globals.next_chunk.max(chunk.saturating_add(1)).saturating_add(CHUNK_MARGIN);
-        globals.next_inode = globals.next_inode.max(volume.saturating_add(1)).saturating_add(INODE_MARGIN);
+        globals.next_inode = globals.next_inode.max(volume.saturating_add(1)).saturating_add(INODE_MARGIN * recoveries);
         // A recovery may be repeated, while a client of the one before still runs: only the time tells them apart. No
         // cluster opens a session each microsecond.
         let time = self.options.wall_ns / 1_000;
@@ -742,6 +750,7 @@ impl Recovery<'_> {
     fn finish(&mut self) {
         self.keep_unseen();
         self.tell_gone();
+        self.tell_of_lost_packs();
         for volume in &mut self.report.nameless {
             self.grown.remove(&volume.volume);
             let inode = self.inodes.get_mut(&InodeId(volume.volume.0)).expect("made above");

@@ -3,6 +3,8 @@
 //! The names are divided into *trees*. Mounts take turns at changing a tree, and read all trees at any time. The top
 //! names of all trees are in the same two directories, for whose leases the mounts therefore compete.
 
+mod counters;
+mod kernel;
 mod mount;
 mod reader;
 mod writer;
@@ -150,7 +152,7 @@ impl Sites {
         self.read_all_trees()
     }
 
-    fn add_mounts(&mut self) -> Verdict {
+    fn make_directories(&mut self) -> Verdict {
         let directories = self.check("the shared directories", async |sites| {
             let mut inodes = [InodeId::ROOT; 2];
             for (inode, name) in inodes.iter_mut().zip(["left", "right"]) {
@@ -165,6 +167,11 @@ impl Sites {
             Ok(inodes)
         })?;
         self.shared.workspace.directories.set(Some(directories));
+        Ok(())
+    }
+
+    fn add_mounts(&mut self) -> Verdict {
+        self.make_directories()?;
         self.add(("agent", Some(0), Role::Service), async |_, config| {
             cairn_layers::jobs::run_agent(connect(&config).await.cluster).await;
         });

@@ -8,7 +8,7 @@ use cairn_client::ClientConfig;
 use cairn_env::Buf;
 use cairn_types::InodeId;
 use cairn_vfs::client::ClientBackend;
-use cairn_vfs::core::{Core, Done, Settings};
+use cairn_vfs::core::{Core, Done, Notice, Settings};
 use cairn_vfs::file::concat::join;
 use cairn_vfs::kernel::credentials::Credentials;
 use cairn_vfs::kernel::interrupts::Caller;
@@ -21,16 +21,17 @@ use cairn_vfs::{Errno, completion};
 use cairn_wire::mds::{Attr, InodeKind, RenameMode, SetAttr};
 use std::fmt::Arguments;
 use std::rc::Rc;
+use std::sync::mpsc;
 
 /// No file grows larger.
 pub(super) const FILE_SIZE_MAX: usize = 100_000;
-const CALLER: Caller = Caller::Thread(0);
+pub(super) const CALLER: Caller = Caller::Thread(0);
 
 pub(super) struct Mount {
     pub shared: Rc<Shared>,
     pub process: usize,
     pub is_async: bool,
-    core: Rc<Core>,
+    pub core: Rc<Core>,
     /// The true time at which it was mounted.
     started: u64,
 }
@@ -39,16 +40,16 @@ pub(super) struct Mount {
 pub(super) struct OpenFile<'a> {
     mount: &'a Mount,
     pub inode: InodeId,
-    handle: u64,
+    pub handle: u64,
     /// The true time at which the open began.
     opened: u64,
 }
 
-fn new_node(kind: InodeKind) -> (NewNode, u32) {
+pub(super) fn new_node(kind: InodeKind) -> (NewNode, u32) {
     (NewNode { kind, mode: 0o700, uid: 0, gid: 0, rdev: 0 }, 0)
 }
 
-fn bytes((parent, name): &Name) -> (InodeId, Vec<u8>) {
+pub(super) fn bytes((parent, name): &Name) -> (InodeId, Vec<u8>) {
     (*parent, name.clone().into_bytes())
 }
 
@@ -59,12 +60,23 @@ impl Mount {
         config: ClientConfig,
         is_async: bool,
     ) -> Self {
+        Self::with_notices(shared, (process, machine), config, is_async, mpsc::channel().0).await
+    }
+
+    /// The same for a kernel that has caches.
+    pub async fn with_notices(
+        shared: Rc<Shared>,
+        (process, machine): (usize, &Machine),
+        config: ClientConfig,
+        is_async: bool,
+        notices: mpsc::Sender<Notice>,
+    ) -> Self {
         let started = shared.time.get();
         let backend = ClientBackend::new(connect(&config).await.client).sharing(config, machine.addrs[0].ip());
         let backend =
             SmallFiles::over(backend, Options { async_metadata: is_async, log: Log::silent(), ..Options::default() });
         let settings = Settings { lease_wait_seconds: 600, ..Settings::default() };
-        let core = Core::new(backend, Log::silent(), settings, std::sync::mpsc::channel().0);
+        let core = Core::new(backend, Log::silent(), settings, notices);
         core.start_clock();
         Self { shared, process, is_async, core, started }
     }

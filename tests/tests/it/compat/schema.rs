@@ -87,6 +87,7 @@ fn trace_all(schema: &mut Schema) {
         cairn_vfs::sharing::message::FileAction,
         cairn_vfs::sharing::message::FileAnswer,
         cairn_vfs::sharing::message::FileRequest,
+        cairn_meta::recover::FoundRecord,
         cairn_telemetry::history::Ring,
         cairn_telemetry::history::Series,
         cairn_wire::layer_header::StripeHeader,

@@ -37,6 +37,23 @@ fn await_usage(cluster: &Cluster, path: &str, bytes: usize, files: u64) {
 }
 
 #[test]
+fn a_full_quota_refuses_appends_to_files_that_were_open_before() {
+    needs_fuse!();
+    let cluster = Cluster::shared();
+    let dir = cluster.work_dir().join("q");
+    fs::create_dir(&dir).expect("mkdir");
+    let open = |name| File::options().append(true).create(true).open(dir.join(name)).expect("create");
+    let older = open("older");
+    done(&cluster, "set-attr q quota-bytes=1M");
+    let [newer, mut fill] = ["newer", "fill"].map(open);
+    fill.write_all(&vec![1; MIB]).expect("what fits");
+    assert_eq!(errno(fill.write_all(b"x")), Some(libc::EDQUOT));
+    for mut log in [older, newer] {
+        assert_eq!(errno(log.write_all(&vec![1; 900 * KIB])), Some(libc::EDQUOT));
+    }
+}
+
+#[test]
 fn a_writer_meets_the_quota_of_bytes_and_df_shows_it() {
     needs_fuse!();
     let cluster = Cluster::shared();

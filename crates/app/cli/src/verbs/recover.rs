@@ -16,7 +16,7 @@ use cairn_mds::{
     backup_file,
     disaster::{self, TERM_MARGIN},
 };
-use cairn_meta::recover::{Listing, Options, Report, recover_with_layers};
+use cairn_meta::recover::{Options, Report, recover_with_layers};
 use cairn_meta::{BaseKv, MemKv, Pairs};
 use cairn_types::{ClusterId, CsId, Redundancy, VolumeId};
 use cairn_wire::auth::ClusterKey;
@@ -98,9 +98,10 @@ pub struct ScanArgs {
 /// Runs `cs scan`.
 pub fn scan(context: &Context, args: &ScanArgs) -> Result<()> {
     let name = context.name()?;
-    let (listings, headers): (Vec<Listing>, Vec<_>) =
-        args.dirs.iter().map(|dir| scan::scan_remains(dir, name, args.salvage)).collect::<Result<_>>()?;
-    std::fs::write(&args.file, scan::encode(name, &listings, &headers.concat()))
+    let scanned = args.dirs.iter().map(|dir| scan::scan_remains(dir, name, args.salvage));
+    let scanned = scan::join(scanned.collect::<Result<_>>()?);
+    let listings = &scanned.0;
+    std::fs::write(&args.file, scan::encode(name, &scanned))
         .with_context(|| format!("write {}", args.file.display()))?;
     let copies: usize = listings.iter().map(|listing| listing.copies.len()).sum();
     eprintln!("{} chunk servers with {copies} replicas are listed in {}", listings.len(), args.file.display());
@@ -121,7 +122,7 @@ pub fn run(context: &Context, args: &RecoverArgs) -> Result<i32> {
     if !args.dry_run {
         fresh = Some(FreshDir::prepare(&args.repository)?);
     }
-    let (listings, headers) = read_sources(&args.sources, name)?;
+    let (listings, headers, records) = read_sources(&args.sources, name)?;
     let (term, backup) = read_backup(args, name)?;
     let options = Options {
         name: name.to_owned(),
@@ -131,6 +132,7 @@ pub fn run(context: &Context, args: &RecoverArgs) -> Result<i32> {
         block_volumes: block_volumes(&args.block_volumes)?,
         all_block_volumes: args.block_volumes.iter().any(|word| word == "all"),
         removed: args.removed.iter().copied().map(CsId).collect(),
+        records,
         wall_ns: cairn_env_real::clock::wall_ns(),
     };
     let (state, report) = recover_with_layers(&options, &listings, &headers, backup)?;
@@ -203,14 +205,11 @@ fn find_alive(context: &Context, sources: &[PathBuf]) -> Result<Option<SocketAdd
 }
 
 fn read_sources(sources: &[PathBuf], name: &str) -> Result<scan::Scanned> {
-    let mut all = scan::Scanned::default();
-    for source in sources {
+    let read = |source: &PathBuf| {
         eprintln!("reading {}", source.display());
-        let (listings, headers) = scan::read_scanned(source, name)?;
-        all.0.extend(listings);
-        all.1.extend(headers);
-    }
-    Ok(all)
+        scan::read_scanned(source, name)
+    };
+    Ok(scan::join(sources.iter().map(read).collect::<Result<_>>()?))
 }
 
 /// Term to go on from, and the state of before.

@@ -652,7 +652,7 @@ impl MdsRequest {
             Self::Layer(_) | Self::Catalog(_) | Self::Job(_) | Self::Service(_) | Self::Stripe(_) => Level::SERVICES,
             Self::UnlinkIn { .. } => Level::SERVICES,
             Self::CreateUnnamed(_) => Level::UNNAMED_FILES,
-            Self::SmallFile(_) => Level::PACKS,
+            Self::SmallFile(request) => request.level(),
             Self::Quota(_) => Level::QUOTAS,
             Self::ChunksFollow { .. } => locality::LEVEL,
             Self::ReplicaSlow { .. } | Self::ReadsSlow { .. } => Level::PROBATION,

@@ -3,7 +3,7 @@
 use super::encryption::KeyId;
 use super::stripes::Encoding;
 use super::{Attr, DirEntry, InodeKind, LeaseGrant, LeaseMode, MdsError, SetAttr};
-use cairn_types::{Duration, Epoch, FailureDomain, InodeId, VolumeId};
+use cairn_types::{Duration, Epoch, FailureDomain, InodeId, Level, VolumeId};
 use serde::{Deserialize, Serialize};
 
 /// Largest file that is stored in a pack, in bytes.
@@ -18,6 +18,10 @@ pub const BATCH_MAX: usize = 256;
 pub const RESERVED_INODES: u64 = 4096;
 /// How long the leader honors a directory lease after it has granted or renewed it.
 pub const DIRECTORY_LEASE_TERM: Duration = Duration::from_secs(1);
+/// How long a kernel may cache a name that a directory lease covers.
+pub const NAME_CACHE_TIME: Duration = Duration::from_millis(50);
+/// How long after it was given out such a name is honored. A kernel counts from when the calling thread runs again.
+pub const NAME_LINGER_TIME: Duration = Duration::from_millis(150);
 /// Set in the id of every pack and of nothing else, so that no file can pass for a pack in a recovery.
 pub const PACK_BIT: u64 = 1 << 52;
 
@@ -170,6 +174,8 @@ pub enum Step {
     SetAttr { inode: InodeId, set: SetAttr, record: Option<Written> },
     /// Removes a name, if it still leads to `inode`.
     Remove { parent: InodeId, name: Vec<u8>, inode: InodeId },
+    /// The same, unless another session has changed that file since it had this change time, or is writing to it.
+    RemoveUnchanged { parent: InodeId, name: Vec<u8>, inode: InodeId, ctime_ns: u64 },
 }
 
 /// How a [`Step`] ended. New variants go at the end.
@@ -215,13 +221,26 @@ pub enum SmallFileRequest {
     Move(Vec<(InodeId, Pointer, Written)>),
     /// Reports the records of a pack from offset `from` on. With `is_last`, no more follow.
     Index { pack: VolumeId, from: u64, records: Vec<(InodeId, Pointer)>, is_last: bool },
+    /// As `Release`, but others change the entries of the directory only after [`NAME_LINGER_TIME`].
+    ReleaseLingering { inode: InodeId, lease: u64 },
 }
 
 impl SmallFileRequest {
     /// True when the request changes nothing that is logged.
     pub fn is_read(&self) -> bool {
         use SmallFileRequest::*;
-        matches!(self, Lease { .. } | Release { .. } | Describe { .. } | Members { .. } | Unindexed { .. })
+        let is_of_lease = matches!(self, Lease { .. } | Release { .. } | ReleaseLingering { .. });
+        is_of_lease || matches!(self, Describe { .. } | Members { .. } | Unindexed { .. })
+    }
+
+    /// See [`super::MdsRequest::level`].
+    pub fn level(&self) -> Level {
+        let is_new = |(_, step): &(u64, Step)| matches!(step, Step::RemoveUnchanged { .. });
+        match self {
+            Self::ReleaseLingering { .. } => Level::CURRENT_NAMES,
+            Self::Batch(steps) if steps.iter().any(is_new) => Level::CURRENT_NAMES,
+            _ => Level::PACKS,
+        }
     }
 
     /// See [`super::MdsRequest::rests_on_session`].

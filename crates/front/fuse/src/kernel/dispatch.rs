@@ -6,13 +6,13 @@
 use crate::kernel::convert::{absent_attr, code, file_attr, file_type, kind_of_mode, open_flags, time_or_now};
 use crate::kernel::lock_requests::{lock_of, recognizes_flock};
 use crate::kernel::removed_dirs::Removed;
-use crate::mount_table::{CLUSTER_ATTRIBUTE, SUBDIR_ATTRIBUTE};
+use crate::mount_table::{CLUSTER_ATTRIBUTE, COMMIT_ATTRIBUTE, SUBDIR_ATTRIBUTE};
 use crate::options::MountOptions;
 use cairn_env::Buf;
 use cairn_types::InodeId;
 use cairn_vfs::Errno;
 use cairn_vfs::acl::AclKind;
-use cairn_vfs::backend::Runner;
+use cairn_vfs::backend::{Commit, Runner};
 use cairn_vfs::convert::TTL_EXCLUSIVE;
 use cairn_vfs::core::{Core, Done, Stat, with_core};
 use cairn_vfs::file::concat::join;
@@ -120,6 +120,7 @@ impl Kernel {
     fn create_with(
         &self,
         request: &Request,
+        (parent, name): (INodeNo, Vec<u8>),
         flags: i32,
         reply: ReplyCreate,
         create: impl FnOnce(&Rc<Core>, i32, Done<(Stat, Opened)>) + Send + 'static,
@@ -133,7 +134,7 @@ impl Kernel {
                 Ok((stat, opened)) => {
                     owner.opened_by(opened.handle, opener);
                     // One time to live covers name and attributes here; the shorter is right for both.
-                    let ttl = owner.name_ttl(Some(InodeKind::File));
+                    let ttl = owner.name_ttl(id(&owner, parent), &name, Some((stat.attr.inode, InodeKind::File)));
                     let entry = owner.entry(stat, false);
                     owner.entry_sent(&entry);
                     let attr = file_attr(&entry.stat.attr);
@@ -187,26 +188,26 @@ fn empty_reply(reply: ReplyEmpty) -> Done<()> {
     })
 }
 
-fn send_entry(core: &Core, reply: ReplyEntry, stat: Stat, may_replace: bool) {
+fn send_entry(core: &Core, reply: ReplyEntry, (parent, name): (INodeNo, &[u8]), stat: Stat, may_replace: bool) {
     let entry = core.entry(stat, may_replace);
     core.entry_sent(&entry);
-    let names = core.name_ttl(Some(entry.stat.attr.kind));
+    let names = core.name_ttl(id(core, parent), name, Some((entry.stat.attr.inode, entry.stat.attr.kind)));
     reply.entry_with_ttls(&entry.stat.ttl, &names, &file_attr(&entry.stat.attr), Generation(entry.generation));
 }
 
 /// The reply to a request that makes a name.
-fn entry_reply(core: &Rc<Core>, reply: ReplyEntry) -> Done<Stat> {
-    let core = Rc::clone(core);
+fn entry_reply(core: &Rc<Core>, reply: ReplyEntry, parent: INodeNo, name: &[u8]) -> Done<Stat> {
+    let (core, name) = (Rc::clone(core), name.to_vec());
     Box::new(move |result| match result {
-        Ok(stat) => send_entry(&core, reply, stat, false),
+        Ok(stat) => send_entry(&core, reply, (parent, &name), stat, false),
         Err(errno) => reply.error(code(errno)),
     })
 }
 
 /// Adds a directory entry with its attributes. Returns true, and adds nothing, when the reply is full.
-fn add_with_attributes(core: &Core, reply: &mut ReplyDirectoryPlus, line: &Line) -> bool {
+fn add_with_attributes(core: &Core, parent: InodeId, reply: &mut ReplyDirectoryPlus, line: &Line) -> bool {
     let (inode, name) = (INodeNo(line.inode.0), OsStr::from_bytes(&line.name));
-    let ttl = core.name_ttl(Some(line.kind));
+    let ttl = core.name_ttl(parent, &line.name, Some((line.inode, line.kind)));
     let Some(stat) = line.stat.clone() else {
         // `.` and `..`: the kernel ignores their attributes, but `fuser` takes the entry's inode number from there, and
         // the C library skips an entry with inode 0.
@@ -274,10 +275,10 @@ impl Filesystem for Kernel {
         let name = bytes(name);
         let caller = caller_of(request);
         self.run(move |core| {
-            let owner = Rc::clone(core);
+            let (owner, asked) = (Rc::clone(core), name.clone());
             let reply = move |result: Result<Option<Stat>, Errno>| match result {
-                Ok(Some(stat)) => send_entry(&owner, reply, stat, true),
-                Ok(None) => reply.entry(&owner.name_ttl(None), &absent_attr(), GENERATION),
+                Ok(Some(stat)) => send_entry(&owner, reply, (parent, &asked), stat, true),
+                Ok(None) => reply.entry(&owner.name_ttl(id(&owner, parent), &asked, None), &absent_attr(), GENERATION),
                 Err(errno) => reply.error(code(errno)),
             };
             core.lookup(id(core, parent), name, caller, core.answer_to(caller, Box::new(reply)));
@@ -371,11 +372,8 @@ impl Filesystem for Kernel {
         let node = NewNode { kind, mode: mode & 0o7777, uid: owner.uid, gid: owner.gid, rdev };
         let caller = caller_of(request);
         self.run(move |core| {
-            core.make_node_inheriting(
-                (id(core, parent), name),
-                (node, umask),
-                core.answer_to(caller, entry_reply(core, reply)),
-            )
+            let done = core.answer_to(caller, entry_reply(core, reply, parent, &name));
+            core.make_node_inheriting((id(core, parent), name), (node, umask), done);
         });
     }
 
@@ -394,11 +392,8 @@ impl Filesystem for Kernel {
         let node = NewNode { kind, mode, uid: owner.uid, gid: owner.gid, rdev: 0 };
         let caller = caller_of(request);
         self.run(move |core| {
-            core.make_node_inheriting(
-                (id(core, parent), name),
-                (node, umask),
-                core.answer_to(caller, entry_reply(core, reply)),
-            )
+            let done = core.answer_to(caller, entry_reply(core, reply, parent, &name));
+            core.make_node_inheriting((id(core, parent), name), (node, umask), done);
         });
     }
 
@@ -435,7 +430,8 @@ impl Filesystem for Kernel {
         let Owner { uid, gid } = owner;
         let caller = caller_of(request);
         self.run(move |core| {
-            core.symlink(id(core, parent), name, target, uid, gid, core.answer_to(caller, entry_reply(core, reply)))
+            let done = core.answer_to(caller, entry_reply(core, reply, parent, &name));
+            core.symlink(id(core, parent), name, target, uid, gid, done);
         });
     }
 
@@ -472,7 +468,8 @@ impl Filesystem for Kernel {
         let name = bytes(name);
         let caller = caller_of(request);
         self.run(move |core| {
-            core.link(id(core, inode), id(core, parent), name, core.answer_to(caller, entry_reply(core, reply)))
+            let done = core.answer_to(caller, entry_reply(core, reply, parent, &name));
+            core.link(id(core, inode), id(core, parent), name, done);
         });
     }
 
@@ -507,7 +504,7 @@ impl Filesystem for Kernel {
         reply: ReplyCreate,
     ) {
         let (name, node) = (bytes(name), new_file(mode, owner));
-        self.create_with(request, flags, reply, move |core, flags, done| {
+        self.create_with(request, (parent, name.clone()), flags, reply, move |core, flags, done| {
             core.create_inheriting((id(core, parent), name), (node, umask), flags, done);
         });
     }
@@ -523,7 +520,7 @@ impl Filesystem for Kernel {
         owner: Owner,
         reply: ReplyCreate,
     ) {
-        self.create_with(request, flags, reply, move |core, flags, done| {
+        self.create_with(request, (parent, Vec::new()), flags, reply, move |core, flags, done| {
             unnamed::create(core, id(core, parent), (new_file(mode, owner), umask), flags, done);
         });
     }
@@ -703,7 +700,9 @@ impl Filesystem for Kernel {
                     caller,
                     Box::new(move |result| match result {
                         Ok(lines) => {
-                            taker.pass(handle.0, &lines, |line| add_with_attributes(&taker, &mut reply, line));
+                            taker.pass(handle.0, &lines, |line| {
+                                add_with_attributes(&taker, id(&taker, inode), &mut reply, line)
+                            });
                             reply.ok();
                         }
                         Err(errno) => reply.error(code(errno)),
@@ -732,22 +731,17 @@ impl Filesystem for Kernel {
 
     fn statfs(&self, request: &Request, inode: INodeNo, reply: ReplyStatfs) {
         let caller = caller_of(request);
+        let reply = move |result: Result<space::Space, Errno>| match result {
+            Ok(space) => {
+                let [blocks, free, available] = [space.capacity, space.free, space.available].map(|it| it / 4096);
+                reply.statfs(blocks, free, available, space.files, space.free_files, 4096, 255, 4096);
+            }
+            Err(errno) => reply.error(code(errno)),
+        };
+        // The kernel does not announce an unmount, but umount(8) calls this first.
         self.run(move |core| {
-            space::statfs(
-                core,
-                id(core, inode),
-                core.answer_to(
-                    caller,
-                    Box::new(move |result| match result {
-                        Ok(space) => {
-                            let [blocks, free, available] =
-                                [space.capacity, space.free, space.available].map(|it| it / 4096);
-                            reply.statfs(blocks, free, available, space.files, space.free_files, 4096, 255, 4096);
-                        }
-                        Err(errno) => reply.error(code(errno)),
-                    }),
-                ),
-            );
+            let (owner, inode, done) = (Rc::clone(core), id(core, inode), core.answer_to(caller, Box::new(reply)));
+            core.backend.commit(inode, Commit::Barrier, Box::new(move |_| space::statfs(&owner, inode, done)));
         });
     }
 
@@ -772,8 +766,14 @@ impl Filesystem for Kernel {
     }
 
     fn getxattr(&self, request: &Request, inode: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
-        if name.as_bytes() == CLUSTER_ATTRIBUTE.to_bytes() {
-            return xattr_reply(reply, size)(Ok(self.cluster.clone().into_bytes()));
+        // Commands read the name of the cluster before they ask its metadata servers about an inode.
+        let own = [(CLUSTER_ATTRIBUTE, Commit::Barrier), (COMMIT_ATTRIBUTE, Commit::Deferred)];
+        if let Some((_, what)) = own.into_iter().find(|(own, _)| own.to_bytes() == name.as_bytes()) {
+            let (caller, value) = (caller_of(request), self.cluster.clone().into_bytes());
+            return self.run(move |core| {
+                let done = core.answer_to(caller, xattr_reply(reply, size));
+                core.backend.commit(id(core, inode), what, Box::new(move |result| done(result.map(|()| value))));
+            });
         }
         if name.as_bytes() == SUBDIR_ATTRIBUTE.to_bytes() {
             return xattr_reply(reply, size)(Ok(self.subdir.clone().into_bytes()));

@@ -87,6 +87,19 @@ fn a_lost_lease_fails_its_writers_and_nobody_else() {
 }
 
 #[test]
+fn a_mount_that_has_lost_a_lock_can_be_told_to_change_nothing_more() {
+    let Some((cluster, a, b)) = two("ro-on-lost-lock") else { return };
+    let [lock, data] = ["lock", "data"].map(|name| fs::File::create(a.path().join(name)).expect("create"));
+    lock.lock().expect("lock");
+    cluster.end_sessions();
+    fs::write(b.path().join("other"), "new").expect("a mount without a lock goes on");
+    let path = a.path().join("other");
+    let refused = [data.write_all_at(b"late", 0), fs::write(&path, "late"), fs::remove_file(&path)];
+    assert_eq!(refused.map(|it| it.expect_err("refused").raw_os_error()), [Some(libc::EROFS); 3]);
+    assert_eq!(fs::read(path).expect("read"), b"new");
+}
+
+#[test]
 fn a_file_is_not_cut_off_through_a_handle_that_lost_its_lease() {
     let Some((cluster, a, b)) = two("") else { return };
     let (here, there) = (a.path().join("f"), b.path().join("f"));

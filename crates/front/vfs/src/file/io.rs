@@ -42,9 +42,12 @@ impl Core {
         op: BlockOp,
         done: impl FnOnce(&Rc<Self>, Result<BlockReply, Errno>) + 'static,
     ) {
-        file.in_flight.set(file.in_flight.get() + 1);
         let is_read = matches!(op, BlockOp::Read { .. });
         let changes = !matches!(op, BlockOp::Read { .. } | BlockOp::Extents { .. } | BlockOp::Flush);
+        if changes && self.locks.forbids_changes() {
+            return done(self, Err(Errno::EROFS));
+        }
+        file.in_flight.set(file.in_flight.get() + 1);
         assert!(file.is_held(), "F1: {} is used without a lease", file.inode);
         assert!(!changes || file.is_exclusive(), "F3: {} is changed under a shared lease", file.inode);
         let written = match &op {

@@ -12,7 +12,8 @@ use crate::core::{Core, Done};
 use crate::kernel::interrupts::Signals;
 use crate::{Errno, completion};
 use cairn_types::InodeId;
-use std::cell::RefCell;
+use cairn_wire::mds::MdsRequest;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
@@ -36,6 +37,22 @@ pub(crate) struct Locks {
     guards: RefCell<BTreeMap<u64, u64>>,
     /// For each owner that waits for a local fcntl(2) lock, the owner of that lock.
     waits_for: RefCell<BTreeMap<u64, u64>>,
+    /// A lock was lost, and the mount is to change nothing after that.
+    forbids_changes: Cell<bool>,
+}
+
+impl Locks {
+    pub fn forbids_changes(&self) -> bool {
+        self.forbids_changes.get()
+    }
+}
+
+/// True for a call that changes a name or an attribute.
+pub(crate) fn changes_files(request: &MdsRequest) -> bool {
+    use MdsRequest::*;
+    let adds = matches!(request, Create { .. } | CreateUnnamed(_) | Symlink { .. } | Link { .. } | Rename { .. });
+    let removes = matches!(request, Unlink { .. } | UnlinkIn { .. } | Rmdir { .. });
+    adds || removes || matches!(request, SetAttr { .. } | SetXattr { .. } | RemoveXattr { .. })
 }
 
 #[derive(Default)]
@@ -238,6 +255,9 @@ impl Core {
     }
 
     fn fail_lock_holders(&self, table: &Table) {
+        if self.settings.read_only_on_lost_lock && !table.0.is_empty() && !self.locks.forbids_changes.replace(true) {
+            self.log.line(format_args!("a lock was lost; this mount changes nothing until it is mounted again"));
+        }
         let handles = table.0.iter().filter_map(|lock| self.handle(lock.handle).ok());
         handles.for_each(|handle| handle.has_lost_locks.set(!cairn_stdx::planted!("writer_outlives_its_lock")));
     }

@@ -5,8 +5,11 @@
 //! and `..`.
 
 use crate::Errno;
+use crate::convert::TTL_SHARED;
 use crate::core::{Core, Done, Stat};
-use cairn_types::InodeId;
+use cairn_env_real::clock::monotonic;
+use cairn_env_real::runtime::since;
+use cairn_types::{InodeId, Instant};
 use cairn_wire::mds::{DirEntry, InodeKind, MdsError, MdsReply, MdsRequest};
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -28,8 +31,8 @@ pub struct Directory {
     end: bool,
     /// They carry attributes.
     attributes: bool,
-    /// [`Core::listing_changes`] and the second in which they were listed.
-    listed: (u64, u64),
+    /// [`Core::listing_changes`] and the time when they were asked for.
+    listed: (u64, Instant),
 }
 
 /// One line of a directory for the kernel.
@@ -100,8 +103,8 @@ impl Core {
             let directories = self.directories.borrow();
             // Attributes of an older listing would bring back to the kernel's cache what was removed or changed since.
             let is_fresh = |kept: &Directory| {
-                let (changes, tick) = kept.listed;
-                kept.attributes && self.listing_changes() == changes && self.now_tick.get() <= tick + 1
+                let (changes, at) = kept.listed;
+                kept.attributes && self.listing_changes() == changes && since(at) < TTL_SHARED
             };
             let serves = |kept: &&Directory| kept.position == position && (!attributes || is_fresh(kept));
             let kept = directories.get(&handle).filter(serves);
@@ -114,7 +117,7 @@ impl Core {
             }
         }
         let request = MdsRequest::ReadDir { inode, cookie: position - DOTS, limit: LIMIT, attributes };
-        let listed = (self.listing_changes(), self.now_tick.get());
+        let listed = (self.listing_changes(), monotonic());
         self.call(request, move |core, result| {
             let (entries, end) = match result {
                 Ok(MdsReply::Entries { entries, end }) => (entries, end),
@@ -137,12 +140,14 @@ impl Core {
     }
 
     fn lines(self: &Rc<Self>, kept: &Directory) -> Lines {
+        let left = TTL_SHARED.saturating_sub(since(kept.listed.1));
+        let aged = |stat: Stat| Stat { ttl: stat.ttl.min(left), ..stat };
         let line = |entry: &DirEntry| Line {
             inode: entry.inode,
             kind: entry.kind,
             name: entry.name.clone(),
             position: entry.cookie.saturating_add(DOTS),
-            stat: entry.attr.clone().map(|attr| self.stat(attr)),
+            stat: entry.attr.clone().map(|attr| aged(self.stat(attr))),
         };
         kept.entries.iter().take(OFFERED_MAX).map(line).collect()
     }

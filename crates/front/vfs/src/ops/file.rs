@@ -51,6 +51,9 @@ impl Core {
     /// read.
     pub fn open(self: &Rc<Self>, inode: InodeId, flags: i32, done: Done<Opened>) {
         let writer = flags & libc::O_ACCMODE != libc::O_RDONLY;
+        if writer && self.locks.forbids_changes() {
+            return done(Err(Errno::EROFS));
+        }
         let is_held = || self.file_if_known(inode).is_some_and(|file| file.is_held());
         if writer && !self.backend.is_served() && is_held() {
             // Perhaps this process was stopped and the lease is lost. That is heard before any call is answered, and
@@ -250,6 +253,9 @@ impl Core {
             Ok(handle) => handle,
             Err(errno) => return done(Err(errno)),
         };
+        if self.locks.forbids_changes() {
+            return done(Err(Errno::EROFS));
+        }
         let appends = write.flags & libc::O_APPEND != 0 && !write.from_cache;
         let forbidden = if appends { IMMUTABLE } else { IMMUTABLE | APPEND_ONLY };
         if !write.from_cache && handle.file.flags.get() & forbidden != 0 {

@@ -4,14 +4,18 @@ use super::content::Content;
 use cairn_stdx::FixedMap;
 use cairn_types::{Duration, InodeId, Instant};
 use cairn_wire::mds::Attr;
-use cairn_wire::mds::small_files::{DIRECTORY_LEASE_TERM, Description, DirectoryLease, Node, Question, StorageClass};
+use cairn_wire::mds::small_files::{
+    DIRECTORY_LEASE_TERM, Description, DirectoryLease, NAME_LINGER_TIME, Node, Question, StorageClass,
+};
 use std::collections::BTreeMap;
 use std::rc::Weak;
 
 /// How long after it was asked for a lease is used. The rest of its term allows for clock drift, and lets open files
 /// get leases of their own.
 pub(super) const USE_TIME: Duration = Duration::from_millis(600);
-const _: () = assert!(USE_TIME.as_millis() < DIRECTORY_LEASE_TERM.as_millis());
+/// A directory with up to so many entries is listed once names in it are looked up one by one.
+const PREFETCHED_MAX: u64 = 16_384;
+const _: () = assert!(USE_TIME.as_millis() + NAME_LINGER_TIME.as_millis() < DIRECTORY_LEASE_TERM.as_millis());
 
 /// A directory lease, and what is known under it.
 pub(super) struct Held {
@@ -33,6 +37,8 @@ pub(super) struct Held {
     is_complete: bool,
     /// The cookie up to which all entries are in `names`.
     listed_to: u64,
+    /// Lookups that it could not answer.
+    misses: u64,
     nodes: Vec<InodeId>,
 }
 
@@ -51,6 +57,7 @@ impl Held {
             names: BTreeMap::new(),
             is_complete: false,
             listed_to: 0,
+            misses: 0,
             nodes: Vec::new(),
         }
     }
@@ -58,6 +65,13 @@ impl Held {
     /// What a name leads to, if that is known.
     pub fn entry(&self, name: &[u8]) -> Option<Option<InodeId>> {
         self.names.get(name).copied().or(self.is_complete.then_some(None))
+    }
+
+    /// Counts a lookup of an unknown name in a directory of this size. Returns the cookie of a page that is worth
+    /// fetching: the first at the second miss, and then one for every eight.
+    pub fn note_miss(&mut self, size: u64) -> Option<u64> {
+        self.misses += 1;
+        (self.misses % 8 == 2 && !self.is_complete && size <= PREFETCHED_MAX).then_some(self.listed_to)
     }
 
     pub fn set_entry(&mut self, name: Vec<u8>, inode: Option<InodeId>) {

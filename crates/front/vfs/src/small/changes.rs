@@ -44,7 +44,26 @@ pub(super) fn make(shared: &Rc<Shared>, request: MdsRequest, done: CallDone) {
 }
 
 fn send_in_order(shared: &Rc<Shared>, request: MdsRequest, done: CallDone) {
-    queue::after_commit(shared, move |shared| send(shared, request, done));
+    let losses = shared.queue.borrow().losses;
+    queue::after_commit(shared, move |shared| {
+        // The name may be another client's by now, or its file may lack its content.
+        let uses_name = request.takes_name() || matches!(request, MdsRequest::Rename { .. } | MdsRequest::Link { .. });
+        if uses_name && shared.options.async_metadata && shared.queue.borrow().losses != losses {
+            return done(Err(MdsError::Posix(libc::EIO)));
+        }
+        send(shared, request, done);
+    });
+}
+
+/// Counts a change of the attributes of an inode until it is answered. Its cached change time is not certain meanwhile.
+fn updating(shared: &Rc<Shared>, inode: InodeId, done: CallDone) -> CallDone {
+    shared.updating.borrow_mut().push(inode);
+    let shared = Rc::clone(shared);
+    Box::new(move |answer| {
+        let at = shared.updating.borrow().iter().position(|other| *other == inode).expect("it was counted");
+        shared.updating.borrow_mut().swap_remove(at);
+        done(answer);
+    })
 }
 
 /// The directory and the name that a request creates or removes.
@@ -63,7 +82,10 @@ fn send(shared: &Rc<Shared>, request: MdsRequest, done: CallDone) {
     let name = name_of(&request).map(|(parent, name)| (parent, name.clone(), lease_of(shared, parent)));
     let creates = matches!(request, MdsRequest::Create { .. } | MdsRequest::Symlink { .. });
     let (owner, sets_attributes) = (Rc::clone(shared), matches!(request, MdsRequest::SetAttr { .. }));
+    let recalls_own = u32::from(name.is_none() && !sets_attributes);
+    shared.names.borrow_mut().own_changes += recalls_own;
     let follow = move |answer: Result<MdsReply, MdsError>| {
+        owner.names.borrow_mut().own_changes -= recalls_own;
         match (&answer, name) {
             (Ok(reply), Some((parent, name, lease))) => {
                 follow_name(&owner, (parent, name), creates, reply);
@@ -150,6 +172,7 @@ pub(super) fn set_attributes(
     let at_ns = shared.inner.wall_ns();
     let deferred = may_defer(shared, inode).then(|| deferrable(shared, inode)).flatten().filter(is_simple);
     let Some((under, Node { attr: old, .. })) = deferred.filter(|_| set != SetAttr::default()) else {
+        let done = updating(shared, inode, done);
         if record.is_none() {
             return send_in_order(shared, MdsRequest::SetAttr { inode, set }, done);
         }
@@ -340,13 +363,16 @@ fn remove(shared: &Rc<Shared>, request: &MdsRequest) -> Option<Attr> {
         MdsRequest::Rmdir { .. } => attr.kind == InodeKind::Directory && attr.size == 0 && under == inode,
         _ => attr.kind != InodeKind::Directory && under == parent,
     };
-    if !is_certain {
+    if !is_certain || shared.updating.borrow().contains(&inode) {
         return None;
     }
     let at_ns = shared.inner.wall_ns();
     let directory = change_directory(shared, (parent, name), None, attr.kind, at_ns);
     shared.cache.borrow_mut().forget_node(inode);
-    let step = Step::Remove { parent, name: name.clone(), inode };
+    let step = match attr.kind == InodeKind::File && shared.has_current_names.get() {
+        true => Step::RemoveUnchanged { parent, name: name.clone(), inode, ctime_ns: attr.ctime_ns },
+        false => Step::Remove { parent, name: name.clone(), inode },
+    };
     queue::push(shared, Change { at_ns, step, record: None, lease: Some(parent), end: Box::new(|_, _| ()) });
     Some(if attr.kind == InodeKind::Directory { Attr { nlink: 0, ctime_ns: at_ns, ..attr } } else { directory })
 }

@@ -47,7 +47,9 @@ fn learn(shared: &Rc<Shared>, inode: InodeId, (question, description): (&Questio
     if known.is_some() && known != description.lease.map(|lease| lease.id) {
         surrender(shared, inode);
     }
-    let Some(lease) = description.lease else { return };
+    let Some(lease) = description.lease else {
+        return shared.names.borrow_mut().note_change(inode, monotonic());
+    };
     let (mut cache, queue) = (shared.cache.borrow_mut(), shared.queue.borrow());
     if !cache.leases.contains_key(&inode) && !cache.released.contains_key(&lease.id) && !queue.changes(inode) {
         cache.leases.insert(inode, Held::new(lease, asked_at));
@@ -96,6 +98,7 @@ async fn sweep(shared: Weak<Shared>) {
         let Some(shared) = shared.upgrade() else { return };
         let (now, mut cache) = (monotonic(), shared.cache.borrow_mut());
         cache.released.retain(|_, at| now.saturating_since(*at) < DIRECTORY_LEASE_TERM);
+        shared.names.borrow_mut().sweep(now);
         if cache.leases.is_empty() {
             cache.is_swept = false;
             return;
@@ -120,17 +123,25 @@ async fn sweep(shared: Weak<Shared>) {
 pub(super) fn recalled(shared: &Rc<Shared>, inode: InodeId, lease: u64) {
     shared.inner.client().count(Counter::DirectoryRecalls);
     let mut cache = shared.cache.borrow_mut();
-    let is_held = cache.leases.get_mut(&inode).filter(|held| held.id == lease).map(|held| held.is_recalled = true);
-    drop(cache);
-    match is_held {
-        Some(()) => surrender(shared, inode),
-        None => release(shared, inode, lease),
+    let Some(held) = cache.leases.get_mut(&inode).filter(|held| held.id == lease) else {
+        drop(cache);
+        return release(shared, inode, lease);
+    };
+    held.is_recalled = true;
+    if !held.is_exclusive {
+        shared.names.borrow_mut().note_change(inode, monotonic());
     }
+    drop(cache);
+    surrender(shared, inode);
 }
 
 fn release(shared: &Shared, inode: InodeId, lease: u64) {
     shared.cache.borrow_mut().released.insert(lease, monotonic());
-    shared.inner.call(MdsRequest::SmallFile(SmallFileRequest::Release { inode, lease }), Box::new(|_| ()));
+    let request = match shared.names.borrow().may_linger(inode, monotonic()) {
+        true => SmallFileRequest::ReleaseLingering { inode, lease },
+        false => SmallFileRequest::Release { inode, lease },
+    };
+    shared.inner.call(MdsRequest::SmallFile(request), Box::new(|_| ()));
 }
 
 pub(super) fn surrender_all(shared: &Rc<Shared>) {

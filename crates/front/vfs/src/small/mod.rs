@@ -9,11 +9,13 @@
 //! - S3: deferred changes commit in order, and no change that is sent by itself overtakes them in an asynchronous
 //!   mount.
 //! - S4: a file that is read without a lease is covered by a directory lease, and gets its own before that one ends.
+//! - S5: a name that the kernel has cached is current.
 
 mod cache;
 mod changes;
 mod content;
 mod leases;
+mod names;
 mod opening;
 mod queries;
 mod queue;
@@ -67,6 +69,9 @@ struct Shared {
     options: Options,
     /// The cluster is at the level that has packs.
     is_on: Cell<bool>,
+    /// And at [`Level::CURRENT_NAMES`].
+    has_current_names: Cell<bool>,
+    names: RefCell<names::KernelNames>,
     /// Present until that is known for the first time.
     early_calls: RefCell<Option<Vec<Later>>>,
     cache: RefCell<Cache>,
@@ -74,6 +79,8 @@ struct Shared {
     reserved: RefCell<Reserved>,
     reader: PackReader,
     writer: PackWriter,
+    /// An entry for each change of attributes that is not deferred and has no answer yet.
+    updating: RefCell<Vec<InodeId>>,
     contents: RefCell<FixedMap<InodeId, Weak<Content>>>,
     /// The file whose creation is being answered, until the file logic adopts it.
     created: RefCell<Option<Rc<Content>>>,
@@ -100,6 +107,9 @@ impl SmallFiles {
             inner,
             options,
             is_on: Cell::new(false),
+            has_current_names: Cell::new(false),
+            names: RefCell::default(),
+            updating: RefCell::default(),
             early_calls: RefCell::new(Some(Vec::new())),
             cache: RefCell::default(),
             queue: RefCell::default(),
@@ -119,13 +129,15 @@ impl SmallFiles {
     }
 }
 
-/// Waits for the cluster to have packs.
+/// Waits for the cluster to have packs, and all that came after them.
 async fn start(shared: Weak<Shared>, cluster: Cluster) {
+    let mut was_on = false;
     while let Some(inner) = shared.upgrade().map(|shared| Rc::clone(&shared.inner)) {
         let levels = callback(|done| inner.call(MdsRequest::Levels, done)).await;
         drop(inner);
-        let is_on = matches!(levels, Some(Ok(MdsReply::Levels { cluster, .. })) if cluster >= Level::PACKS);
-        if is_on {
+        let has = |level| matches!(levels, Some(Ok(MdsReply::Levels { cluster, .. })) if cluster >= level);
+        let (is_on, is_current) = (has(Level::PACKS), has(Level::CURRENT_NAMES));
+        if is_on && !std::mem::replace(&mut was_on, true) {
             let (cluster, (indexing, indexed)) = (cluster.clone(), tokio::sync::oneshot::channel());
             // An agent tries again, and reports what fails.
             runtime::spawn(async move { drop(indexing.send(index_packs(&cluster).await)) });
@@ -133,9 +145,10 @@ async fn start(shared: Weak<Shared>, cluster: Cluster) {
         }
         if let Some(shared) = shared.upgrade() {
             shared.is_on.set(shared.is_on.get() || is_on);
+            shared.has_current_names.set(is_current);
             shared.early_calls.take().into_iter().flatten().for_each(|call| call());
         }
-        if is_on {
+        if is_current {
             return;
         }
         runtime::sleep(LEVEL_POLL).await;
@@ -203,6 +216,18 @@ impl Backend for SmallFiles {
 
     fn commit(&self, inode: InodeId, what: Commit, done: Done<()>) {
         queue::commit(&self.0, inode, what, done);
+    }
+
+    fn uncommitted(&self) -> u64 {
+        self.0.queue.borrow().len()
+    }
+
+    fn name_ttl(&self, parent: InodeId, name: &[u8], inode: Option<InodeId>) -> Option<Duration> {
+        let (shared, now) = (&self.0, cairn_env_real::clock::monotonic());
+        shared.has_current_names.get().then(|| {
+            let is_covered = shared.cache.borrow().usable(parent, now).and_then(|held| held.entry(name)) == Some(inode);
+            if is_covered { shared.names.borrow_mut().give(parent, now) } else { Duration::ZERO }
+        })
     }
 
     fn is_served(&self) -> bool {

@@ -9,6 +9,9 @@ use cairn_wire::mds::small_files::{Description, Node, Question};
 use cairn_wire::mds::{Attr, DirEntry, MdsError, MdsReply, MdsRequest};
 use std::rc::Rc;
 
+/// Entries that are fetched ahead at a time.
+const PREFETCH_PAGE: u32 = 512;
+
 /// An inode as a usable lease covers it.
 pub(super) fn node(shared: &Rc<Shared>, inode: InodeId) -> Option<(InodeId, Node)> {
     let (under, node) = shared.cache.borrow().node(inode, monotonic()).map(|(under, node)| (under, node.clone()))?;
@@ -88,7 +91,21 @@ fn current(shared: &Shared, node: Node) -> Attr {
     cache.node_mut(node.attr.inode).filter(|_| is_deferred).map_or(node.attr, |cached| cached.attr.clone())
 }
 
+/// Fetches entries ahead in a directory whose names are asked for one by one.
+fn note_miss(shared: &Rc<Shared>, parent: InodeId) {
+    let mut cache = shared.cache.borrow_mut();
+    let size = cache.node(parent, monotonic()).filter(|(under, _)| *under == parent).map(|(_, node)| node.attr.size);
+    let cookie = size.and_then(|size| cache.leases.get_mut(&parent)?.note_miss(size));
+    drop(cache);
+    if let Some(cookie) = cookie {
+        leases::ask(shared, parent, Question::Entries { cookie, limit: PREFETCH_PAGE }, |_, _| ());
+    }
+}
+
 fn send(shared: &Rc<Shared>, request: MdsRequest, done: CallDone) {
+    if let MdsRequest::Lookup { parent, .. } = request {
+        note_miss(shared, parent);
+    }
     let (inode, question, attributes) = match request {
         MdsRequest::Lookup { parent, name } => (parent, Question::Name(name), true),
         MdsRequest::GetAttr { inode } => (inode, Question::Attributes, true),

@@ -69,6 +69,8 @@ pub(super) struct Queue {
     errors: BTreeMap<InodeId, Errno>,
     /// The last error of any change. An `fsync` vouches for all changes before it.
     unreported: Option<Errno>,
+    /// How many deferred changes have failed.
+    pub losses: u64,
     /// The changes up to this number were made in a session that has ended.
     void_to: u64,
     /// Since when records cannot be appended.
@@ -79,7 +81,9 @@ pub(super) struct Queue {
 
 fn inodes_of(step: &Step) -> Vec<InodeId> {
     match *step {
-        Step::Create { parent, inode, .. } | Step::Remove { parent, inode, .. } => vec![inode, parent],
+        Step::Create { parent, inode, .. }
+        | Step::Remove { parent, inode, .. }
+        | Step::RemoveUnchanged { parent, inode, .. } => vec![inode, parent],
         Step::SetAttr { inode, .. } => vec![inode],
     }
 }
@@ -95,6 +99,10 @@ fn count_down(counts: &mut FixedMap<InodeId, u32>, inode: InodeId) {
 impl Queue {
     pub fn is_empty(&self) -> bool {
         self.ended == self.queued
+    }
+
+    pub fn len(&self) -> u64 {
+        self.queued - self.ended
     }
 
     pub fn is_full(&self) -> bool {
@@ -147,6 +155,13 @@ pub(super) async fn committed(shared: &Rc<Shared>) {
 /// See [`crate::backend::Backend::commit`].
 pub(super) fn commit(shared: &Rc<Shared>, inode: InodeId, what: Commit, done: Done<()>) {
     let is_async = shared.options.async_metadata;
+    if what == Commit::Barrier {
+        return if is_async { after_commit(shared, |_| done(Ok(()))) } else { done(Ok(())) };
+    }
+    if what == Commit::Deferred && !is_async {
+        return done(Ok(()));
+    }
+    let is_whole = is_async && matches!(what, Commit::All | Commit::Deferred);
     if what == Commit::Report {
         shared.content(inode).iter().for_each(|content| content.is_new.set(false));
         if is_async {
@@ -155,12 +170,12 @@ pub(super) fn commit(shared: &Rc<Shared>, inode: InodeId, what: Commit, done: Do
     }
     let tell = move |shared: &Rc<Shared>| {
         let mut queue = shared.queue.borrow_mut();
-        let earlier = queue.unreported.take_if(|_| is_async && what == Commit::All);
+        let earlier = queue.unreported.take_if(|_| is_whole);
         let error = queue.errors.remove(&inode).or(earlier);
         drop(queue);
         done(error.map_or(Ok(()), Err));
     };
-    let waits = shared.queue.borrow().changes(inode) || (is_async && what == Commit::All);
+    let waits = shared.queue.borrow().changes(inode) || is_whole;
     if waits { after_commit(shared, tell) } else { tell(shared) }
 }
 
@@ -278,7 +293,7 @@ fn finish(shared: &Rc<Shared>, sent: Vec<(Sent, Option<MdsError>)>, answer: Resu
         if let (Err(error), Some(lease)) = (&outcome, lease) {
             shared.options.log.line(format_args!("{}: a deferred change is lost: {error}", inodes[0]));
             let errno = if mds_errno(error) == Errno::ENOSPC { Errno::ENOSPC } else { Errno::EIO };
-            queue.unreported = Some(errno);
+            (queue.unreported, queue.losses) = (Some(errno), queue.losses + 1);
             queue.errors.extend(inodes.iter().chain([&lease]).map(|inode| (*inode, errno)));
             while queue.errors.len() > ERRORS_MAX {
                 queue.errors.pop_first();

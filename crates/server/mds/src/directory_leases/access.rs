@@ -106,7 +106,9 @@ impl Access {
                 self.created.push((parent, Some(inode)));
             }
             Step::SetAttr { inode, .. } => self.follow([inode]),
-            Step::Remove { parent, inode, .. } => self.follow([parent, inode]),
+            Step::Remove { parent, inode, .. } | Step::RemoveUnchanged { parent, inode, .. } => {
+                self.follow([parent, inode])
+            }
         }
     }
 }

@@ -5,6 +5,7 @@
 //!   the call and follows it in its cache.
 //! - D2: a call that reads an inode starts only while no exclusive lease of another session covers it.
 //! - D3: a new leader holds such calls back for one term, because it does not know the leases of the old one.
+//! - D4: while names of a directory linger in the kernel of one session, no other changes it or leases it exclusively.
 
 mod access;
 mod table;
@@ -23,11 +24,15 @@ use cairn_wire::{Effects, Now};
 
 /// Takes a call that may start now, or keeps it until the leases in its way are gone.
 pub(crate) fn admit<B: Base>(core: &mut MdsCore<B>, now: Now, asked: Asked, call: Call, effects: &mut Effects) {
+    use SmallFileRequest::{Lease, Release, ReleaseLingering};
     match call.request {
-        MdsRequest::SmallFile(SmallFileRequest::Lease { .. } | SmallFileRequest::Release { .. }) if !core.leading => {
+        MdsRequest::SmallFile(Lease { .. } | Release { .. } | ReleaseLingering { .. }) if !core.leading => {
             return send_answer(asked, &Err(core.not_leader()), effects);
         }
-        MdsRequest::SmallFile(SmallFileRequest::Release { lease, .. }) => {
+        MdsRequest::SmallFile(Release { inode, lease } | ReleaseLingering { inode, lease }) => {
+            if matches!(call.request, MdsRequest::SmallFile(ReleaseLingering { .. })) {
+                core.directory_leases.linger(now.mono, call.session, inode);
+            }
             core.directory_leases.release(call.session, lease);
             send_answer(asked, &Ok(MdsReply::Done), effects);
             return look(core, now, effects);

@@ -5,7 +5,9 @@ use crate::calls::Asked;
 use cairn_meta::Answer;
 use cairn_stdx::planted;
 use cairn_types::{ClientId, Duration, InodeId, Instant};
-use cairn_wire::mds::small_files::{DIRECTORY_LEASE_TERM, Description, DirectoryLease, SmallFileRequest};
+use cairn_wire::mds::small_files::{
+    DIRECTORY_LEASE_TERM, Description, DirectoryLease, NAME_LINGER_TIME, SmallFileRequest,
+};
 use cairn_wire::mds::{Call, InodeKind, MdsReply, MdsRequest, Push};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -42,6 +44,8 @@ pub(crate) struct DirectoryLeases {
     /// Inodes, each with the id of a lease that covers it.
     covers: BTreeSet<(InodeId, u64)>,
     contended: BTreeMap<InodeId, Contention>,
+    /// Until when the kernel of a session may use names of a directory whose lease it has given back.
+    lingering: BTreeMap<(InodeId, ClientId), Instant>,
     /// For each inode that calls are about to change, the session of each that needs no recall.
     changing: BTreeMap<InodeId, Vec<Option<ClientId>>>,
     under_way: BTreeMap<Asked, Access>,
@@ -77,6 +81,18 @@ impl DirectoryLeases {
         self.covering(inode, now).find(|(_, it)| it.session == session && it.inode == inode).map(|(id, _)| id)
     }
 
+    /// Call it before the lease is released.
+    pub(super) fn linger(&mut self, now: Instant, session: ClientId, inode: InodeId) {
+        if self.held(session, inode, now).is_some() && !planted!("names_do_not_linger") {
+            self.lingering.insert((inode, session), now + NAME_LINGER_TIME);
+        }
+    }
+
+    fn lingers_elsewhere(&self, now: Instant, session: ClientId, inode: InodeId) -> bool {
+        let mut all = self.lingering.range((inode, ClientId(0))..=(inode, ClientId(u64::MAX)));
+        all.any(|((_, other), until)| *other != session && *until > now)
+    }
+
     /// None when a call may start. Otherwise it must wait, and these recalls are to be sent.
     pub(super) fn obstacles(&mut self, now: Instant, access: &Access) -> Option<Vec<(ClientId, Push)>> {
         if self.inherited_until.is_some_and(|until| now < until) {
@@ -106,7 +122,11 @@ impl DirectoryLeases {
                 self.contended.insert(if is_write { inode } else { lease.inode }, contention);
             }
         }
-        (!found.is_empty()).then_some(recalls)
+        let lingering = access.writes.iter().copied().find(|inode| self.lingers_elsewhere(now, access.session, *inode));
+        if let Some(inode) = lingering {
+            self.contended.insert(inode, Contention { until: now + CONTENTION_TIME, writer: Some(access.session) });
+        }
+        (!found.is_empty() || lingering.is_some()).then_some(recalls)
     }
 
     fn mark(&mut self, access: &Access) {
@@ -180,7 +200,7 @@ impl DirectoryLeases {
     fn create(&mut self, now: Instant, session: ClientId, inode: InodeId, is_directory: bool) -> u64 {
         let is_alone = self.covering(inode, now).all(|(_, other)| other.session == session || other.inode != inode);
         let is_contended = self.contended.get(&inode).is_some_and(|it| it.until > now && it.writer != Some(session));
-        let is_exclusive = is_directory && is_alone && !is_contended;
+        let is_exclusive = is_directory && is_alone && !is_contended && !self.lingers_elsewhere(now, session, inode);
         self.last_id += 1;
         let lease = Lease { session, inode, is_exclusive, until: now, recalled_at: None, covered: Vec::new() };
         self.leases.insert(self.last_id, lease);
@@ -242,6 +262,7 @@ impl DirectoryLeases {
             self.release(session, id);
         }
         self.contended.retain(|_, contention| contention.until > now);
+        self.lingering.retain(|_, until| *until > now);
     }
 
     /// Gives up all leases, and returns the calls that were waiting.

@@ -23,7 +23,7 @@ use crate::state::Meta;
 use crate::storage::keys;
 use crate::storage::kv::Kv;
 use crate::storage::versioned::{DataRole, decode_row};
-use cairn_types::{ClientId, InodeId, VolumeId};
+use cairn_types::{ClientId, InodeId, Level, VolumeId};
 use cairn_wire::mds::quotas::{
     Covering, QUOTA_PAGE_MAX, QUOTA_PATH_MAX, QUOTAS_MAX, QuotaAmount, QuotaInfo, QuotaNews, QuotaReply, QuotaRequest,
 };
@@ -196,6 +196,12 @@ pub(crate) fn call<K: Kv>(meta: &mut Meta<K>, request: QuotaRequest) -> Answer {
     let old = meta.quotas.of(directory).map(|id| quota(meta, id));
     let before = old.as_ref().map(|old| old.limit).unwrap_or_default();
     let limit = QuotaAmount { bytes: bytes.unwrap_or(before.bytes), files: files.unwrap_or(before.files) };
+    if meta.level() >= Level::OPEN_PACKS && limit.bytes > 0 {
+        // Mounts then ask before their next append to a file that is open already.
+        for client in meta.sessions.keys().copied().collect::<Vec<_>>() {
+            meta.push(Recipient::Session(client), Push::Quota(QuotaNews::InUse));
+        }
+    }
     match old {
         _ if limit == QuotaAmount::default() => remove(meta, directory),
         Some(old) => meta.put_row(&key(directory), &Quota { limit, path, ..old }),

@@ -29,6 +29,12 @@ pub(super) fn run<K: Kv>(meta: &mut Meta<K>, client: ClientId, now_ns: u64, step
             meta.execute(client, now_ns, MdsRequest::SetAttr { inode, set })?
         }
         Step::SetAttr { inode, set, record: Some(record) } => store(meta, client, (inode, record), set, now_ns)?,
+        Step::RemoveUnchanged { parent, name, inode, ctime_ns } => {
+            if has_changed(meta, client, inode, ctime_ns) {
+                return Err(MdsError::Refused("another client has changed the file since it was removed".into()));
+            }
+            return run(meta, client, now_ns, Step::Remove { parent, name, inode });
+        }
         Step::Remove { parent, name, inode } => {
             let entry = meta.entry(parent, &name).filter(|entry| entry.inode == inode).ok_or(posix(errno::ENOENT))?;
             let request = match entry.kind {
@@ -43,6 +49,15 @@ pub(super) fn run<K: Kv>(meta: &mut Meta<K>, client: ClientId, now_ns: u64, step
         MdsReply::Attr(attr) => Ok(StepDone::Changed(attr)),
         other => unreachable!("a step is answered by {other:?}"),
     }
+}
+
+/// Another session may keep the lease of a packed file, but takes the file out of its pack before it writes.
+fn has_changed<K: Kv>(meta: &Meta<K>, client: ClientId, file: InodeId, ctime_ns: u64) -> bool {
+    let volume = VolumeId::of_inode(file);
+    let Ok(inode) = meta.file_inode(volume) else { return false };
+    let writer = inode.lease.exclusive.or_else(|| meta.data_inode(meta.head_data(volume)).lease.exclusive);
+    let is_written = writer.is_some() && super::pointer(meta, file).is_none();
+    writer != Some(client) && (is_written || inode.attr(file).ctime_ns != ctime_ns)
 }
 
 /// The inode of a file whose exclusive lease the caller holds.

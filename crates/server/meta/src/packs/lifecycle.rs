@@ -3,13 +3,15 @@
 use super::describe::class_of;
 use super::{Pack, change_sums, name, pack, pointer, put_pack, reply};
 use crate::command::Answer;
+use crate::damage::losses;
 use crate::state::Meta;
 use crate::storage::keys;
 use crate::storage::kv::Kv;
 use crate::storage::record::{ChunkState, Inode, Policy};
+use crate::storage::versioned::DataRole;
 use crate::stripes::own_family;
 use cairn_stdx::limit;
-use cairn_types::{ClientId, InodeId, Redundancy, VolumeId};
+use cairn_types::{ClientId, InodeId, Level, Redundancy, VolumeId};
 use cairn_wire::mds::jobs::JobKind;
 use cairn_wire::mds::small_files::{PACK_BIT, RECORD_SIZE_MAX, SmallFileReply, StorageClass};
 use cairn_wire::mds::stripes::{Encoding, SealEffort};
@@ -83,11 +85,36 @@ pub(super) fn take<K: Kv>(meta: &mut Meta<K>, client: ClientId, class: StorageCl
 pub(crate) fn follow_class<K: Kv>(meta: &mut Meta<K>, file: InodeId) {
     let Some(id) = pointer(meta, file).map(|pointer| pointer.pack) else { return };
     let mut row = pack(meta, id).expect("P3: a pointer leads into a pack");
-    if !row.is_mixed && class_of(meta, file).is_some_and(|class| class != row.class) {
-        row.is_mixed = true;
+    let Some(class) = class_of(meta, file).filter(|class| *class != row.class) else { return };
+    let was_mixed = std::mem::replace(&mut row.is_mixed, true);
+    if meta.level() >= Level::OPEN_PACKS {
+        add_replicas(meta, id, class);
+        if row.writer.is_some() && !row.job.is_some_and(|job| meta.is_unfinished(job)) && !meta.on_hold() {
+            row.job = Some(meta.queue_job(JobKind::Compact { pack: id }, name(id), own_family(id)));
+            put_pack(meta, id, &row);
+        }
+    }
+    if !was_mixed {
         put_pack(meta, id, &row);
         reconsider(meta, id);
     }
+}
+
+/// Until it is compacted, a pack has the replicas of its most demanding file. Repair makes them, and `stat` knows.
+fn add_replicas<K: Kv>(meta: &mut Meta<K>, id: VolumeId, class: StorageClass) {
+    let policy = meta.data_inode(id).policy;
+    if class.replicas > policy.replicas && meta.extras(id).encoding.is_none() && meta.refuse_if_layered(id).is_ok() {
+        meta.set_data_policy(id, Policy { replicas: class.replicas, ..policy });
+    }
+}
+
+/// The pack from which a file is moving into this volume. That takes little space, and must work in a full cluster.
+pub(crate) fn source_of<K: Kv>(meta: &Meta<K>, volume: VolumeId) -> Option<VolumeId> {
+    let file = match meta.role(volume) {
+        Some(DataRole::Layer(layer)) => meta.layer(layer).ok()?.volume,
+        _ => volume,
+    };
+    Some(pointer(meta, InodeId(file.0))?.pack).filter(|_| meta.level() >= Level::OPEN_PACKS)
 }
 
 pub(crate) fn retry_compaction<K: Kv>(meta: &mut Meta<K>, id: VolumeId) -> Option<u64> {
@@ -114,7 +141,9 @@ pub(crate) fn reconsider<K: Kv>(meta: &mut Meta<K>, id: VolumeId) {
         return meta.free_if_orphan(InodeId(id.0), inode);
     }
     let garbage = row.end.saturating_sub(row.live_size);
-    let is_wasteful = row.is_mixed || (garbage >= garbage_size_min() && garbage * 100 >= row.end * GARBAGE_PERCENT);
+    let is_damaged = || meta.chunk(id, 0).is_some_and(|chunk| losses::of(meta, (id, 0), chunk.id).is_some());
+    let must_go = row.is_mixed || (garbage > 0 && meta.damage.has_losses() && is_damaged());
+    let is_wasteful = must_go || (garbage >= garbage_size_min() && garbage * 100 >= row.end * GARBAGE_PERCENT);
     let is_full = row.end + RECORD_SIZE_MAX > inode.size;
     let has_job = row.job.is_some_and(|job| meta.is_unfinished(job));
     if is_wasteful && !has_job && !meta.on_hold() {

@@ -18,7 +18,7 @@ mod lifecycle;
 pub(crate) use check::check;
 pub(crate) use encrypted::{is_bare, make_bare, may_be_bare};
 pub(crate) use index::queue_index;
-pub(crate) use lifecycle::{follow_class, new_inode, reconsider, retry_compaction};
+pub(crate) use lifecycle::{follow_class, new_inode, reconsider, retry_compaction, source_of};
 
 use crate::command::Answer;
 use crate::state::Meta;

@@ -7,7 +7,8 @@ use crate::storage::keys;
 use crate::storage::record::{Chunk, Dentry};
 use cairn_types::{InodeId, VolumeId};
 use cairn_wire::mds::InodeKind;
-use std::collections::BTreeMap;
+use cairn_wire::mds::small_files::is_pack;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Directory and name of an inode.
 type Names = BTreeMap<InodeId, (InodeId, Vec<u8>)>;
@@ -15,7 +16,8 @@ type Names = BTreeMap<InodeId, (InodeId, Vec<u8>)>;
 impl Recovery<'_> {
     pub(super) fn note_gone(&mut self, (volume, index): Place, chunk: &Chunk) {
         self.past.add_unseen(chunk.id);
-        if !chunk.used {
+        // No server may have reported it yet, but a file points only to what is durable.
+        if !chunk.used && !is_pack(volume) {
             return;
         }
         self.report.problems.push(Problem::GoneSinceBackup { volume, index, chunk: chunk.id });
@@ -32,25 +34,40 @@ impl Recovery<'_> {
         if self.gone.is_empty() {
             return;
         }
-        let names = self.names();
+        let names = self.names(|file| self.gone.contains_key(&VolumeId(file.0)));
         for (volume, chunks) in std::mem::take(&mut self.gone) {
             let id = InodeId(volume.0);
             let inode = self.inodes.get(&id).filter(|inode| inode.nlink > 0);
             let name = inode.map(|inode| match inode.kind {
                 InodeKind::Volume => self.meta.shown_name(volume, inode),
-                _ if cairn_wire::mds::small_files::is_pack(volume) => crate::packs::name(volume),
                 _ => path(&names, id),
             });
             self.report.gone.extend(name.map(|name| (volume, name, chunks)));
         }
     }
 
-    /// The names of what is gone and of all directories.
-    fn names(&self) -> Names {
+    pub(super) fn tell_of_lost_packs(&mut self) {
+        let pack = |problem: &Problem| match *problem {
+            Problem::Lost { volume, .. } | Problem::Outdated { volume, .. } | Problem::Waits { volume, .. } => {
+                Some(volume)
+            }
+            Problem::LayerLost { volume, .. } | Problem::GroupsLost { volume, .. } => Some(volume),
+            _ => None,
+        };
+        let packs = self.report.problems.iter().filter_map(pack).filter(|volume| is_pack(*volume));
+        let files: BTreeSet<InodeId> = packs.flat_map(|pack| self.members(pack)).collect();
+        if !files.is_empty() {
+            let names = self.names(|file| files.contains(&file));
+            self.report.in_lost_packs = files.iter().map(|file| path(&names, *file)).collect();
+        }
+    }
+
+    /// The names of the wanted files and of all directories.
+    fn names(&self, is_wanted: impl Fn(InodeId) -> bool) -> Names {
         let mut names = Names::new();
         for (key, value) in self.scan(keys::DENTRY) {
             let entry: Dentry = decode_record(&value);
-            if entry.kind == InodeKind::Directory || self.gone.contains_key(&VolumeId(entry.inode.0)) {
+            if entry.kind == InodeKind::Directory || is_wanted(entry.inode) {
                 let name = key[keys::DENTRY_PREFIX..].to_vec();
                 names.insert(entry.inode, (InodeId(keys::number(&key, 1)), name));
             }

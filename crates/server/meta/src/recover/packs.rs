@@ -1,12 +1,22 @@
 //! Packs. A recovery keeps them all, and clients find the files in them afterwards: see [`crate::packs`].
 
-use super::{Claims, Place, Recovery, usual_copies};
+use super::{Claims, Place, Problem, Recovery, usual_copies};
 use crate::packs::{self, Pack};
 use crate::storage::keys;
 use crate::storage::record::Policy;
 use cairn_types::{InodeId, Level, Redundancy, VolumeId};
 use cairn_wire::mds::small_files::{PACK_BIT, StorageClass, is_pack};
+use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+
+/// A record in a pack.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct FoundRecord {
+    /// The file that it names.
+    pub file: InodeId,
+    /// When its content was first packed.
+    pub stamp_ns: u64,
+}
 
 /// The inode number that was used up for an id.
 pub(super) fn number_of(id: u64) -> u64 {
@@ -56,14 +66,51 @@ impl Recovery<'_> {
         }
     }
 
+    pub(super) fn members(&self, pack: VolumeId) -> Vec<InodeId> {
+        self.meta.index_of(keys::MEMBER, pack.0, 0, usize::MAX).into_iter().map(InodeId).collect()
+    }
+
+    /// Puts its files in the place of each pack that is gone. A file is not gone if it has moved to another pack, or
+    /// out of its pack.
+    pub(super) fn follow_records(&mut self) {
+        let mut newest: BTreeMap<InodeId, u64> = BTreeMap::new();
+        for &FoundRecord { file, stamp_ns } in self.options.records.iter().filter(|_| !self.gone.is_empty()) {
+            newest.entry(file).and_modify(|known| *known = stamp_ns.max(*known)).or_insert(stamp_ns);
+        }
+        let (mut gone, mut explained) = (BTreeMap::new(), BTreeSet::new());
+        for (volume, chunks) in std::mem::take(&mut self.gone) {
+            let pack = Some(volume).filter(|id| is_pack(*id)).or_else(|| packs::pack_of_layer(&self.meta, volume));
+            let has_moved = |file: InodeId| {
+                let stamp_ns = match packs::pointer(&self.meta, file) {
+                    Some(_) if self.has_left_pack(file) => return true,
+                    Some(pointer) => Some(pointer.stamp_ns),
+                    None => self.inodes.get(&file).map(|inode| inode.attr(file)).map(|it| it.mtime_ns.min(it.ctime_ns)),
+                };
+                newest.get(&file).zip(stamp_ns).is_some_and(|(found, known)| *found >= known)
+            };
+            let mut files = pack.map_or(vec![InodeId(volume.0)], |pack| self.members(pack));
+            files.retain(|file| !has_moved(*file));
+            explained.extend(files.is_empty().then_some(volume));
+            gone.extend(files.iter().map(|file| (VolumeId(file.0), if pack.is_some() { 0 } else { chunks })));
+        }
+        self.gone = gone;
+        self.report
+            .problems
+            .retain(|it| !matches!(it, Problem::GoneSinceBackup { volume, .. } if explained.contains(volume)));
+    }
+
+    fn has_left_pack(&self, file: InodeId) -> bool {
+        let volume = VolumeId::of_inode(file);
+        self.with_data.contains(&volume) || self.meta.extras(volume).head.is_some()
+    }
+
     pub(super) fn finish_packs(&mut self) {
         if packs::sums(&self.meta).packs == 0 {
             return;
         }
         for (key, _) in self.scan(keys::POINTER) {
-            let (file, volume) = (InodeId(keys::number(&key, 1)), VolumeId(keys::number(&key, 1)));
-            // It has left its pack since the old state.
-            if self.with_data.contains(&volume) || self.meta.extras(volume).head.is_some() {
+            let file = InodeId(keys::number(&key, 1));
+            if self.has_left_pack(file) {
                 packs::set_pointer(&mut self.meta, file, None);
             }
         }

@@ -87,6 +87,8 @@ pub struct Options {
     pub all_block_volumes: bool,
     /// Servers that were removed from the cluster: that they were not given is no loss.
     pub removed: BTreeSet<CsId>,
+    /// The records that were found in packs.
+    pub records: Vec<super::FoundRecord>,
     /// The time now.
     pub wall_ns: u64,
 }
@@ -418,12 +420,15 @@ pub struct Report {
     /// Volumes with chunks and without a name, which got one.
     pub nameless: Vec<RecoveredVolume>,
     /// Files and block volumes of the backup with chunks that nobody has: volume, name, number of these chunks. They
-    /// were dropped since, or are lost with a server that nobody named: only the operator can tell.
+    /// were dropped since, or are lost with a server that nobody named: only the operator can tell. A file
+    /// whose pack is gone has the number zero.
     pub gone: Vec<(VolumeId, String, u64)>,
     /// What to look at.
     pub problems: Vec<Problem>,
     /// Packs of small files. The first mount or agent finds the files in them that the backup lacks.
     pub packs: u64,
+    /// The small files of the backup in packs that are lost, outdated or on servers that were not given.
+    pub in_lost_packs: Vec<String>,
 }
 
 impl Report {
@@ -492,10 +497,16 @@ impl fmt::Display for Report {
             )?;
         }
         for (volume, name, chunks) in &self.gone {
-            writeln!(f, "  {volume:<9} {}: {chunks} chunks are on no server and read as zeros", escape(name))?;
+            match chunks {
+                0 => writeln!(f, "  {volume:<9} {}: its pack is on no server, and reads fail", escape(name))?,
+                _ => writeln!(f, "  {volume:<9} {}: {chunks} chunks are on no server and read as zeros", escape(name))?,
+            }
         }
         if self.packs > 0 && !self.gone.is_empty() {
-            writeln!(f, "  A pack or a file of up to 64 KiB in this list may also have moved to another pack.")?;
+            writeln!(f, "  A file of up to 64 KiB in this list may also have moved to a pack that was not read.")?;
+        }
+        for name in &self.in_lost_packs {
+            writeln!(f, "In a pack that is LOST or waits: {}", escape(name))?;
         }
         if !self.problems.is_empty() {
             writeln!(f, "To check:")?;

@@ -7,11 +7,13 @@
 use crate::command::Answer;
 use crate::redundancy::background::step_chunks;
 use crate::redundancy::locality::Home;
+use crate::redundancy::placement::Slot;
 use crate::redundancy::placement::{self, PlacementRequest};
 use crate::redundancy::repair::RETRY_WAIT_NS;
 use crate::state::{Meta, decode_record};
 use crate::storage::keys;
 use crate::storage::kv::Kv;
+use crate::storage::record::Standing;
 use crate::storage::record::{Chunk, ChunkState, Inode, Order, OrderKindRecord, Policy, StaleCopy};
 use cairn_stdx::planted;
 use cairn_types::{ChunkId, ChunkVersion, ClientId, CsId, Epoch, InodeId, LayerId, Level, VolumeId};
@@ -375,7 +377,8 @@ impl<K: Kv> Meta<K> {
                 continue;
             }
             // A header is needed to take or delete a snapshot.
-            if let Some(refusal) = self.quota_refusal(client).filter(|_| Some(index) != header) {
+            let is_exempt = || Some(index) == header || (index == 0 && crate::packs::source_of(self, volume).is_some());
+            if let Some(refusal) = self.quota_refusal(client).filter(|_| !is_exempt()) {
                 self.report_no_space(inode.policy.minimum.into(), volume, client, &refusal);
                 return Err(MdsError::NoSpace(refusal));
             }
@@ -429,6 +432,11 @@ impl<K: Kv> Meta<K> {
         let others = PlacementRequest { count: wish.count - chosen.len(), members: local.as_slice(), ..wish };
         chosen.extend(crate::redundancy::probation::choose(self, &others));
         let needed = policy.minimum as usize;
+        if chosen.len() < needed && crate::packs::source_of(self, volume).is_some() {
+            let is_open = |slot: &Slot| u64::from(self.standing(slot.cs) == Standing::Good);
+            let slots = self.slots().iter().map(|slot| Slot { weight: slot.repair_weight.max(is_open(slot)), ..*slot });
+            chosen = placement::choose(&wish, &slots.collect::<Vec<_>>());
+        }
         if chosen.len() < needed {
             let refusal = placement::explain(&wish, needed, chosen.len(), self.slots());
             self.report_no_space(needed, volume, client, &refusal);

@@ -1,8 +1,10 @@
 //! Packs and batches: who may commit a pointer, and what becomes of a pack.
 
+use crate::recover::{listing, options};
 use crate::support::{World, posix};
+use cairn_meta::recover::{FoundRecord, Options, recover};
 use cairn_meta::{Command, MemKv};
-use cairn_types::{ClientId, FailureDomain, InodeId, Level, VolumeId};
+use cairn_types::{ClientId, CsId, FailureDomain, InodeId, Level, VolumeId};
 use cairn_wire::mds::jobs::{JobKind, JobReply, JobRequest};
 use cairn_wire::mds::small_files::{
     Content, Pointer, SmallFileReply, SmallFileRequest, Step, StepDone, StorageClass, Written,
@@ -161,4 +163,69 @@ fn a_batch_creates_only_under_unused_numbers_and_removes_only_the_inode_that_it_
     };
     assert_eq!(posix::<()>(Err(error)), 2);
     assert_eq!(step(&mut world, session, Step::Remove { parent, name: "a".into(), inode }), StepDone::Removed);
+}
+
+fn current_world() -> (World<MemKv>, ClientId) {
+    let (mut world, session) = world();
+    world.call(session, MdsRequest::LevelRaise { level: Level::CURRENT }).unwrap();
+    (world, session)
+}
+
+#[test]
+fn a_late_unlink_spares_a_file_that_another_session_has_changed_or_is_writing() {
+    let (mut world, late) = current_world();
+    let (record, other) = (take(&mut world, late), world.session());
+    let inode = packed(&mut world, late, "file", record);
+    let ctime_ns = world.attr(inode).unwrap().ctime_ns;
+    let remove = |ctime_ns| Step::RemoveUnchanged { parent: InodeId::ROOT, name: "file".into(), inode, ctime_ns };
+    ask(&mut world, other, SmallFileRequest::Acquire { file: inode, mode: LeaseMode::Exclusive });
+    assert!(matches!(step(&mut world, late, remove(ctime_ns - 1)), StepDone::Refused(MdsError::Refused(_))));
+    world.call(other, MdsRequest::SmallFile(SmallFileRequest::Unpack { file: inode })).unwrap();
+    assert!(matches!(step(&mut world, late, remove(ctime_ns)), StepDone::Refused(MdsError::Refused(_))));
+    let again = take(&mut world, other);
+    store(&mut world, other, inode, again);
+    assert_eq!(step(&mut world, late, remove(ctime_ns)), StepDone::Removed, "an idle lease is no change");
+}
+
+#[test]
+fn a_pack_that_is_being_written_gets_the_replicas_of_its_file_and_a_compaction() {
+    let (mut world, session) = current_world();
+    world.server(4, 1 << 40);
+    let record = take(&mut world, session);
+    let (inode, pack) = (packed(&mut world, session, "file", record), record.pointer.pack);
+    world.call(session, MdsRequest::AttributesSet { inode, pairs: vec![("replicas".into(), "4".into())] }).unwrap();
+    let Ok(MdsReply::Job(JobReply::Jobs(jobs))) = world.meta.query(&MdsRequest::Job(JobRequest::Peek)) else {
+        panic!()
+    };
+    assert_eq!(jobs[0].kind, JobKind::Compact { pack });
+    world.tick(1_000_000_000);
+    assert_eq!(world.stat().chunks.degraded, 1);
+}
+
+#[test]
+fn only_a_file_that_leaves_its_pack_gets_a_chunk_in_a_full_cluster() {
+    let (mut world, session) = current_world();
+    let record = take(&mut world, session);
+    let small = packed(&mut world, session, "small", record);
+    let new = world.make(session, InodeId::ROOT, "new", InodeKind::File).unwrap().inode;
+    (1025..1028).for_each(|cs| drop(world.heartbeat(CsId(cs), 1 << 40, 1 << 40, Vec::new())));
+    let outcomes = [small, new].map(|file| {
+        let acquire = SmallFileRequest::Acquire { file, mode: LeaseMode::Exclusive };
+        let SmallFileReply::Acquired(Some((grant, ..))) = ask(&mut world, session, acquire) else { panic!() };
+        world.call(session, MdsRequest::ChunkAllocate { volume: grant.volume, epoch: grant.epoch, indexes: vec![0] })
+    });
+    assert!(matches!(outcomes, [Ok(_), Err(MdsError::NoSpace(_))]), "{outcomes:?}");
+}
+
+#[test]
+fn a_recovery_names_the_files_of_a_pack_that_is_gone_unless_they_have_moved() {
+    let (mut world, session) = current_world();
+    let record = take(&mut world, session);
+    let moved = packed(&mut world, session, "moved", record);
+    let lost = packed(&mut world, session, "lost", next(record));
+    let stamp_ns = record.pointer.stamp_ns;
+    let records = vec![FoundRecord { file: moved, stamp_ns }, FoundRecord { file: lost, stamp_ns: stamp_ns - 1 }];
+    let listings = Vec::from_iter((1025..1028).map(CsId).map(listing));
+    let (_, report) = recover(&Options { records, ..options() }, &listings, Some(world.meta.into_kv())).unwrap();
+    assert_eq!(report.gone, [(VolumeId::of_inode(lost), "/lost".to_owned(), 0)]);
 }

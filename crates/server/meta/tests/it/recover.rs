@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 
 const BLOCKS: u32 = 256;
 
-fn options() -> Options {
+pub fn options() -> Options {
     Options {
         name: "stor1".into(),
         addr: addr(9),
@@ -21,12 +21,13 @@ fn options() -> Options {
         redundancy: None,
         block_volumes: BTreeSet::new(),
         all_block_volumes: false,
+        records: Vec::new(),
         removed: BTreeSet::new(),
         wall_ns: 5_000 * SECOND,
     }
 }
 
-fn listing(cs: CsId) -> Listing {
+pub fn listing(cs: CsId) -> Listing {
     Listing {
         cluster: ClusterId([7; 16]),
         cs: Some(cs),

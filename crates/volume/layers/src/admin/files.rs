@@ -1,11 +1,15 @@
 //! Cloning files.
 
 use crate::jobs::touched;
+use crate::packs::{NewRecord, PackReader, PackWriter, ask};
 use crate::{Cluster, Error};
-use cairn_types::{InodeId, LayerId, VolumeId};
+use cairn_types::{Duration, InodeId, LayerId, VolumeId};
 use cairn_wire::mds::file_layers::{CloneBasis, FileLayerRequest};
 use cairn_wire::mds::layers::{ChainOf, LayerReply, LayerRequest};
+use cairn_wire::mds::small_files::{Content, Description, PACKED_SIZE_MAX, SmallFileReply, SmallFileRequest};
 use cairn_wire::mds::{Attr, InodeKind, MdsError, MdsReply, MdsRequest};
+
+const COPY_TIME_MAX: Duration = Duration::from_secs(10);
 
 impl Cluster {
     /// Creates `name` in the directory `parent` as a clone of `source`, whoever has that open. The clone of a directory
@@ -31,10 +35,26 @@ impl Cluster {
             };
         }
         match reply {
-            MdsReply::Attr(attr) => Ok(attr),
+            MdsReply::Attr(attr) => {
+                if attr.kind == InodeKind::File && (1..=PACKED_SIZE_MAX).contains(&attr.size) {
+                    // The clone is complete without it.
+                    let _ = self.within(COPY_TIME_MAX, self.copy_record(attr.inode)).await;
+                }
+                Ok(attr)
+            }
             MdsReply::Layer(LayerReply::Busy) => Err(Error::Stale),
             other => Err(Error::unexpected(&other)),
         }
+    }
+
+    /// Gives the clone of a packed file a record with its own number, by which a recovery of the metadata finds it.
+    async fn copy_record(&self, inode: InodeId) -> Result<(), Error> {
+        let pick = |reply| if let SmallFileReply::Described(it) = reply { Ok(it) } else { Err(reply.into()) };
+        let Description { own, class, .. } = *ask(self, SmallFileRequest::Describe { inode }, pick).await?;
+        let (Some(Content::Packed(pointer)), Some(class)) = (own.map(|own| own.content), class) else { return Ok(()) };
+        let (body, writer) = (PackReader::new(self).read_body(inode, pointer).await?, PackWriter::new(self));
+        let copy = writer.append(class, NewRecord::copy(inode, pointer, body)).await?;
+        self.call(MdsRequest::SmallFile(SmallFileRequest::Move(vec![(inode, pointer, copy.written)]))).await.map(drop)
     }
 
     /// Nothing has to be frozen if nothing was written since the last cut. Clones of one image then share one parent.

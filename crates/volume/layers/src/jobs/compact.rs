@@ -30,7 +30,7 @@ pub(super) async fn run(cluster: &Cluster, pack: VolumeId, progress: &Progress) 
         }
         cluster.backend().sleep(QUIET_TIME).await;
         let before = std::mem::replace(&mut live_size, members(cluster, pack, InodeId(u64::MAX)).await?.1);
-        if before == live_size {
+        if live_size >= before {
             break;
         }
     }

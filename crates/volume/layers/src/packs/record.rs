@@ -87,3 +87,13 @@ mod tests {
         }
     }
 }
+
+/// The intact records at the start of the bytes of a pack.
+pub fn decode_all(bytes: &[u8], pack: VolumeId) -> impl Iterator<Item = (InodeId, Pointer)> {
+    let at = move |offset: u64| {
+        let rest = bytes.get(offset as usize..)?;
+        let (file, pointer) = decode_header(rest, pack, offset as u32)?;
+        (crc32c(rest[HEADER_SIZE..].get(..pointer.body_size())?) == pointer.checksum).then_some((file, pointer))
+    };
+    std::iter::successors(at(0), move |(_, pointer)| at(pointer.end()))
+}

@@ -21,6 +21,8 @@ use std::rc::Rc;
 
 /// A pack is given back after this time without a record, so that it can be compacted.
 const IDLE_TIME: Duration = Duration::from_secs(3);
+/// And after so many writes, so that garbage and files of another class do not wait for a writer that is never idle.
+const WRITES_MAX: u32 = 1024;
 /// A pack whose write takes this long is left for another, which may be on servers that answer.
 const STALL_TIME: Duration = Duration::from_secs(20);
 /// Bytes of one write, unless a single record has more.
@@ -96,6 +98,7 @@ struct OpenPack {
     size: u64,
     /// The bytes of the last block, if that is not full. The next write repeats them.
     tail: Vec<u8>,
+    writes: u32,
 }
 
 type Request = (NewRecord, oneshot::Sender<Result<Placed, BlockError>>);
@@ -194,7 +197,7 @@ impl OpenPack {
             let offset = end.next_multiple_of(BLOCK_SIZE_U64);
             held.run(BlockOp::WriteZeroes { offset, len: size - offset, fua: true }).await?;
         }
-        Ok(Self { id, held, end, size, tail })
+        Ok(Self { id, held, end, size, tail, writes: 0 })
     }
 
     /// Writes as many of the waiting records as fit. None when the pack is full. After an error it is not used again.
@@ -225,6 +228,7 @@ impl OpenPack {
             let written = Written { pointer, epoch: self.held.0.epoch() };
             let _ = done.send(Ok(Placed { written, _pack: Rc::clone(&self.held) }));
         }
-        Ok(Some(self))
+        self.writes += 1;
+        Ok(Some(self).filter(|pack| pack.writes < WRITES_MAX))
     }
 }

@@ -18,6 +18,9 @@ pub fn run_as_mount_helper() -> Option<i32> {
     let arguments: Vec<String> = std::env::args_os().map(|word| word.to_string_lossy().into_owned()).collect();
     let (program, arguments) = arguments.split_first()?;
     let own_name = Path::new(program).file_name()?.to_string_lossy();
+    if own_name.starts_with("umount.") {
+        return Some(unmount(&own_name, arguments));
+    }
     let arguments = if own_name.starts_with("mount.") {
         arguments.to_vec()
     } else if is_from_mount_fuse(arguments) {
@@ -30,6 +33,34 @@ pub fn run_as_mount_helper() -> Option<i32> {
         Err(error) => {
             eprintln!("{own_name}: {}", exit::in_words(&error));
             Some(exit::code_of(&error))
+        }
+    }
+}
+
+/// What umount(8) runs as `/sbin/umount.fuse.cairn DIR [-flnrv]`. Unless it is forced or lazy, it commits first.
+fn unmount(own_name: &str, arguments: &[String]) -> i32 {
+    let Some((dir, flags)) = arguments.split_first() else {
+        eprintln!("{own_name}: expected a mount point");
+        return exit::USAGE;
+    };
+    let mut flags = flags.to_vec();
+    // The type would make umount(8) look for a mount of just that type.
+    if let Some(at) = flags.iter().position(|flag| flag == "-t") {
+        flags.drain(at..flags.len().min(at + 2));
+    }
+    let waits = !flags.iter().any(|flag| matches!(flag.as_str(), "-f" | "-l" | "-N"));
+    let committed = MountEntry::named(Path::new(dir)).filter(|_| waits).map_or(Ok(()), |entry| entry.commit());
+    if let Err(error) = &committed {
+        eprintln!(
+            "{own_name}: changes to {dir} that had returned are lost, and the log of the mount has them: {error}"
+        );
+    }
+    match std::process::Command::new("umount").args(["-i", "-c"]).args(flags).arg("--").arg(dir).status() {
+        Ok(status) if status.success() => committed.map_or(exit::FAILED, |()| exit::DONE),
+        Ok(status) => status.code().unwrap_or(exit::FAILED),
+        Err(error) => {
+            eprintln!("{own_name}: run umount: {error}");
+            exit::FAILED
         }
     }
 }

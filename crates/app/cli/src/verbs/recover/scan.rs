@@ -6,7 +6,7 @@
 use anyhow::{Context as _, Result, bail};
 use cairn_cs::Repository;
 use cairn_cs::journal::{JournalFileError, OfflineStore};
-use cairn_meta::recover::{FoundHeader, Listing};
+use cairn_meta::recover::{FoundHeader, FoundRecord, Listing};
 use cairn_stdx::checksum::crc64;
 use cairn_store::StoreOptions;
 use std::net::SocketAddr;
@@ -16,7 +16,7 @@ use std::path::Path;
 /// First bytes of a file of listings. One byte with the version follows.
 const MAGIC: [u8; 7] = *b"CAIRNSC";
 /// The version that is written.
-const VERSION: u8 = 2;
+const VERSION: u8 = 3;
 /// Versions that are read. The lower bound never moves.
 const VERSIONS_READ: RangeInclusive<u8> = 1..=VERSION;
 /// Memory for the index of a store.
@@ -30,8 +30,21 @@ pub fn read_source(source: &Path, cluster_name: &str) -> Result<Vec<Listing>> {
     Ok(read_scanned(source, cluster_name)?.0)
 }
 
-/// Listings, and the layer headers that were found with them.
-pub type Scanned = (Vec<Listing>, Vec<FoundHeader>);
+/// Listings, and the layer headers and records of packs that were found with them.
+pub type Scanned = (Vec<Listing>, Vec<FoundHeader>, Vec<FoundRecord>);
+
+/// Joins what was found in several places.
+pub fn join(parts: Vec<Scanned>) -> Scanned {
+    let mut all = Scanned::default();
+    for (listings, headers, records) in parts {
+        all.0.extend(listings);
+        all.1.extend(headers);
+        all.2.extend(records);
+    }
+    all.2.sort_unstable();
+    all.2.dedup();
+    all
+}
 
 /// As [`read_source`], with the layer headers.
 ///
@@ -39,7 +52,7 @@ pub type Scanned = (Vec<Listing>, Vec<FoundHeader>);
 /// What cannot be read, and why.
 pub fn read_scanned(source: &Path, cluster_name: &str) -> Result<Scanned> {
     if source.is_dir() {
-        return scan_with_layers(source, cluster_name).map(|(listing, headers)| (vec![listing], headers));
+        return scan_remains(source, cluster_name, false);
     }
     let bytes = std::fs::read(source).with_context(|| format!("read {}", source.display()))?;
     decode(&bytes, cluster_name).with_context(|| format!("read {}", source.display()))
@@ -68,7 +81,10 @@ pub fn decode(bytes: &[u8], cluster_name: &str) -> Result<Scanned> {
     let body = rest.split_first_chunk::<8>().filter(|(crc, body)| crc64(body).to_le_bytes() == **crc);
     let Some((_, body)) = body else { bail!("it is damaged; create it again") };
     let (name, scanned): (String, Scanned) = match version {
-        1 => cairn_wire::decode("listing", body).map(|(name, listings)| (name, (listings, Vec::new())))?,
+        1 => cairn_wire::decode("listing", body).map(|(name, listings)| (name, (listings, Vec::new(), Vec::new())))?,
+        2 => {
+            cairn_wire::decode("listing", body).map(|(name, listings, headers)| (name, (listings, headers, vec![])))?
+        }
         _ => cairn_wire::decode("listing", body)?,
     };
     if name != cluster_name {
@@ -79,14 +95,15 @@ pub fn decode(bytes: &[u8], cluster_name: &str) -> Result<Scanned> {
 
 /// The bytes of a file of listings.
 pub fn to_file(cluster_name: &str, listings: &[Listing]) -> Vec<u8> {
-    encode(cluster_name, listings, &[])
+    encode(cluster_name, &(listings.to_vec(), Vec::new(), Vec::new()))
 }
 
-/// As [`to_file`], with the layer headers. Without any the file has version 1, which older releases read.
-pub fn encode(cluster_name: &str, listings: &[Listing], headers: &[FoundHeader]) -> Vec<u8> {
-    let (version, body) = match headers {
-        [] => (1, cairn_wire::encode(&(cluster_name, listings))),
-        _ => (VERSION, cairn_wire::encode(&(cluster_name, listings, headers))),
+/// As [`to_file`], with all that was found. The file has the lowest version that can hold it, for older releases.
+pub fn encode(cluster_name: &str, (listings, headers, records): &Scanned) -> Vec<u8> {
+    let (version, body) = match (&headers[..], &records[..]) {
+        ([], []) => (1, cairn_wire::encode(&(cluster_name, listings))),
+        (_, []) => (2, cairn_wire::encode(&(cluster_name, listings, headers))),
+        _ => (VERSION, cairn_wire::encode(&(cluster_name, listings, headers, records))),
     };
     [&MAGIC[..], &[version], &crc64(&body).to_le_bytes(), &body].concat()
 }
@@ -116,11 +133,11 @@ pub fn scan(dir: &Path, cluster_name: &str) -> Result<Listing> {
 /// # Errors
 /// What cannot be read, and why.
 pub fn scan_with_layers(dir: &Path, cluster_name: &str) -> Result<(Listing, Vec<FoundHeader>)> {
-    scan_remains(dir, cluster_name, false)
+    scan_remains(dir, cluster_name, false).map(|(mut listings, headers, _)| (listings.remove(0), headers))
 }
 
 /// The same. A damaged journal is read as far as it goes, and `is_journal_gone` accepts one that cannot be opened.
-pub fn scan_remains(dir: &Path, cluster_name: &str, is_journal_gone: bool) -> Result<(Listing, Vec<FoundHeader>)> {
+pub fn scan_remains(dir: &Path, cluster_name: &str, is_journal_gone: bool) -> Result<Scanned> {
     let repository = Repository::open(dir, cluster_name).map_err(|error| match error {
         cairn_cs::RepositoryError::InUse { dir } => {
             anyhow::anyhow!("the chunk server in {} is running; stop it first", dir.display())
@@ -149,7 +166,12 @@ pub fn scan_remains(dir: &Path, cluster_name: &str, is_journal_gone: bool) -> Re
     if is_salvaged || is_journal_gone {
         store.accept_losses();
     }
-    let (held, headers) = cairn_cs::scan::scan_store(store, |request| disk.run(request))
+    let mut records = Vec::new();
+    let mut on_pack = |pack, bytes: &[u8]| {
+        let found = cairn_layers::packs::record::decode_all(bytes, pack);
+        records.extend(found.map(|(file, pointer)| FoundRecord { file, stamp_ns: pointer.stamp_ns }));
+    };
+    let (held, headers) = cairn_cs::scan::scan_store(store, |request| disk.run(request), Some(&mut on_pack))
         .with_context(|| format!("read the store in {}", dir.display()))?;
     let repository = std::fs::canonicalize(dir).unwrap_or_else(|_| dir.to_owned()).display().to_string();
     let listing = Listing {
@@ -167,5 +189,19 @@ pub fn scan_remains(dir: &Path, cluster_name: &str, is_journal_gone: bool) -> Re
         mentioned: held.mentioned,
         disks,
     };
-    Ok((listing, headers))
+    Ok((vec![listing], headers, records))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_of_version_3_has_its_documented_bytes() {
+        let body = [1, b'c', 0, 0, 1, 7, 9];
+        let file = [&b"CAIRNSC\x03"[..], &crc64(&body).to_le_bytes(), &body].concat();
+        let scanned = decode(&file, "c").unwrap();
+        assert_eq!(scanned.2, [FoundRecord { file: cairn_types::InodeId(7), stamp_ns: 9 }]);
+        assert_eq!(encode("c", &scanned), file);
+    }
 }

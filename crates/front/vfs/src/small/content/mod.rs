@@ -76,6 +76,8 @@ pub(super) struct Content {
     is_flushed: Cell<bool>,
     /// It was packed and open for writing at the last tick.
     is_lingering: Cell<bool>,
+    /// The last recall was for a reader.
+    is_wanted_by_reader: Cell<bool>,
     is_lost: Cell<bool>,
     is_ended: Cell<bool>,
     /// Dropped when it has ended.
@@ -102,6 +104,7 @@ impl Content {
             is_new: Cell::new(false),
             is_flushed: Cell::new(false),
             is_lingering: Cell::new(false),
+            is_wanted_by_reader: Cell::new(false),
             is_lost: Cell::new(false),
             is_ended: Cell::new(false),
             end_waiters: RefCell::default(),
@@ -163,6 +166,7 @@ impl Content {
     }
 
     fn recall(&self, wanted: LeaseMode) {
+        self.is_wanted_by_reader.set(wanted == LeaseMode::Shared);
         let Some(mut hook) = self.hooks.recall.take() else { return self.hooks.recalled.set(Some(wanted)) };
         hook(wanted);
         self.hooks.recall.set(Some(hook));

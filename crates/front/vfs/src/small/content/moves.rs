@@ -219,7 +219,8 @@ impl Content {
             let volume = content.settled().await.ok();
             // Only a flush may report that writes are lost.
             let is_certain = !content.shared.inner.is_doubtful(cairn_types::VolumeId::of_inode(content.inode));
-            if let Some(volume) = volume.filter(|_| is_idle && is_certain && content.is_plain())
+            let is_finished = is_idle || content.is_wanted_by_reader.get();
+            if let Some(volume) = volume.filter(|_| is_finished && is_certain && content.is_plain())
                 && content.shared.inner.is_served()
             {
                 content.repack(&*volume).await;

@@ -66,6 +66,21 @@ fn a_change_to_a_covered_file_waits_for_the_release_or_the_end_of_the_term() {
 }
 
 #[test]
+fn names_that_linger_keep_only_other_sessions_from_changing_their_directory() {
+    let mut table = DirectoryLeases::default();
+    let lease = list(&mut table, 0, A).0.expect("a lease");
+    table.linger(at(10), A, DIRECTORY);
+    table.release(A, lease.id);
+    let other = list(&mut table, 11, B).0.expect("a lease");
+    assert!(!other.is_exclusive, "it could defer a change");
+    table.release(B, other.id);
+    assert_eq!(table.obstacles(at(11), &write(A, DIRECTORY)), None);
+    assert_eq!(table.obstacles(at(11), &write(B, FILE)), None);
+    assert_eq!(table.obstacles(at(159), &write(B, DIRECTORY)), Some(Vec::new()));
+    assert_eq!(table.obstacles(at(160), &write(B, DIRECTORY)), None);
+}
+
+#[test]
 fn a_reader_recalls_an_exclusive_lease_and_then_both_share() {
     let mut table = DirectoryLeases::default();
     let (lease, _) = list(&mut table, 0, A);

@@ -1,0 +1,62 @@
+//! Aborts the connection of a mount whose process is ending.
+//!
+//! An invalidation waits in the kernel, unkillably, for the reads in flight. Those fail only when the connection ends,
+//! and that needs the end of all threads. So another process must end it. It has nothing else to do, and is a shell.
+
+use std::fs::File;
+use std::io;
+use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
+use std::os::unix::process::CommandExt;
+use std::process::{ChildStdin, Command, Stdio};
+use std::sync::mpsc;
+
+/// Signals for the whole process group are the mount's to handle.
+const SCRIPT: &str = "trap 'echo 1; exit' USR1; trap '' HUP INT TERM; read line; echo 1";
+/// From `linux/mount.h`.
+const CLOEXEC: libc::c_uint = 1;
+const FSCONFIG_CMD_CREATE: libc::c_uint = 6;
+
+/// The connection is aborted when this is dropped, or when the process ends.
+pub(crate) struct AbortGuard {
+    _input: Option<ChildStdin>,
+}
+
+impl AbortGuard {
+    /// Guards the mount with this `major:minor`.
+    pub fn start(device: &str) -> io::Result<Self> {
+        let connection = device.strip_prefix("0:").ok_or(io::ErrorKind::NotFound)?;
+        let open = |root: &str| File::options().write(true).open(format!("{root}/{connection}/abort"));
+        let abort = open("/sys/fs/fuse/connections").or_else(|_| {
+            let root = mount_fusectl()?;
+            open(&format!("/proc/self/fd/{}", root.as_raw_fd()))
+        })?;
+        let mut command = Command::new("/bin/sh");
+        command.arg0("cairn-mount-guard").args(["-c", SCRIPT]).env_clear().current_dir("/").process_group(0);
+        command.stdin(Stdio::piped()).stdout(abort).stderr(Stdio::null());
+        // SAFETY: the closure makes one system call, which is safe between fork and exec.
+        #[expect(unsafe_code, reason = "the standard library does not set the signal for a parent's death")]
+        unsafe {
+            command.pre_exec(|| Ok(_ = libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGUSR1)));
+        }
+        // That signal comes when the thread ends that has started the child. The pipe would stay open.
+        let (tell, told) = mpsc::channel();
+        std::thread::Builder::new().name("cairn-fuse-guard".to_owned()).spawn(move || match command.spawn() {
+            Ok(mut child) => drop((tell.send(Ok(child.stdin.take())), child.wait())),
+            Err(error) => drop(tell.send(Err(error))),
+        })?;
+        Ok(Self { _input: told.recv().map_err(io::Error::other)?? })
+    }
+}
+
+/// Mounts the control file system of FUSE without a mount point, where the host has not mounted it.
+#[expect(unsafe_code, reason = "no library here has the mount calls of Linux 5.2")]
+fn mount_fusectl() -> io::Result<OwnedFd> {
+    let checked = |result: libc::c_long| if result < 0 { Err(io::Error::last_os_error()) } else { Ok(result as i32) };
+    // SAFETY: the name ends with NUL, the other pointers are null, and each descriptor is new and has one owner.
+    unsafe {
+        let context = OwnedFd::from_raw_fd(checked(libc::syscall(libc::SYS_fsopen, c"fusectl".as_ptr(), CLOEXEC))?);
+        let none = std::ptr::null::<u8>();
+        checked(libc::syscall(libc::SYS_fsconfig, context.as_raw_fd(), FSCONFIG_CMD_CREATE, none, none, 0))?;
+        Ok(OwnedFd::from_raw_fd(checked(libc::syscall(libc::SYS_fsmount, context.as_raw_fd(), CLOEXEC, 0))?))
+    }
+}
