@@ -73,6 +73,8 @@ const CHANGES: (u64, u64) = (SEEDS_MEMBERS, SEEDS_OF);
 const OLD_PROCESSES: (u64, u64) = (SEEDS_DRAINED, SEEDS_REPLACED_OF);
 /// All metadata servers are lost.
 const DISASTERS: (u64, u64) = (SEEDS_DISASTER[0], SEEDS_DISASTER_OF);
+/// The same in clusters that have packs.
+const LATE_DISASTERS: (u64, u64) = ((1u64 << 52).next_multiple_of(SEEDS_DISASTER_OF) + DISASTERS.0, DISASTERS.1);
 /// Metadata servers lose their image, and get it from another.
 const LOST_IMAGES: (u64, u64) = (SEEDS_FULL_MDS, SEEDS_FULL_MDS_OF);
 /// Disks are stuck.
@@ -208,7 +210,7 @@ pub const PLANTED: &[Planted] = &[
     among(Scene::SlowServer.seeds(), exactly(bug("slow_reads_name_nobody", Invariant::Overload, 40))),
     among((SEEDS_COUNTERS_FROM, 1), exactly(bug("names_outlive_their_lease", Invariant::Files, 100))),
     among((SEEDS_COUNTERS_FROM, 1), exactly(bug("names_do_not_linger", Invariant::Files, 1_000))),
-    among(DISASTERS, exactly(bug("recovery_repeats_ids", Invariant::I21, 100))),
+    among(LATE_DISASTERS, exactly(bug("recovery_repeats_ids", Invariant::I21, 100))),
     among(Damage::LogEnd.seeds(), bug("store_forgets_dropped_log", Invariant::I10, 200)),
     among(Damage::LogEnd.seeds(), bug("unsure_replica_is_a_witness", Invariant::I10, 200)),
     among(Damage::NoSpare.seeds(), bug("repair_in_place_deletes_first", Invariant::I1, 40)),

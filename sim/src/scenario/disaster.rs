@@ -5,7 +5,7 @@
 //! It happens after the faults, before redundancy is full again: there are copies under way, copies of older versions,
 //! and writes that nobody has settled. In half of the seeds the new metadata are lost too, and the same backup is used.
 
-use super::cluster::{CLUSTER_NAME, Cluster, Recovered};
+use super::cluster::{CLUSTER_NAME, Cluster, Recovered, SimMds};
 use super::{Scenario, Verdict, broken};
 use crate::checkers::shadow::{Broken, Invariant};
 use crate::world::{NodeIndex, SECOND};
@@ -81,7 +81,10 @@ impl Scenario {
 
     /// The first number that a mount would get.
     fn reserve_inodes(&mut self) -> Result<Option<u64>, Box<Broken>> {
-        if self.cluster.shape.level < Level::PACKS {
+        // Without a backup the recovered cluster is at the first level.
+        let level =
+            self.leader().and_then(|node| self.cluster.world.inspect::<SimMds, _>(node, |core| core.meta().level()));
+        if level < Some(Level::PACKS) {
             return Ok(None);
         }
         let client = self.add_load();

@@ -94,7 +94,9 @@ impl MountEntry {
     /// When one was lost. A mount that is dead, or of an older release, cannot tell.
     pub fn commit(&self) -> io::Result<()> {
         match attribute(&self.mountpoint, COMMIT_ATTRIBUTE) {
-            Err(error) if matches!(error.raw_os_error(), Some(libc::EIO | libc::ENOSPC)) => Err(error),
+            Err(error) if matches!(error.raw_os_error(), Some(libc::EIO | libc::ENOSPC | libc::ECONNABORTED)) => {
+                Err(error)
+            }
             _ => Ok(()),
         }
     }

@@ -63,7 +63,7 @@ pub enum Commit {
     All,
     /// All that `async-metadata` has deferred is to be durable.
     Deferred,
-    /// The same, but a failure is left for the next to report.
+    /// The same, but a failure is also left for the next to report.
     Barrier,
 }
 

@@ -222,7 +222,14 @@ fn admit_counted<T: 'static>(
         while admitted.bytes.get() > 0 {
             cairn_env_real::runtime::sleep(DRAIN_PAUSE).await;
         }
-        let mut outcome = fits(&core, &file, range).await;
+        admitted.is_checking.set(false);
+        let is_below = core.quotas.allows(&file, added_max, false);
+        admitted.is_checking.set(true);
+        let mut outcome = tokio::select! {
+            biased;
+            outcome = fits(&core, &file, range) => outcome,
+            () = outage(&core), if is_below => Ok(true),
+        };
         for _ in 0..retries(&core) {
             if outcome == Ok(false) {
                 cairn_env_real::runtime::sleep(RETRY_PAUSE).await;
@@ -239,6 +246,12 @@ fn admit_counted<T: 'static>(
             Err(errno) => done(Err(errno)),
         }
     });
+}
+
+async fn outage(core: &Core) {
+    while core.backend.is_served() {
+        cairn_env_real::runtime::sleep(RETRY_PAUSE).await;
+    }
 }
 
 /// Decides from exact figures.

@@ -9,6 +9,7 @@ use crate::checkers::shadow::Invariant;
 use crate::checkers::tree::Name;
 use crate::sites::pause;
 use crate::world::{MS, SECOND};
+use cairn_types::InodeId;
 use cairn_vfs::locks::{Lock, Span, Unlock};
 use cairn_vfs::{Errno, completion};
 use cairn_wire::mds::InodeKind;
@@ -42,6 +43,8 @@ struct Counter {
     kind: LockKind,
     lock: Name,
     counter: Name,
+    /// A directory that no other mount uses.
+    private: InodeId,
 }
 
 impl Counter {
@@ -89,7 +92,12 @@ impl Counter {
     /// In place, by a rename, or by removing the file and making it again.
     async fn write(&self, value: u64) -> Result<(), Errno> {
         let (kernel, way) = (&self.kernel, below(4));
-        let name = if way < 2 { self.own_name("new", &self.counter) } else { self.counter.clone() };
+        let own = self.own_name("new", &self.counter);
+        let name = match way {
+            0 => (self.private, own.1),
+            1 => own,
+            _ => self.counter.clone(),
+        };
         if way == 2 && value > 1 {
             kernel.remove(&name, InodeKind::File).await?;
         }
@@ -154,7 +162,8 @@ impl Sites {
                 async move {
                     let mount = Mount::with_notices(shared, (process, &machine), config, nth < async_count, tell).await;
                     let (lock, counter) = ((places.0, "lock".to_owned()), (places.1, "counter".to_owned()));
-                    let counter = Counter { kernel: Kernel::new(mount), truth, kind, lock, counter };
+                    let Ok(private) = mount.mkdir(&(InodeId::ROOT, format!("of-{process}"))).await else { return };
+                    let counter = Counter { kernel: Kernel::new(mount), truth, kind, lock, counter, private };
                     futures::join!(counter.kernel.obey(notices), counter.run());
                 }
             });

@@ -738,10 +738,17 @@ impl Filesystem for Kernel {
             }
             Err(errno) => reply.error(code(errno)),
         };
-        // The kernel does not announce an unmount, but umount(8) calls this first.
+        // The kernel does not announce an unmount, but umount(8) calls this first. Only if it fails does umount(8) look
+        // for the exact type, and run the helper that reports the loss.
+        let pid = request.pid();
+        let is_umount = move || std::fs::read(format!("/proc/{pid}/comm")).is_ok_and(|name| name == b"umount\n");
         self.run(move |core| {
             let (owner, inode, done) = (Rc::clone(core), id(core, inode), core.answer_to(caller, Box::new(reply)));
-            core.backend.commit(inode, Commit::Barrier, Box::new(move |_| space::statfs(&owner, inode, done)));
+            let then = move |committed: Result<(), Errno>| match committed {
+                Err(errno) if is_umount() => done(Err(errno)),
+                _ => space::statfs(&owner, inode, done),
+            };
+            core.backend.commit(inode, Commit::Barrier, Box::new(then));
         });
     }
 
@@ -772,7 +779,11 @@ impl Filesystem for Kernel {
             let (caller, value) = (caller_of(request), self.cluster.clone().into_bytes());
             return self.run(move |core| {
                 let done = core.answer_to(caller, xattr_reply(reply, size));
-                core.backend.commit(id(core, inode), what, Box::new(move |result| done(result.map(|()| value))));
+                let then = move |committed: Result<(), Errno>| match committed {
+                    Err(errno) if what == Commit::Deferred => done(Err(errno)),
+                    _ => done(Ok(value)),
+                };
+                core.backend.commit(id(core, inode), what, Box::new(then));
             });
         }
         if name.as_bytes() == SUBDIR_ATTRIBUTE.to_bytes() {

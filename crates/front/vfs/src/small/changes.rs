@@ -51,8 +51,26 @@ fn send_in_order(shared: &Rc<Shared>, request: MdsRequest, done: CallDone) {
         if uses_name && shared.options.async_metadata && shared.queue.borrow().losses != losses {
             return done(Err(MdsError::Posix(libc::EIO)));
         }
-        send(shared, request, done);
+        let has_errors = shared.queue.borrow().has_errors();
+        match request {
+            MdsRequest::Rename { parent, ref name, .. } if has_errors => {
+                let (owner, lookup) = (Rc::clone(shared), MdsRequest::Lookup { parent, name: name.clone() });
+                let check = move |found| match found {
+                    Ok(MdsReply::Attr(attr)) if attr.kind == InodeKind::File && lacks_change(&owner, attr.inode) => {
+                        done(Err(MdsError::Posix(libc::EIO)));
+                    }
+                    _ => send(&owner, request, done),
+                };
+                shared.inner.call(lookup, Box::new(check));
+            }
+            MdsRequest::Link { inode, .. } if lacks_change(shared, inode) => done(Err(MdsError::Posix(libc::EIO))),
+            _ => send(shared, request, done),
+        }
     });
+}
+
+fn lacks_change(shared: &Shared, inode: InodeId) -> bool {
+    shared.options.async_metadata && shared.queue.borrow().has_failed(inode)
 }
 
 /// Counts a change of the attributes of an inode until it is answered. Its cached change time is not certain meanwhile.

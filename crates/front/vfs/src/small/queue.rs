@@ -105,6 +105,15 @@ impl Queue {
         self.queued - self.ended
     }
 
+    pub fn has_errors(&self) -> bool {
+        !self.errors.is_empty()
+    }
+
+    /// True when a change of this inode was lost, and no `fsync` has said so.
+    pub fn has_failed(&self, inode: InodeId) -> bool {
+        self.errors.contains_key(&inode)
+    }
+
     pub fn is_full(&self) -> bool {
         self.waiting.len() >= WAITING_MAX
     }
@@ -156,7 +165,8 @@ pub(super) async fn committed(shared: &Rc<Shared>) {
 pub(super) fn commit(shared: &Rc<Shared>, inode: InodeId, what: Commit, done: Done<()>) {
     let is_async = shared.options.async_metadata;
     if what == Commit::Barrier {
-        return if is_async { after_commit(shared, |_| done(Ok(()))) } else { done(Ok(())) };
+        let peek = |shared: &Rc<Shared>| shared.queue.borrow().unreported.map_or(Ok(()), Err);
+        return if is_async { after_commit(shared, move |shared| done(peek(shared))) } else { done(Ok(())) };
     }
     if what == Commit::Deferred && !is_async {
         return done(Ok(()));

@@ -20,6 +20,8 @@ pub(crate) struct Access {
     pub is_followed: bool,
     /// It loses a name. The caller knows only the name, so its lease on this inode goes too.
     pub removed: Option<InodeId>,
+    /// The two directories of a rename.
+    pub renamed: Option<[InodeId; 2]>,
     /// The directories in which it creates, each with the new inode if the caller has chosen that.
     pub created: Vec<(InodeId, Option<InodeId>)>,
 }
@@ -66,6 +68,7 @@ impl Access {
             }
             Link { inode, parent, .. } => access.writes.extend([inode, parent]),
             Rename { parent, ref name, new_parent, ref new_name, .. } => {
+                access.renamed = Some([parent, new_parent]);
                 let children = [child(parent, name), child(new_parent, new_name)];
                 access.writes.extend([parent, new_parent].into_iter().chain(children.into_iter().flatten()));
             }

@@ -164,6 +164,11 @@ impl DirectoryLeases {
 
     /// Until [`DirectoryLeases::end`], no lease comes to cover what the call changes (D1).
     pub(super) fn begin(&mut self, asked: Asked, access: Access) {
+        // A kernel moves a cached name to the other directory, with the time that it has left.
+        let lingering = access.renamed.into_iter().flatten().map(|inode| (inode, access.session));
+        if let Some(until) = lingering.clone().filter_map(|key| self.lingering.get(&key).copied()).max() {
+            self.lingering.extend(lingering.map(|key| (key, until)));
+        }
         if !access.writes.is_empty() {
             self.mark(&access);
             self.under_way.insert(asked, access).inspect(|earlier| self.unmark(earlier));

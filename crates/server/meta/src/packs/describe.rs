@@ -56,7 +56,8 @@ fn node<K: Kv>(meta: &Meta<K>, id: InodeId, inode: &Inode) -> Node {
         Some(None) if is_empty() => Content::Empty,
         _ => Content::Leased,
     };
-    let is_covered = content != Content::Leased || inode.lease.exclusive.is_none();
+    let head = || meta.head(VolumeId::of_inode(id)).and_then(|(_, head)| meta.data_inode(head.data).lease.exclusive);
+    let is_covered = content != Content::Leased || inode.lease.exclusive.or_else(head).is_none();
     Node { attr: inode.attr(id), parent: inode.parent, content, has_xattrs: inode.xattr_bytes > 0, is_covered }
 }
 

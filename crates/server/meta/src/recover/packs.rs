@@ -16,6 +16,10 @@ pub struct FoundRecord {
     pub file: InodeId,
     /// When its content was first packed.
     pub stamp_ns: u64,
+    /// Where it is.
+    pub pack: VolumeId,
+    /// Of its header, in bytes.
+    pub offset: u32,
 }
 
 /// The inode number that was used up for an id.
@@ -74,8 +78,13 @@ impl Recovery<'_> {
     /// out of its pack.
     pub(super) fn follow_records(&mut self) {
         let mut newest: BTreeMap<InodeId, u64> = BTreeMap::new();
-        for &FoundRecord { file, stamp_ns } in self.options.records.iter().filter(|_| !self.gone.is_empty()) {
-            newest.entry(file).and_modify(|known| *known = stamp_ns.max(*known)).or_insert(stamp_ns);
+        for &FoundRecord { file, stamp_ns, pack, offset } in
+            self.options.records.iter().filter(|_| !self.gone.is_empty())
+        {
+            // Only these are indexed.
+            if packs::pack(&self.meta, pack).is_none_or(|known| u64::from(offset) >= known.end) {
+                newest.entry(file).and_modify(|known| *known = stamp_ns.max(*known)).or_insert(stamp_ns);
+            }
         }
         let (mut gone, mut explained) = (BTreeMap::new(), BTreeSet::new());
         for (volume, chunks) in std::mem::take(&mut self.gone) {
@@ -84,7 +93,7 @@ impl Recovery<'_> {
                 let stamp_ns = match packs::pointer(&self.meta, file) {
                     Some(_) if self.has_left_pack(file) => return true,
                     Some(pointer) => Some(pointer.stamp_ns),
-                    None => self.inodes.get(&file).map(|inode| inode.attr(file)).map(|it| it.mtime_ns.min(it.ctime_ns)),
+                    None => self.inodes.get(&file).filter(|inode| inode.chunks == 0).map(|_| 0),
                 };
                 newest.get(&file).zip(stamp_ns).is_some_and(|(found, known)| *found >= known)
             };

@@ -223,8 +223,10 @@ fn a_recovery_names_the_files_of_a_pack_that_is_gone_unless_they_have_moved() {
     let record = take(&mut world, session);
     let moved = packed(&mut world, session, "moved", record);
     let lost = packed(&mut world, session, "lost", next(record));
-    let stamp_ns = record.pointer.stamp_ns;
-    let records = vec![FoundRecord { file: moved, stamp_ns }, FoundRecord { file: lost, stamp_ns: stamp_ns - 1 }];
+    let Pointer { pack, stamp_ns, .. } = record.pointer;
+    let found = |file, stamp_ns, pack| FoundRecord { file, stamp_ns, pack, offset: 0 };
+    let new = VolumeId(pack.0 + 100);
+    let records = vec![found(moved, stamp_ns, new), found(lost, stamp_ns - 1, new), found(lost, stamp_ns, pack)];
     let listings = Vec::from_iter((1025..1028).map(CsId).map(listing));
     let (_, report) = recover(&Options { records, ..options() }, &listings, Some(world.meta.into_kv())).unwrap();
     assert_eq!(report.gone, [(VolumeId::of_inode(lost), "/lost".to_owned(), 0)]);

@@ -51,6 +51,16 @@ pub fn decode_header(bytes: &[u8], pack: VolumeId, offset: u32) -> Option<(Inode
     is_valid.then_some((InodeId(u64::from_le_bytes(*file)), pointer))
 }
 
+/// The intact records at the start of the bytes of a pack.
+pub fn decode_all(bytes: &[u8], pack: VolumeId) -> impl Iterator<Item = (InodeId, Pointer)> {
+    let at = move |offset: u64| {
+        let rest = bytes.get(offset as usize..)?;
+        let (file, pointer) = decode_header(rest, pack, offset as u32)?;
+        (crc32c(rest[HEADER_SIZE..].get(..pointer.body_size())?) == pointer.checksum).then_some((file, pointer))
+    };
+    std::iter::successors(at(0), move |(_, pointer)| at(pointer.end()))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -86,14 +96,4 @@ mod tests {
             assert_eq!(decode_header(&damaged, PACK, 48), None, "bit {bit}");
         }
     }
-}
-
-/// The intact records at the start of the bytes of a pack.
-pub fn decode_all(bytes: &[u8], pack: VolumeId) -> impl Iterator<Item = (InodeId, Pointer)> {
-    let at = move |offset: u64| {
-        let rest = bytes.get(offset as usize..)?;
-        let (file, pointer) = decode_header(rest, pack, offset as u32)?;
-        (crc32c(rest[HEADER_SIZE..].get(..pointer.body_size())?) == pointer.checksum).then_some((file, pointer))
-    };
-    std::iter::successors(at(0), move |(_, pointer)| at(pointer.end()))
 }

@@ -169,7 +169,12 @@ pub fn scan_remains(dir: &Path, cluster_name: &str, is_journal_gone: bool) -> Re
     let mut records = Vec::new();
     let mut on_pack = |pack, bytes: &[u8]| {
         let found = cairn_layers::packs::record::decode_all(bytes, pack);
-        records.extend(found.map(|(file, pointer)| FoundRecord { file, stamp_ns: pointer.stamp_ns }));
+        records.extend(found.map(|(file, pointer)| FoundRecord {
+            file,
+            stamp_ns: pointer.stamp_ns,
+            pack,
+            offset: pointer.offset,
+        }));
     };
     let (held, headers) = cairn_cs::scan::scan_store(store, |request| disk.run(request), Some(&mut on_pack))
         .with_context(|| format!("read the store in {}", dir.display()))?;
@@ -198,10 +203,13 @@ mod tests {
 
     #[test]
     fn a_file_of_version_3_has_its_documented_bytes() {
-        let body = [1, b'c', 0, 0, 1, 7, 9];
+        let body = [1, b'c', 0, 0, 1, 7, 9, 5, 8];
         let file = [&b"CAIRNSC\x03"[..], &crc64(&body).to_le_bytes(), &body].concat();
         let scanned = decode(&file, "c").unwrap();
-        assert_eq!(scanned.2, [FoundRecord { file: cairn_types::InodeId(7), stamp_ns: 9 }]);
+        assert_eq!(
+            scanned.2,
+            [FoundRecord { file: cairn_types::InodeId(7), stamp_ns: 9, pack: cairn_types::VolumeId(5), offset: 8 }]
+        );
         assert_eq!(encode("c", &scanned), file);
     }
 }

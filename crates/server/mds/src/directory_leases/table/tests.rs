@@ -76,6 +76,9 @@ fn names_that_linger_keep_only_other_sessions_from_changing_their_directory() {
     table.release(B, other.id);
     assert_eq!(table.obstacles(at(11), &write(A, DIRECTORY)), None);
     assert_eq!(table.obstacles(at(11), &write(B, FILE)), None);
+    let elsewhere = InodeId(7);
+    table.begin(ASKED, Access { renamed: Some([DIRECTORY, elsewhere]), ..write(A, elsewhere) });
+    assert_eq!(table.obstacles(at(12), &write(B, elsewhere)), Some(Vec::new()), "a name has moved there");
     assert_eq!(table.obstacles(at(159), &write(B, DIRECTORY)), Some(Vec::new()));
     assert_eq!(table.obstacles(at(160), &write(B, DIRECTORY)), None);
 }
