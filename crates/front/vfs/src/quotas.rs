@@ -29,6 +29,9 @@ const DRAIN_PAUSE: Duration = Duration::from_millis(1);
 /// Other files may use up the space below a ceiling, so it holds only until the answer to the next report is due.
 const CEILING_AGE_MAX: Duration = Duration::from_millis(1200);
 
+/// A ceiling outlasts the lease that the client keeps for a closed file, because the next open then brings no new one.
+const IDLE_TICKS_MAX: u32 = 45;
+
 /// What one mount has been told of quotas.
 #[derive(Default)]
 pub(crate) struct Quotas {
@@ -43,8 +46,8 @@ struct Ceiling {
     allocated_max: u64,
     /// Absent if it is in doubt.
     heard_at: Option<Instant>,
-    /// It came in this second, perhaps before the answer that opens the file.
-    is_new: bool,
+    /// Seconds since it was heard, or its file was last in use.
+    idle_ticks: u32,
     admitted: Rc<Admitted>,
 }
 
@@ -91,7 +94,7 @@ pub(crate) fn hear(core: &Core, news: QuotaNews) {
 impl Quotas {
     fn set(&self, file: InodeId, allocated_max: u64, heard_at: Option<Instant>) {
         let admitted = self.admitted(file).unwrap_or_default();
-        self.ceilings.borrow_mut().insert(file, Ceiling { allocated_max, heard_at, is_new: true, admitted });
+        self.ceilings.borrow_mut().insert(file, Ceiling { allocated_max, heard_at, idle_ticks: 0, admitted });
     }
 
     fn allocated_max(&self, file: InodeId) -> Option<u64> {
@@ -100,7 +103,10 @@ impl Quotas {
 
     /// Once a second: forgets the ceilings of files that are no longer in use.
     pub fn expire(&self, is_known: impl Fn(InodeId) -> bool) {
-        self.ceilings.borrow_mut().retain(|file, ceiling| std::mem::take(&mut ceiling.is_new) || is_known(*file));
+        self.ceilings.borrow_mut().retain(|file, ceiling| {
+            ceiling.idle_ticks = if is_known(*file) { 0 } else { ceiling.idle_ticks + 1 };
+            ceiling.idle_ticks <= IDLE_TICKS_MAX
+        });
     }
 
     fn admitted(&self, file: InodeId) -> Option<Rc<Admitted>> {
@@ -180,6 +186,10 @@ pub(crate) fn admit<T: 'static>(
     write: impl FnOnce(&Rc<Core>, Done<T>) + 'static,
 ) {
     let is_counted = file.owned.get() || file.size() == 0 || file.holder.get().is_some();
+    if !is_counted && core.quotas.is_in_use.get() && core.quotas.allocated_max(file.inode).is_none() {
+        // Its lease may be older than its quota.
+        core.quotas.set(file.inode, u64::MAX, None);
+    }
     if is_counted || !core.quotas.ceilings.borrow().contains_key(&file.inode) {
         return admit_counted(core, file, range, done, write);
     }
@@ -283,4 +293,20 @@ async fn holes(core: &Rc<Core>, file: &Rc<File>, (offset, len): (u64, u64)) -> R
     let listed = completion(|done| core.io(file, LeaseMode::Exclusive, op, |_, result| done(result))).await?;
     let BlockReply::Extents(extents) = listed else { return Err(Errno::EIO) };
     Ok(extents.iter().filter(|it| !it.data).map(|it| it.len.next_multiple_of(BLOCK_SIZE_U64)).sum())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_ceiling_outlasts_the_lease_of_a_closed_file_and_is_then_forgotten() {
+        let (quotas, file) = (Quotas::default(), InodeId(7));
+        quotas.set(file, 4096, None);
+        (0..100).for_each(|_| quotas.expire(|_| true));
+        (0..35).for_each(|_| quotas.expire(|_| false));
+        assert_eq!(quotas.allocated_max(file), Some(4096));
+        (0..35).for_each(|_| quotas.expire(|_| false));
+        assert_eq!(quotas.allocated_max(file), None);
+    }
 }
