@@ -259,6 +259,12 @@ groups:
         annotations:
           summary: "Chunks lack replicas, and there is no place to rebuild them."
           command: "cairn -c {{ $labels.cluster }} explain {{ $labels.alert }}"
+      # repair-space-low
+      - alert: CairnRepairSpaceLow
+        expr: max by (cluster, alert, severity, subject, host) (cairn_alert_active{rule="repair-space-low"})
+        annotations:
+          summary: "The free space would not suffice to repair the loss of the largest failure domain."
+          command: "cairn -c {{ $labels.cluster }} explain {{ $labels.alert }}"
       # placement-unmet
       - alert: CairnPlacementUnmet
         expr: max by (cluster, alert, severity, subject, host) (cairn_alert_active{rule="placement-unmet"})
@@ -355,6 +361,12 @@ groups:
         expr: max by (cluster, alert, severity, subject, host) (cairn_alert_active{rule="agent-missing"})
         annotations:
           summary: "Jobs are waiting, and no agent is running."
+          command: "cairn -c {{ $labels.cluster }} explain {{ $labels.alert }}"
+      # job-waiting
+      - alert: CairnJobWaiting
+        expr: max by (cluster, alert, severity, subject, host) (cairn_alert_active{rule="job-waiting"})
+        annotations:
+          summary: "A job cannot go on, as for lack of space."
           command: "cairn -c {{ $labels.cluster }} explain {{ $labels.alert }}"
       # job-failed
       - alert: CairnJobFailed

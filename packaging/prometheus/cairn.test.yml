@@ -646,6 +646,24 @@ tests:
             exp_annotations:
               summary: "Chunks lack replicas, and there is no place to rebuild them."
               command: "cairn -c bad explain repair-stuck"
+  - name: CairnRepairSpaceLow
+    interval: 1m
+    input_series:
+      - series: 'cairn_alert_active{cluster="bad",instance="a",alert="repair-space-low",rule="repair-space-low",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="bad",instance="b",alert="repair-space-low",rule="repair-space-low",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="good",instance="c",alert="other",rule="other",severity="warning"}'
+        values: _ 1+0x5
+    alert_rule_test:
+      - {alertname: CairnRepairSpaceLow, eval_time: 0m, exp_alerts: []}
+      - alertname: CairnRepairSpaceLow
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: "bad", alert: "repair-space-low"}
+            exp_annotations:
+              summary: "The free space would not suffice to repair the loss of the largest failure domain."
+              command: "cairn -c bad explain repair-space-low"
   - name: CairnPlacementUnmet
     interval: 1m
     input_series:
@@ -932,6 +950,24 @@ tests:
             exp_annotations:
               summary: "Jobs are waiting, and no agent is running."
               command: "cairn -c bad explain agent-missing"
+  - name: CairnJobWaiting
+    interval: 1m
+    input_series:
+      - series: 'cairn_alert_active{cluster="bad",instance="a",alert="job-waiting",rule="job-waiting",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="bad",instance="b",alert="job-waiting",rule="job-waiting",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="good",instance="c",alert="other",rule="other",severity="warning"}'
+        values: _ 1+0x5
+    alert_rule_test:
+      - {alertname: CairnJobWaiting, eval_time: 0m, exp_alerts: []}
+      - alertname: CairnJobWaiting
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: "bad", alert: "job-waiting"}
+            exp_annotations:
+              summary: "A job cannot go on, as for lack of space."
+              command: "cairn -c bad explain job-waiting"
   - name: CairnJobFailed
     interval: 1m
     input_series:

@@ -13,7 +13,7 @@ use crate::scenario::{
     SEEDS_REPLACED_OF, SEEDS_SKEW, SEEDS_SKEW_OF, SEEDS_STALE, SEEDS_STRIPES, SEEDS_STRIPES_OF, SEEDS_STUCK,
     SEEDS_TAMPERED_OF, SEEDS_WRONG_LOG_OF, SEEDS_WRONG_OF,
 };
-use crate::sites::{Kind, SEEDS_COUNTERS_FROM};
+use crate::sites::{Kind, SEEDS_BRIM_FROM, SEEDS_COUNTERS_FROM};
 use cairn_stdx::planted;
 
 /// A planted bug that this world can reach.
@@ -220,6 +220,10 @@ pub const PLANTED: &[Planted] = &[
     among(Damage::Removed.seeds(), bug("lost_blocks_are_not_named", Invariant::I10, 40)),
     among(Damage::FailedDisk.seeds(), bug("failed_disk_fails_reads", Invariant::I1, 40)),
     among(Damage::Blocked.seeds(), bug("one_chunk_blocks_its_volume", Invariant::I17, 40)),
+    among((SEEDS_BRIM_FROM, 1), exactly(bug("discard_needs_space", Invariant::I16, 40))),
+    among((SEEDS_BRIM_FROM, 1), exactly(bug("merge_copies_all_first", Invariant::I16, 40))),
+    among((SEEDS_BRIM_FROM, 1), exactly(bug("merge_frees_before_readers_know", Invariant::I13, 40))),
+    among((SEEDS_BRIM_FROM, 1), exactly(bug("merge_frees_under_whiteouts", Invariant::I13, 40))),
 ];
 
 /// What came of proving planted bugs.

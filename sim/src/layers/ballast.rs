@@ -1,19 +1,22 @@
 //! The ballast: a plain volume that fills the chunk servers to their last block, and gives some space back in turns.
 
-use super::{CHUNK_SECTORS, SECTOR, Task};
+use super::{CHUNK_SECTORS, SECTOR, SECTORS, Task};
+use crate::checkers::shadow::Invariant;
 use crate::world::SECOND;
 use cairn_env::Buf;
 use cairn_env::block::{BlockDevice, BlockError, BlockOp};
 use cairn_layers::{Error, Volume};
-use cairn_types::{BLOCK_SIZE_U64, VolumeId};
-use cairn_wire::mds::MdsRequest;
+use cairn_types::{BLOCK_SIZE_U64, Redundancy, VolumeId};
 use cairn_wire::mds::layers::ChainOf;
+use cairn_wire::mds::{MdsError, MdsRequest, VolumeOptions};
 
 /// Its name.
 pub(crate) const BALLAST: &str = "ballast";
 /// The client that writes it. Its writes fail rather than wait.
 pub(crate) const BALLAST_CLIENT: usize = 1;
 const CHUNK: u64 = (CHUNK_SECTORS * SECTOR) as u64;
+/// The choice that makes [`Task::write`] discard.
+const DISCARD: u64 = 99;
 /// Refused writes of one size after which the next smaller size is tried.
 const REFUSALS_MAX: usize = 3;
 
@@ -30,6 +33,37 @@ impl Task {
         };
         self.persist("the deletion of the ballast", delete).await;
         self.state().ballast = None;
+    }
+
+    /// I16: with every chunk server full, a part of each volume can be discarded.
+    pub(super) async fn discard_at_the_brim(&self, size: u64) -> Result<(), Error> {
+        let (redundancy, chunk_size) = (Redundancy::new(3, 2).ok(), Some(CHUNK));
+        let options = VolumeOptions { redundancy, failure_domain: None, tier: None, chunk_size };
+        match self.cluster.call(MdsRequest::VolumeCreate { name: BALLAST.to_owned(), size, options }).await {
+            Err(Error::Mds(MdsError::Exists(_))) => {}
+            created => drop(created?),
+        }
+        let id = self.cluster.volume(BALLAST).await?.volume;
+        let (ballast, mut filled) =
+            (self.cluster.open(ChainOf::Volume(id), false).await?, vec![0; (size / CHUNK) as usize]);
+        for (piece, end) in
+            [(BLOCK_SIZE_U64, BLOCK_SIZE_U64), (CHUNK / 2, CHUNK), (8 * BLOCK_SIZE_U64, CHUNK), (BLOCK_SIZE_U64, CHUNK)]
+        {
+            fill(&ballast, &mut filled, piece, end).await?;
+        }
+        ballast.close().await?;
+        let volumes = self.state().live_volumes();
+        for index in volumes {
+            let (session, start) = (self.open(index, false).await?, self.below(SECTORS as u64) as usize);
+            match self.write(&session, start..SECTORS.min(start + 600), DISCARD).await {
+                Err(error @ Error::Block(BlockError::NoSpace)) => {
+                    self.state().fail(Invariant::I16, format!("a discard of v{index} in a full cluster: {error}"));
+                }
+                outcome => outcome?,
+            }
+            self.close(session).await?;
+        }
+        self.cluster.call_when_released(MdsRequest::VolumeDelete { volume: id }).await.map(drop)
     }
 
     async fn fill_and_trim(&self, id: VolumeId) -> Result<(), Error> {

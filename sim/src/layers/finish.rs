@@ -22,6 +22,10 @@ impl Task {
         // Sessions that outlived a snapshot have since shown it, which makes more writes certain.
         names.iter().for_each(|name| self.state().check_request(name));
 
+        let brim_size = self.state().brim_size;
+        if let Some(size) = brim_size {
+            self.stage("discarding in a full cluster", async || self.discard_at_the_brim(size).await).await;
+        }
         self.stage("deleting snapshots", async || self.delete_all().await).await;
         if let Some(encoding) = encoding {
             self.stage("merging sealed layers", async || self.seal_and_check_all(encoding).await).await;

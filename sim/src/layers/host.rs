@@ -10,7 +10,7 @@ use cairn_client::{
 use cairn_env::block::{BlockDevice, BlockDone, BlockError, BlockOp};
 use cairn_layers::{Backend, CipherFuture, Cluster, Lease, LeaseDone, Xts};
 use cairn_stdx::Rng;
-use cairn_types::{Duration, Epoch, Instant, VolumeId};
+use cairn_types::{Duration, Epoch, Instant, Reserve, VolumeId};
 use cairn_wire::mds::encryption::Encryption;
 use cairn_wire::mds::jobs::JobRequest;
 use cairn_wire::mds::layers::{LayerRequest, Marker};
@@ -298,15 +298,19 @@ impl BlockDevice for SimulatedLease {
     }
 
     fn submit(&self, op: BlockOp, done: BlockDone) {
-        if self.is_closed.get() {
-            return done(Err(BlockError::Closed));
-        }
-        let handle = self.opened.handle;
-        self.link.request(move |core, now, out| core.submit(now, handle, op, done, out));
+        self.submit_reserved(op, Reserve::None, done);
     }
 }
 
 impl Lease for SimulatedLease {
+    fn submit_reserved(&self, op: BlockOp, reserve: Reserve, done: BlockDone) {
+        if self.is_closed.get() {
+            return done(Err(BlockError::Closed));
+        }
+        let handle = self.opened.handle;
+        self.link.request(move |core, now, out| core.submit_reserved(now, handle, (op, reserve), done, out));
+    }
+
     fn epoch(&self) -> Epoch {
         self.opened.facts.get().epoch
     }

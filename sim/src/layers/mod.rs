@@ -64,6 +64,8 @@ pub(crate) struct State {
     pub encoding: Option<Encoding>,
     /// The volume that keeps the cluster full, until it is deleted.
     pub ballast: Option<VolumeId>,
+    /// The size of the ballast with which the final checks fill the cluster once more.
+    pub brim_size: Option<u64>,
     /// Disks have failed, and may have had the only replicas of a block.
     pub may_be_unreadable: bool,
     /// Operations and requests that failed for lack of space.
@@ -103,6 +105,7 @@ impl State {
             history: History::default(),
             encoding: None,
             ballast: None,
+            brim_size: None,
             may_be_unreadable: false,
             refusals: 0,
             rng,

@@ -166,7 +166,7 @@ impl Task {
         Ok(())
     }
 
-    async fn write(&self, session: &Session, sectors: Range<usize>, choice: u64) -> Result<(), Error> {
+    pub(super) async fn write(&self, session: &Session, sectors: Range<usize>, choice: u64) -> Result<(), Error> {
         let ((offset, len), start, is_zero) = (self.bytes(&sectors), self.tick(), choice >= 78);
         let fua = choice < 92 && self.one_in(10);
         let write = self.state().history.write(session.id, start, sectors.clone(), is_zero);

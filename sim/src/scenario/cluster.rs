@@ -130,6 +130,8 @@ pub(super) struct Cluster {
     /// Who was down, frozen or cut off, and has not been seen to know a metadata server since.
     away: BTreeSet<NodeIndex>,
     rng: Rng,
+    /// Clients that start now fail their writes when the cluster is full.
+    pub all_fail_when_full: bool,
 }
 
 fn addr(kind: u8, index: usize) -> SocketAddr {
@@ -172,6 +174,7 @@ impl Cluster {
             clients: Vec::new(),
             client_levels: Vec::new(),
             operator: None,
+            all_fail_when_full: false,
             shape,
             addresses: BTreeMap::new(),
             away: BTreeSet::new(),
@@ -492,7 +495,7 @@ impl Cluster {
 
     /// True when writes of this client fail for lack of room.
     pub fn fails_when_full(&self, client: usize) -> bool {
-        self.shape.mounts || (self.shape.fail_when_full && client % 2 == 1)
+        self.shape.mounts || (self.shape.fail_when_full && client % 2 == 1) || self.all_fail_when_full
     }
 
     pub fn is_running(&self, node: NodeIndex) -> bool {

@@ -8,7 +8,7 @@ use crate::layers::{self, AGENT, BALLAST, BALLAST_CLIENT, CLIENTS, Host, State, 
 use crate::stamp::Stamp;
 use crate::world::{MS, SECOND};
 use cairn_stdx::Rng;
-use cairn_types::{BLOCK_SIZE, BLOCK_SIZE_U64, Redundancy, VolumeId};
+use cairn_types::{BLOCK_SIZE, BLOCK_SIZE_U64, Level, Redundancy, VolumeId};
 use cairn_wire::mds::{MdsReply, MdsRequest, VolumeInfo, VolumeOptions};
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -69,9 +69,13 @@ impl Scenario {
         Ok(())
     }
 
-    /// A volume half as large again as the cluster can hold.
+    /// Half as large again as the cluster can hold.
+    fn ballast_size(&self) -> u64 {
+        (self.plan.shape.cs as u64 * self.plan.shape.cs_disk / 2).next_multiple_of(1 << 20)
+    }
+
     fn create_ballast(&mut self) -> Result<VolumeId, Box<Broken>> {
-        let size = (self.plan.shape.cs as u64 * self.plan.shape.cs_disk / 2).next_multiple_of(1 << 20);
+        let size = self.ballast_size();
         let redundancy = Some(Redundancy::new(3, 2).expect("a valid scheme"));
         let options = VolumeOptions { redundancy, failure_domain: None, tier: None, chunk_size: Some(1 << 20) };
         match self.call_and_wait(MdsRequest::VolumeCreate { name: BALLAST.to_owned(), size, options })? {
@@ -178,7 +182,10 @@ impl Scenario {
         // Requests of clients that died may take effect for as long as their sessions last.
         self.wait("the sessions of dead clients end", END_WITHIN, Self::are_sessions_alive)?;
         self.layers_mut().set_unreadable(false);
+        self.cluster.all_fail_when_full = self.plan.has_ballast && self.cluster.shape.level >= Level::RESERVE;
+        state.borrow_mut().brim_size = self.cluster.all_fail_when_full.then(|| self.ballast_size());
         let reader = self.add_load();
+        self.cluster.all_fail_when_full = false;
         self.layers_mut().hosts.push(None);
         self.wait("the final checks", 2 * END_WITHIN, |_| state.borrow().remaining.is_some())
             .map_err(|late| broken(late.invariant, format!("{}: {}", state.borrow().stage, late.detail)))?;

@@ -71,7 +71,7 @@ impl Sites {
         self.processes[index].is_held_down = true;
     }
 
-    fn kill_for(&mut self, index: usize, length: u64) {
+    pub(super) fn kill_for(&mut self, index: usize, length: u64) {
         self.kill(index);
         self.later(length, Repair::Restart(index));
     }

@@ -41,6 +41,8 @@ pub const SEEDS_FROM: u64 = 6 << 56;
 pub const SEEDS_SMALL_FILES_FROM: u64 = 7 << 56;
 /// From here on, their mounts count under locks.
 pub const SEEDS_COUNTERS_FROM: u64 = SEEDS_SMALL_FILES_FROM + (1 << 55);
+/// From here on, the cluster is filled to its last block and then emptied.
+pub const SEEDS_BRIM_FROM: u64 = SEEDS_COUNTERS_FROM + (1 << 54);
 /// The kinds of the seeds below those.
 pub const KINDS: [Kind; 6] = [Kind::Reopen, Kind::Multipath, Kind::Replication, Kind::Move, Kind::Mirror, Kind::Locks];
 
@@ -178,8 +180,10 @@ impl Sites {
             Kind::SmallFiles => (1, Invariant::Files),
             Kind::Replication | Kind::Move | Kind::Mirror => (2, Invariant::I14),
         };
-        let servers =
-            (0..count).map(|index| Servers::new(&mut world, index, level, Rng::new(rng.next_u64()))).collect();
+        let disk_size = if seed >= SEEDS_BRIM_FROM { small_files::brim::DISK_SIZE } else { servers::CS_DISK };
+        let servers = (0..count)
+            .map(|index| Servers::new(&mut world, index, (level, disk_size), Rng::new(rng.next_u64())))
+            .collect();
         let shared = Rc::new(Shared {
             ledger: Ledger::new(invariant),
             workspace: small_files::Workspace::default(),
@@ -470,6 +474,9 @@ impl Sites {
 
 /// Runs a seed from [`SEEDS_FROM`] on.
 pub(crate) fn run(seed: u64, options: &Options) -> Outcome {
+    if seed >= SEEDS_BRIM_FROM {
+        return Sites::play(seed, Kind::SmallFiles, options, |sites| sites.run_brim(!options.faultless)).0;
+    }
     if seed >= SEEDS_COUNTERS_FROM {
         return Sites::play(seed, Kind::SmallFiles, options, |sites| sites.run_counters(seed, !options.faultless)).0;
     }

@@ -19,7 +19,7 @@ use std::sync::{Arc, LazyLock};
 static TRUST: LazyLock<Arc<Trust>> =
     LazyLock::new(|| Trust::of(&ClusterKey::from_bytes([1; 32])).expect("it has no files"));
 
-const CS_DISK: u64 = 256 << 20;
+pub(super) const CS_DISK: u64 = 256 << 20;
 const MDS_LOG: u64 = 1 << 20;
 
 pub(super) struct Servers {
@@ -28,19 +28,20 @@ pub(super) struct Servers {
     mds: MdsConfig,
     base: MemBase,
     cs: CsConfig,
+    disk_size: u64,
     rng: Rng,
 }
 
 impl Servers {
-    pub fn new(world: &mut World, index: u8, level: Level, mut rng: Rng) -> Self {
+    pub fn new(world: &mut World, index: u8, (level, disk_size): (Level, u64), mut rng: Rng) -> Self {
         let (cluster, id, store) = (ClusterId([index + 1; 16]), MdsId(1), [index + 11; 16]);
         let [mds_addr, cs_addr] = [1, 2].map(|kind| SocketAddr::from(([127, 8, index, kind], 7000)));
         let member = Member { id, instance: rng.next_u64() | 1 };
         let mut log = cairn_consensus::Config::new(member, cluster);
         (log.log_size_bytes, log.write_through) = (MDS_LOG, false);
         let log_disk = format_disk(MDS_LOG, Consensus::format(&log, &Initial::Bootstrap { voters: vec![member] }));
-        let formatted = cairn_store::format(&StoreConfig { cluster, store_uuid: store }, CS_DISK);
-        let cs_disk = format_disk(CS_DISK, formatted.expect("the size suits a store"));
+        let formatted = cairn_store::format(&StoreConfig { cluster, store_uuid: store }, disk_size);
+        let cs_disk = format_disk(disk_size, formatted.expect("the size suits a store"));
         let nodes = [
             world.add_node(mds_addr, NodeId::Mds(id), vec![log_disk]),
             world.add_node(cs_addr, NodeId::Cs(CsId(0)), vec![cs_disk]),
@@ -73,7 +74,7 @@ impl Servers {
             durable_always: false,
             scrub_chunks_per_minute: 0,
         };
-        let mut servers = Self { nodes, mds, base: MemBase::default(), cs, rng };
+        let mut servers = Self { nodes, mds, base: MemBase::default(), cs, disk_size, rng };
         servers.start(world);
         servers
     }
@@ -91,7 +92,7 @@ impl Servers {
                 store_uuid: Some(self.cs.store),
                 ..StoreOptions::default()
             };
-            let core = CsCore::new(self.cs.clone(), Store::new(CS_DISK, options), Rng::new(self.rng.next_u64()));
+            let core = CsCore::new(self.cs.clone(), Store::new(self.disk_size, options), Rng::new(self.rng.next_u64()));
             world.start(cs, Box::new(core));
         }
     }
@@ -115,7 +116,7 @@ impl Servers {
             host_name: name.to_owned(),
             purpose: name.to_owned(),
             kind: SessionKind::Client,
-            on_no_space: OnNoSpace::Wait,
+            on_no_space: if self.disk_size < CS_DISK { OnNoSpace::Fail } else { OnNoSpace::Wait },
             // With any other it would probe the servers with real sockets.
             patience: Duration::ZERO,
             keep_servers: None,

@@ -124,6 +124,13 @@ fn counters_under_each_kind_of_lock_lose_no_update() {
 }
 
 #[test]
+fn clusters_that_are_full_to_the_brim_are_emptied() {
+    let first = (sites::SEEDS_BRIM_FROM + cairn_testkit::seed(0) % (1 << 48)).to_string();
+    let count = size(6, 400);
+    assert_eq!(simulate(&["--first", &first, "--seeds", &count.to_string()]).0, count);
+}
+
+#[test]
 fn seeds_with_damage_on_several_replicas_hold() {
     let first = damage::first_fresh_seed(cairn_testkit::seed(0)).to_string();
     let count = size(2, 100) * damage::SCENES.len() as u64;

@@ -115,6 +115,9 @@ function Capacity({ cluster: { used, capacity, provisioned, stripes } }: { clust
           {bytes(used)} <span className="muted">used of {bytes(capacity)} raw</span>
         </p>
         <Meter label="Raw space used" value={used} total={capacity} />
+        <p>
+          <Link href="/space">What holds the space</Link>
+        </p>
         {stripes.groups > 0 && (
           <p className="muted">
             Erasure-coded: {bytes(stripes.data_bytes)} in {bytes(stripes.raw_bytes)}. Stripe groups: {stripes.groups},{" "}

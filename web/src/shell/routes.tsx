@@ -33,6 +33,7 @@ import { Policies } from "../pages/protection/Policies";
 import { Replication } from "../pages/protection/Replication";
 import { Security } from "../pages/security/Security";
 import { Settings } from "../pages/Settings";
+import { Space } from "../pages/Space";
 import { Attachments } from "../pages/volumes/Attachments";
 import { Damage } from "../pages/volumes/Damage";
 import { Quotas } from "../pages/volumes/Quotas";
@@ -104,6 +105,7 @@ export function Routes() {
       <Route path="/disks/:id">{({ id }) => <DiskPage id={id} />}</Route>
       <Route path="/volumes" component={Volumes} />
       <Route path="/volumes/:id">{() => <VolumePage id={lastSegment()} />}</Route>
+      <Route path="/space" component={Space} />
       <Route path="/trash" component={Trash} />
       <Route path="/templates" component={Templates} />
       <Route path="/attachments" component={Attachments} />

@@ -6,6 +6,7 @@ mod global_id;
 pub mod ids;
 pub mod level;
 pub mod redundancy;
+pub mod reserve;
 pub mod text;
 pub mod units;
 
@@ -13,4 +14,5 @@ pub use global_id::GlobalId;
 pub use ids::*;
 pub use level::Level;
 pub use redundancy::{FailureDomain, Redundancy, RedundancyError};
+pub use reserve::Reserve;
 pub use units::{BLOCK_SIZE, BLOCK_SIZE_U64, CHUNK_SIZE_DEFAULT, Duration, Instant, format_size, parse_size};

@@ -5,7 +5,7 @@
 //! flag [`FLAG_ZERO`] stands instead of checksums and payload. An answer [`DataStatus::Corrupt`] has no payload; to a
 //! read with [`FLAG_REPAIR`] it says of the bad block which checksum and label its content has.
 
-use cairn_types::{BLOCK_SIZE, ChunkId, ChunkVersion, Epoch, Sequence, VolumeId};
+use cairn_types::{BLOCK_SIZE, ChunkId, ChunkVersion, Epoch, Reserve, Sequence, VolumeId};
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
@@ -30,6 +30,14 @@ pub const FLAG_LABELS: u8 = 8;
 /// On a read of a frozen layer: no lease. It is refused if the server was fenced above `epoch`, and the replica may be
 /// at any version from `sequence` to `version`.
 pub const FLAG_FROZEN: u8 = 16;
+
+/// The flags of a write from this bit on are the number of its [`Reserve`]. Servers of release 0.3.0 ignore them.
+const RESERVE_SHIFT: u8 = 5;
+
+/// The flags that let a write use the reserve.
+pub const fn reserve_flags(reserve: Reserve) -> u8 {
+    (reserve as u8) << RESERVE_SHIFT
+}
 
 /// Detail of [`DataStatus::Corrupt`] when the disk cannot read one of several blocks and does not say which: whoever
 /// wants to know asks for less at a time.
@@ -207,6 +215,11 @@ fn append_checksums(out: &mut Vec<u8>, checksums: &[u64]) {
 }
 
 impl DataRequest {
+    /// How much of the reserve a write may use.
+    pub fn reserve(&self) -> Reserve {
+        Reserve::ALL.get(usize::from(self.flags >> RESERVE_SHIFT)).copied().unwrap_or_default()
+    }
+
     /// Appends the prefix of this request to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         let header = DataHeader {

@@ -121,6 +121,8 @@ pub(crate) async fn present(
     (slot, state): (&Slot, &mut State),
     mut stop: impl Future<Output = ()> + Unpin,
 ) -> Result<()> {
+    // A file system handles a stall better than a failed write.
+    let device = cairn_access::waiting_for_space(device);
     let mut told_size = state.index.is_none().then(|| device.size());
     let mut server = Server::start(state.driver, &state.id, state.index, Rc::clone(&device), slot.dir()).await?;
     state.index = Some(server.index());

@@ -8,7 +8,7 @@ use crate::core::Done;
 use cairn_client::CloseError;
 use cairn_env::block::{BlockDone, BlockOp};
 use cairn_service::Store;
-use cairn_types::{InodeId, VolumeId};
+use cairn_types::{InodeId, Reserve, VolumeId};
 use cairn_wire::mds::quotas::QuotaNews;
 use cairn_wire::mds::{LeaseGrant, LeaseMode, MdsError, MdsReply, MdsRequest};
 use std::rc::Rc;
@@ -83,6 +83,9 @@ pub trait Volume {
 
     /// Starts an operation; `done` is called exactly once, perhaps before this returns.
     fn submit(&self, op: BlockOp, done: BlockDone);
+
+    /// Lets the writes from now on use the reserve of full chunk servers, or not.
+    fn set_reserve(&self, _reserve: Reserve) {}
 
     /// Calls `notify` whenever somebody else asks for the lease.
     fn on_recall(&self, notify: Box<dyn FnMut(LeaseMode)>);

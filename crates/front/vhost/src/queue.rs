@@ -254,7 +254,8 @@ impl Queue {
             };
             queue.complete(head, &response, &outcome);
         };
-        self.shared.disk.device.submit(op, Box::new(done));
+        // Virtio has no status for a full disk, and a guest gives up its file system after an I/O error.
+        cairn_access::submit_waiting(&self.shared.disk.device, op, Box::new(done));
     }
 
     fn complete(&self, head: u16, response: &Response, outcome: &Outcome) {

@@ -21,6 +21,19 @@ const PAGE_MAX: usize = 512;
 /// Only the oldest unfinished jobs can be claimed, which bounds the work of one command.
 const WINDOW_MAX: usize = 1024;
 
+/// The key of the log index at which a job last ended an attempt for lack of space.
+fn turn_key(id: u64) -> [u8; 17] {
+    keys::two(keys::UNFINISHED_JOB, 2, id)
+}
+
+fn end_wait<K: Kv>(meta: &mut Meta<K>, id: u64) -> bool {
+    let has_waited = meta.kv.get(&turn_key(id)).is_some();
+    if has_waited {
+        meta.delete(&turn_key(id));
+    }
+    has_waited
+}
+
 fn reply(jobs: impl IntoIterator<Item = JobInfo>) -> Answer {
     Ok(MdsReply::Job(JobReply::Jobs(jobs.into_iter().collect())))
 }
@@ -64,6 +77,7 @@ impl<K: Kv> Meta<K> {
         self.put_row(&keys::one(keys::JOB, id), job);
         if job.info.state.is_final() {
             self.delete(&keys::two(keys::UNFINISHED_JOB, 0, id));
+            end_wait(self, id);
             if id + HISTORY_MAX <= self.last_job() {
                 self.delete(&keys::one(keys::JOB, id));
             }
@@ -102,12 +116,15 @@ impl<K: Kv> Meta<K> {
         true
     }
 
-    /// The oldest job without an owner whose family has no running job. Repairs come first.
+    /// The oldest job without an owner whose family has no running job. Repairs come first, and jobs that wait for
+    /// space take turns behind all others.
     fn claimable(&self) -> Option<Job> {
         let (running, free): (Vec<Job>, Vec<Job>) = self.unfinished_jobs().partition(|job| job.info.owner.is_some());
         let busy: BTreeSet<Marker> = running.iter().map(|job| job.family).collect();
         let free = free.into_iter().filter(|job| !busy.contains(&job.family));
-        free.min_by_key(|job| !matches!(job.info.kind, JobKind::Repair { .. }))
+        free.min_by_key(|job| {
+            (self.row::<u64>(&turn_key(job.info.id)), !matches!(job.info.kind, JobKind::Repair { .. }))
+        })
     }
 
     pub(crate) fn job_query(&self, request: &JobRequest) -> Answer {
@@ -139,11 +156,21 @@ impl<K: Kv> Meta<K> {
             JobRequest::Progress { id, done, total } => {
                 let mut job = self.owned_job(client, id)?;
                 (job.info.done, job.info.total) = (done, total);
+                job.info.error.take_if(|_| done > 0 && end_wait(self, id));
                 job
             }
             JobRequest::Finish { id, error } => {
                 let job = self.owned_job(client, id)?;
                 self.end_attempt(job, error)
+            }
+            JobRequest::Wait { id, reason } => {
+                let mut job = self.owned_job(client, id)?;
+                let is_cancelled = job.info.state == JobState::Cancelling;
+                job.info.state = if is_cancelled { JobState::Cancelled } else { JobState::Queued };
+                (job.info.owner, job.info.done, job.info.error) = (None, 0, (!is_cancelled).then(|| short(&reason)));
+                let turn = self.globals.applied;
+                self.put_row(&turn_key(id), &turn);
+                job
             }
             JobRequest::Cancel { id } => {
                 let mut job = self.job(id)?;

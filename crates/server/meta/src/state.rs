@@ -365,7 +365,7 @@ impl<K: Kv> Meta<K> {
             Stripe(request) => self.stripe_call(client, request),
             Service(ServiceRequest::Commit(transaction)) => self.service_commit(client, transaction),
             LeaseRelease { leases } => self.lease_release(client, &leases),
-            ChunkAllocate { volume, epoch, indexes } => self.chunk_allocate(client, volume, epoch, &indexes),
+            ChunkAllocate { volume, epoch, indexes } => self.chunk_allocate(client, volume, epoch, &indexes, false),
             ChunksFollow { chunks } => crate::redundancy::locality::follow(self, client, &chunks),
             ReplicaFailed { volume, epoch, cs, chunks, answering } => {
                 self.replica_failed(client, volume, epoch, cs, &chunks, answering)

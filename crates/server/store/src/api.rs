@@ -235,6 +235,8 @@ pub enum StoreRequest {
         /// store's.
         device_size: u64,
     },
+    /// A write or a creation that may take a share of the reserve when the store is full.
+    Reserved(cairn_types::Reserve, Box<StoreRequest>),
 }
 
 impl StoreRequest {
@@ -253,6 +255,7 @@ impl StoreRequest {
             | Self::ReadLabelled { chunk, .. }
             | Self::ChangedSince { chunk, .. }
             | Self::Verify { chunk, .. } => Some(*chunk),
+            Self::Reserved(_, request) => request.chunk(),
             Self::Fence { .. }
             | Self::ForgetVolume { .. }
             | Self::Flush

@@ -11,7 +11,7 @@ use crate::layout::group::Stamp;
 use crate::layout::superblock::LABEL_BYTES;
 use crate::layout::{CHUNK_BLOCKS_MAX, LEAF_BLOCKS, SLOT, TAG_BYTES_MAX, VERSION_MAX, leaves_of};
 use cairn_env::{Buf, DiskError};
-use cairn_types::{ChunkId, ChunkVersion, Epoch, VolumeId};
+use cairn_types::{ChunkId, ChunkVersion, Epoch, Reserve, VolumeId};
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
 
@@ -49,6 +49,7 @@ pub(crate) struct Mutation {
     pub error: Option<StoreError>,
     durable: bool,
     pub copied: bool,
+    pub reserve: Reserve,
 }
 
 impl Mutation {
@@ -158,9 +159,13 @@ impl Engine {
             error: None,
             durable: true,
             copied: false,
+            reserve: Reserve::None,
         };
         self.next_mutation += 1;
         match request {
+            StoreRequest::Reserved(reserve, request) => {
+                return Ok(Mutation { reserve, ..self.mutation(token, *request)? });
+            }
             StoreRequest::Write { chunk, version, epoch, sequence, first_block, checksums, data, durable, copied } => {
                 let count = checksums.len();
                 if count == 0 || count > REQUEST_BLOCKS_MAX as usize || data.len() != count * SLOT {

@@ -24,6 +24,8 @@ const LARGE_BLOCKS: u32 = 64;
 const LARGE_GROUPS_MORE: usize = 3;
 /// Pages of the chunk tree one change may make dirty: where its record is, and where it moves to.
 const PAGES_PER_CHANGE: u64 = 2;
+/// The reserve for freeing has at least so many slots, unless the store is tiny.
+const FREEING_SLOTS_MIN: u64 = 512;
 /// Settled marks logged with one group.
 const SETTLES_PER_GROUP: usize = 16;
 /// Header buffers kept for the next groups.
@@ -222,7 +224,7 @@ impl Engine {
     /// Decides whether the group being formed may take in `mutation` and so grow to `slots` slots, `new_slots` more
     /// occupied ones and `leaves` more dirty leaves.
     ///
-    /// Two limits. Occupied slots stay below the capacity: beyond it a write is refused. And at every moment enough
+    /// Two limits. Occupied slots stay below the capacity and a write's share of the reserve. And at every moment enough
     /// slots are free for a checkpoint of everything dirty: when they run short, writes wait for the checkpoint
     /// that brings back quarantined slots. Not all may use the last free slots, see [`Self::left_free`].
     ///
@@ -235,7 +237,8 @@ impl Engine {
             return Admission::Full;
         }
         let occupied = self.state.occupied() + self.inflight_new + new_slots;
-        if !mutation.is_privileged() && new_slots > 0 && occupied > self.capacity() {
+        let limit = self.capacity() + mutation.reserve.share(self.reserve_for_freeing().0);
+        if !mutation.is_privileged() && new_slots > 0 && occupied > limit {
             return Admission::Full;
         }
         let overloaded = self.state.dirty_leaf_count + self.inflight_leaves + leaves
@@ -289,11 +292,20 @@ impl Engine {
         32 + (self.state.slot_count / 64).min(512)
     }
 
-    /// Slots that data and leaves may occupy. The rest is working space: one checkpoint's copies, quarantine, headers.
+    /// Slots beyond the capacity for writes that free space, and those of them that the working space cannot spare.
+    fn reserve_for_freeing(&self) -> (u64, u64) {
+        let slots = self.state.slot_count;
+        let spare = (slots / 32).saturating_sub(u64::from(PIECE_BLOCKS_MAX)) / 2;
+        let reserve = spare.max(FREEING_SLOTS_MIN.min(slots / 8));
+        (reserve, reserve - spare)
+    }
+
+    /// Slots that data and leaves may occupy. The rest is the reserve for freeing, and working space: one checkpoint's
+    /// copies, quarantine, headers.
     pub(crate) fn capacity(&self) -> u64 {
-        let reserve =
+        let working =
             self.state.slot_count / 32 + 2 * self.state.live.page_count() + 2 * self.privileged_reserve() + 64;
-        self.state.slot_count - reserve
+        self.state.slot_count - working - self.reserve_for_freeing().1
     }
 
     /// Writes a group: takes slots, seals the header, issues one device write a run.

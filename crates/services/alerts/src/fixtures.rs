@@ -53,6 +53,7 @@ pub fn view() -> View {
         losses: Vec::new(),
         quota: None,
         shortfalls: Vec::new(),
+        repair_warning: None,
         failing_channels: Vec::new(),
         ha: Default::default(),
         drives: Vec::new(),

@@ -128,8 +128,10 @@ impl Observer {
         };
         let number = |key: &str| config.iter().find(|(name, _)| name == key)?.1.parse::<u64>().ok();
         let offline_after_ns = number("mds.wd.offline_tout").map(|seconds| seconds * SECOND_NS);
+        let (layout, root) = (Layout::fetch(client).await?, Placement::of_inode(client, InodeId::ROOT).await?);
         Ok(View {
-            shortfalls: self.shortfalls(client).await?,
+            shortfalls: self.shortfalls(client, &layout, root).await?,
+            repair_warning: layout.lacks_rebuild_space(root),
             timeline: Timeline { now_ns: cairn_env_real::clock::wall_ns(), events, offline_after_ns },
             recovery_hold: number("mds.recovery.hold") == Some(1),
             losses: match cairn_admin::health::is_flawless(&stat) {
@@ -151,12 +153,16 @@ impl Observer {
         })
     }
 
-    async fn shortfalls(&mut self, client: &LocalClient) -> Result<Vec<Shortfall>, Error> {
+    async fn shortfalls(
+        &mut self,
+        client: &LocalClient,
+        layout: &Layout,
+        root: Placement,
+    ) -> Result<Vec<Shortfall>, Error> {
         if !self.has_current_groups && self.next_scan.is_none_or(|at| Instant::now() >= at) {
             self.scan(client).await?;
         }
-        let layout = Layout::fetch(client).await?;
-        let root = layout.shortfall(Placement::of_inode(client, InodeId::ROOT).await?);
+        let root = layout.shortfall(root);
         let mut all: Vec<Shortfall> =
             root.map(|why| Shortfall { why, root: true, volume_count: 0, volumes: Vec::new() }).into_iter().collect();
         for (why, group) in self.groups.iter().filter_map(|group| Some((layout.shortfall(group.placement)?, group))) {

@@ -27,6 +27,8 @@ pub struct View {
     pub quota: Option<u64>,
     /// Placements that cannot be met.
     pub shortfalls: Vec<Shortfall>,
+    /// Why the loss of one failure domain could not be repaired, for lack of space.
+    pub repair_warning: Option<String>,
     /// Channels whose last delivery failed.
     pub failing_channels: Vec<FailingChannel>,
     /// High availability.

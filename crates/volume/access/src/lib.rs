@@ -13,8 +13,10 @@ mod attachment;
 mod keeper;
 pub mod route;
 mod unflushed;
+mod waiting;
 
 pub use attachment::{Attachment, Guard, OnLoss, Options, Stage, open, open_target, open_when_free, resume_when_free};
 pub use cairn_peer::Site;
 pub use cairn_peer::continuity::Baseline;
 pub use keeper::{Obstacle, revoked};
+pub use waiting::{submit_waiting, waiting_for_space};

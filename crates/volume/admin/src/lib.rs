@@ -41,6 +41,7 @@ pub mod servers;
 pub mod settings;
 pub mod snapshot_protection;
 pub mod snapshots;
+pub mod space;
 mod table;
 pub mod templates;
 pub mod transfer;

@@ -7,6 +7,7 @@ use crate::Result;
 use crate::cluster::topology;
 use crate::config::pairs;
 use cairn_client::LocalClient;
+use cairn_types::reserve::upkeep_fill_percent;
 use cairn_types::{FailureDomain, InodeId, Redundancy, format_size};
 use cairn_wire::mds::catalog::Settings;
 use cairn_wire::mds::{CsInfo, CsState, MdsError, MdsRequest, VolumeInfo};
@@ -62,6 +63,7 @@ pub struct Layout {
     servers: Vec<CsInfo>,
     strict_domain: bool,
     strict_tier: bool,
+    fill_margin: u64,
 }
 
 impl Layout {
@@ -73,6 +75,7 @@ impl Layout {
             servers,
             strict_domain: value::<u64>(&config, "mds.alloc.strict_failure_domain")? != 0,
             strict_tier: value::<u64>(&config, "mds.alloc.strict_tier")? != 0,
+            fill_margin: value(&config, "mds.alloc.fill_margin")?,
         })
     }
 
@@ -111,20 +114,20 @@ impl Layout {
         if self.strict_domain { self.domain_count(placement) } else { self.usable(placement.tier).count() }
     }
 
-    /// Bytes in use and bytes free in each failure domain that `placement` may use.
+    /// Bytes in use, and bytes that repair may still fill, in each failure domain that `placement` may use.
     fn space_by_domain(&self, placement: Placement) -> Vec<(u64, u64)> {
         let mut domains: BTreeMap<Vec<String>, (u64, u64)> = BTreeMap::new();
-        for cs in self.usable(placement.tier) {
+        for cs in self.usable(placement.tier).filter(|cs| !matches!(cs.state, CsState::Offline | CsState::Failed)) {
             let (used, free) = domains.entry(domain_of(cs, placement.domain)).or_default();
             *used += cs.stats.used;
-            *free += cs.stats.capacity.saturating_sub(cs.stats.used);
+            *free += (cs.stats.capacity / 100 * upkeep_fill_percent(self.fill_margin)).saturating_sub(cs.stats.used);
         }
         domains.into_values().collect()
     }
 
     /// Says so if `placement` is met, but every failure domain is needed for that.
     pub fn lacks_spare_domain(&self, placement: Placement) -> Option<String> {
-        let (count, domain) = (self.space_by_domain(placement).len(), placement.domain);
+        let (count, domain) = (self.domain_count(placement), placement.domain);
         (count > 1 && count == usize::from(placement.replicas())).then(|| {
             format!(
                 "The cluster has {count} {domain}s for {count} replicas, so a lost {domain} cannot be rebuilt elsewhere"
@@ -135,11 +138,21 @@ impl Layout {
     /// Says so if the data of some failure domain would not fit in the free space of the others.
     pub fn lacks_rebuild_space(&self, placement: Placement) -> Option<String> {
         let domains = self.space_by_domain(placement);
+        let replicas = u64::from(placement.replicas());
+        // A domain takes only the chunks of which it has no replica yet.
+        let one_of_each = domains.iter().map(|(used, _)| used).sum::<u64>().div_ceil(replicas);
+        let domains: Vec<(u64, u64)> =
+            domains.into_iter().map(|(used, free)| (used, free.min(one_of_each.saturating_sub(used)))).collect();
         let all_free: u64 = domains.iter().map(|(_, free)| free).sum();
-        let needs = domains.iter().map(|(used, free)| (*used, all_free - free)).filter(|(used, free)| used > free);
-        let (used, free) = needs.max().filter(|_| domains.len() > usize::from(placement.replicas()))?;
+        let needs = domains
+            .iter()
+            .map(|(used, free)| (one_of_each.min(*used), all_free - free))
+            .filter(|(used, free)| used > free);
+        let (used, free) = needs.max().filter(|_| replicas > 1 && domains.len() as u64 > replicas)?;
         let (used, free, domain) = (format_size(used), format_size(free), placement.domain);
-        Some(format!("One {domain} holds {used}, and the others have only {free} free to rebuild it. Add space"))
+        Some(format!(
+            "One {domain} holds {used}, and the others have only {free} free to rebuild it. Add space, or delete data"
+        ))
     }
 
     /// Says why `placement` cannot be met, what follows from that, and what helps. `None` when it can be met.
@@ -226,7 +239,7 @@ mod tests {
     /// Six chunk servers on three hosts, without racks.
     fn layout() -> Layout {
         let servers = (0..6).map(|n| cs(1025 + n, HostId([n as u8 / 2; 16]))).collect();
-        Layout { servers, strict_domain: true, strict_tier: false }
+        Layout { servers, strict_domain: true, strict_tier: false, fill_margin: 5 }
     }
 
     fn check(layout: &Layout, replicas: &str, domain: &str, tier: u8) -> String {
@@ -278,12 +291,16 @@ mod tests {
                 (server.stats.capacity, server.stats.used) = (100, *used);
                 server
             };
-            let layout =
-                Layout { servers: (0..).zip(used).map(server).collect(), strict_domain: true, strict_tier: false };
+            let layout = Layout {
+                servers: (0..).zip(used).map(server).collect(),
+                strict_domain: true,
+                strict_tier: false,
+                fill_margin: 5,
+            };
             (layout.lacks_spare_domain(placement).is_some(), layout.lacks_rebuild_space(placement).is_some())
         };
         assert_eq!(
-            [lacks(&[9, 9]), lacks(&[60, 70, 70]), lacks(&[61, 70, 70])],
+            [lacks(&[9, 9]), lacks(&[60, 60, 60]), lacks(&[61, 60, 60])],
             [(true, false), (false, false), (false, true)]
         );
     }

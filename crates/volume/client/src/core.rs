@@ -20,7 +20,7 @@ use crate::volume::Volume;
 use cairn_env::Buf;
 use cairn_env::block::{BlockDone, BlockError, BlockOp, BlockResult};
 use cairn_stdx::{Rng, Slab};
-use cairn_types::{BLOCK_SIZE, ClientId, ClusterId, CsId, Duration, Epoch, Instant, VolumeId};
+use cairn_types::{BLOCK_SIZE, ClientId, ClusterId, CsId, Duration, Epoch, Instant, Reserve, VolumeId};
 use cairn_wire::auth::AuthError;
 use cairn_wire::data::DATA_BLOCKS_MAX;
 use cairn_wire::flow::Transfer;
@@ -505,9 +505,21 @@ impl ClientCore {
 
     /// Starts an operation. The queue behind it is the front end's own: it bounds what it has in flight.
     pub fn submit(&mut self, now: Now, handle: VolumeHandle, op: BlockOp, done: BlockDone, out: &mut Effects) {
+        self.submit_reserved(now, handle, (op, Reserve::None), done, out);
+    }
+
+    /// As [`ClientCore::submit`] for an operation that may use the reserve of full chunk servers.
+    pub fn submit_reserved(
+        &mut self,
+        now: Now,
+        handle: VolumeHandle,
+        (op, reserve): (BlockOp, Reserve),
+        done: BlockDone,
+        out: &mut Effects,
+    ) {
         let (mut ctx, volumes) = self.ctx(now, out);
         match volumes.get_mut(handle.0) {
-            Some(volume) => volume.submit(&mut ctx, op, done),
+            Some(volume) => volume.submit(&mut ctx, (op, reserve), done),
             None => ctx.done.push(Completion::Block(done, Err(BlockError::Closed))),
         }
         self.look_after(now, out, handle.0);

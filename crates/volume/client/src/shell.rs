@@ -15,7 +15,7 @@ use cairn_env::block::{BlockDevice, BlockDone, BlockError, BlockOp, BlockResult}
 use cairn_env_real::trust::Trust;
 use cairn_env_real::{Identity, InBackground, Reactor, ReactorConfig, ReactorOptions, random_bytes, runtime};
 use cairn_stdx::Rng;
-use cairn_types::{ClientId, ClusterId, Duration, Epoch, Level, NodeId, VolumeId};
+use cairn_types::{ClientId, ClusterId, Duration, Epoch, Level, NodeId, Reserve, VolumeId};
 use cairn_wire::auth::AuthError;
 use cairn_wire::mds::{LeaseGrant, LeaseMode, MdsError, MdsReply, MdsRequest, Push, SessionKind};
 use std::cell::{Cell, RefCell};
@@ -655,6 +655,24 @@ impl LocalVolume {
         self.0.client.0.reactor.with(|core, now, out| core.set_size(now, self.0.handle, size, out));
     }
 
+    /// See [`ClientCore::submit_reserved`].
+    pub fn submit_reserved(&self, op: BlockOp, reserve: Reserve, done: BlockDone) {
+        if self.0.closed.get() {
+            done(Err(BlockError::Closed));
+            return;
+        }
+        let done = match self.0.measure.get() {
+            Measure::Nothing => done,
+            Measure::Client => self.0.client.measure(None, &op, done),
+            Measure::ClientAndVolume => self.0.client.measure(Some(self.0.id), &op, done),
+        };
+        self.0
+            .client
+            .0
+            .reactor
+            .with(|core, now, out| core.submit_reserved(now, self.0.handle, (op, reserve), done, out));
+    }
+
     /// See [`ClientCore::set_rule`].
     pub fn set_rule(&self, rule: SizeRule) {
         self.0.client.0.reactor.peek_mut(|core| core.set_rule(self.0.handle, rule));
@@ -732,16 +750,7 @@ impl BlockDevice for LocalVolume {
     }
 
     fn submit(&self, op: BlockOp, done: BlockDone) {
-        if self.0.closed.get() {
-            done(Err(BlockError::Closed));
-            return;
-        }
-        let done = match self.0.measure.get() {
-            Measure::Nothing => done,
-            Measure::Client => self.0.client.measure(None, &op, done),
-            Measure::ClientAndVolume => self.0.client.measure(Some(self.0.id), &op, done),
-        };
-        self.0.client.0.reactor.with(|core, now, out| core.submit(now, self.0.handle, op, done, out));
+        self.submit_reserved(op, Reserve::None, done);
     }
 }
 

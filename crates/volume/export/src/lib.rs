@@ -15,7 +15,7 @@ use cairn_cipher::MasterKey;
 use cairn_client::{CallDone, FrozenDone, FrozenRead, LocalClient, LocalVolume, OpenError, SizeRule, Workers};
 use cairn_env::block::{BlockDevice, BlockDone, BlockOp};
 use cairn_layers::{Backend, CipherFuture, Lease, LeaseDone};
-use cairn_types::{Duration, Epoch, Instant, VolumeId};
+use cairn_types::{Duration, Epoch, Instant, Reserve, VolumeId};
 use cairn_wire::mds::encryption::{Encryption, KeyId};
 use cairn_wire::mds::layers::Marker;
 use cairn_wire::mds::{LeaseMode, MdsRequest};
@@ -121,6 +121,10 @@ impl BlockDevice for RealLease {
 }
 
 impl Lease for RealLease {
+    fn submit_reserved(&self, op: BlockOp, reserve: Reserve, done: BlockDone) {
+        self.0.submit_reserved(op, reserve, done);
+    }
+
     fn epoch(&self) -> Epoch {
         self.0.epoch()
     }

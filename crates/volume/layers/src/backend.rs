@@ -3,7 +3,7 @@
 use crate::{Error, Xts};
 use cairn_client::{CallDone, FrozenDone, FrozenRead, OpenError, SizeRule, Workers};
 use cairn_env::block::{BlockDevice, BlockDone, BlockOp};
-use cairn_types::{Duration, Epoch, Instant, VolumeId};
+use cairn_types::{Duration, Epoch, Instant, Reserve, VolumeId};
 use cairn_wire::mds::encryption::Encryption;
 use cairn_wire::mds::layers::Marker;
 use cairn_wire::mds::{LeaseMode, MdsRequest};
@@ -61,6 +61,10 @@ pub trait Backend {
 
 /// An open data volume.
 pub trait Lease: BlockDevice {
+    /// See [`cairn_client::ClientCore::submit_reserved`].
+    fn submit_reserved(&self, op: BlockOp, _reserve: Reserve, done: BlockDone) {
+        self.submit(op, done);
+    }
     /// The epoch of the lease.
     fn epoch(&self) -> Epoch;
     /// True when the lease is lost or was given back.

@@ -36,6 +36,18 @@ pub(crate) fn split(blocks: Blocks, unit: u64) -> impl Iterator<Item = Blocks> +
     pieces.take_while(|piece| !piece.is_empty())
 }
 
+/// The whole granules of a run, and what is left at its ends.
+pub(crate) fn granules(blocks: &Blocks) -> (Blocks, impl Iterator<Item = Blocks> + use<>) {
+    let start = blocks.start.next_multiple_of(GRANULE).min(blocks.end);
+    let end = (blocks.end / GRANULE * GRANULE).max(start);
+    (start..end, [blocks.start..start, end..blocks.end].into_iter().filter(|edge| !edge.is_empty()))
+}
+
+/// The runs of a set, cut into aligned pieces.
+pub(crate) fn pieces(set: &BlockSet) -> impl Iterator<Item = Blocks> + '_ {
+    set.iter().flat_map(|run| split(run.clone(), PIECE))
+}
+
 pub(crate) fn bytes(blocks: &Blocks) -> u64 {
     (blocks.end - blocks.start) * BLOCK_SIZE_U64
 }

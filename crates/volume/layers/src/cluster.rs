@@ -130,6 +130,11 @@ impl Cluster {
         Ok(self.has_layers().await? && self.reaches(Level::FEED_FILTERS, LEVEL_AGE_MAX).await?)
     }
 
+    /// Whether jobs can wait for space, and merges can free as they go.
+    pub(crate) async fn has_reserve(&self) -> Result<bool, Error> {
+        self.reaches(Level::RESERVE, Duration::ZERO).await
+    }
+
     pub(crate) async fn reaches(&self, wanted: Level, age_max: Duration) -> Result<bool, Error> {
         let (known, asked) = self.0.level.get();
         if known < wanted && self.backend().now().saturating_since(asked) >= age_max {

@@ -47,6 +47,10 @@ impl Error {
         matches!(self, Self::Block(BlockError::Damaged { .. }))
     }
 
+    pub(crate) fn lacks_space(&self) -> bool {
+        matches!(self, Self::Block(BlockError::NoSpace) | Self::Mds(MdsError::NoSpace(_)))
+    }
+
     /// True when the subject of the request does not exist.
     pub fn is_not_found(&self) -> bool {
         matches!(self, Self::Mds(MdsError::NotFound(_)) | Self::Open(OpenError::Mds(MdsError::NotFound(_))))

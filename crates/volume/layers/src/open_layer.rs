@@ -3,7 +3,7 @@
 //! The caller keeps overlapping operations apart and passes whole blocks.
 
 use crate::blocks::{
-    self, BlockSet, Blocks, Footprint, GRANULE, HEADER_BLOCK, REGION, Stored, WHITEOUT_BLOCK, WINDOW, WhiteoutPage,
+    self, BlockSet, Blocks, Footprint, HEADER_BLOCK, REGION, Stored, WHITEOUT_BLOCK, WINDOW, WhiteoutPage,
 };
 use crate::cluster::callback;
 use crate::{Cluster, Error, Lease};
@@ -11,7 +11,7 @@ use cairn_client::SizeRule;
 use cairn_env::block::{BlockError, BlockOp, BlockReply};
 use cairn_env::{Buf, BufMut};
 use cairn_stdx::{FixedMap, planted};
-use cairn_types::{BLOCK_SIZE, BLOCK_SIZE_U64, VolumeId};
+use cairn_types::{BLOCK_SIZE, BLOCK_SIZE_U64, Reserve, VolumeId};
 use cairn_wire::layer_header::LayerHeader;
 use cairn_wire::mds::LeaseMode;
 use futures::lock::Mutex;
@@ -23,6 +23,20 @@ use std::rc::Rc;
 const REGIONS_MAX: usize = 32_768;
 /// Cached pages of the whiteout bitmap.
 const PAGES_MAX: usize = 4096;
+
+/// How blocks are written.
+#[derive(Clone, Copy)]
+pub(crate) struct WriteMode {
+    pub fua: bool,
+    pub reserve: Reserve,
+}
+
+impl WriteMode {
+    /// For a job that frees the source of what it writes.
+    pub(crate) const MOVE: Self = Self { fua: false, reserve: Reserve::Move };
+    /// For any other job.
+    pub(crate) const COPY: Self = Self { fua: false, reserve: Reserve::None };
+}
 
 /// Which blocks of a region the layer may have.
 struct Presence {
@@ -107,11 +121,15 @@ impl OpenLayer {
     }
 
     pub(crate) async fn run(&self, op: BlockOp) -> Result<BlockReply, Error> {
+        self.run_reserved(op, Reserve::None).await
+    }
+
+    async fn run_reserved(&self, op: BlockOp, reserve: Reserve) -> Result<BlockReply, Error> {
         let is_bounded = !self.is_unbounded.get();
         let outcome = callback(|done| {
             // The header of a plain volume lies beyond its end.
             is_bounded.then(|| self.lease.set_rule(SizeRule::File));
-            self.lease.submit(op, done);
+            self.lease.submit_reserved(op, reserve, done);
             is_bounded.then(|| self.lease.set_rule(SizeRule::Fixed));
         });
         Ok(outcome.await??)
@@ -132,7 +150,7 @@ impl OpenLayer {
     }
 
     /// Writes blocks so that they read back the same: over a parent, zeros are stored as the marker.
-    pub(crate) async fn write(&self, first: u64, mut data: Buf, fua: bool) -> Result<(), Error> {
+    pub(crate) async fn write(&self, first: u64, mut data: Buf, mode: WriteMode) -> Result<(), Error> {
         let is_zero = |block: &[u8]| blocks::classify(block, None) == Stored::Absent;
         let marker = self.marker.borrow().clone().filter(|_| !planted!("zeros_stored_as_holes"));
         if let Some(marker) = marker.filter(|_| data.chunks_exact(BLOCK_SIZE).any(is_zero)) {
@@ -143,7 +161,9 @@ impl OpenLayer {
             data = copy.freeze();
         }
         let blocks = first..first + (data.len() / BLOCK_SIZE) as u64;
-        let outcome = self.run(BlockOp::Write { offset: first * BLOCK_SIZE_U64, data, fua }).await;
+        let outcome = self
+            .run_reserved(BlockOp::Write { offset: first * BLOCK_SIZE_U64, data, fua: mode.fua }, mode.reserve)
+            .await;
         // Noted afterwards: a region that began to load while the write was in flight may have missed it.
         for part in blocks::split(blocks, REGION) {
             if let Some(presence) = self.presence.borrow().0.get(&(part.start / REGION)) {
@@ -153,19 +173,25 @@ impl OpenLayer {
         outcome.map(drop)
     }
 
-    /// Makes blocks read as zeros and frees their space. `is_discard` tolerates lost chunks as the core does.
-    pub(crate) async fn zero(&self, blocks: Blocks, fua: bool, is_discard: bool) -> Result<(), Error> {
-        self.zero_within(blocks, u64::MAX, fua, is_discard).await
+    /// Makes blocks read as zeros and frees their space, for a job that moves them here.
+    pub(crate) async fn zero(&self, blocks: Blocks) -> Result<(), Error> {
+        self.zero_within(blocks, u64::MAX, WriteMode::MOVE, false).await
     }
 
-    /// The same in a layer that has no block from `end` on.
-    pub(crate) async fn zero_within(&self, blocks: Blocks, end: u64, fua: bool, is_discard: bool) -> Result<(), Error> {
-        let mut whole = blocks.clone();
+    /// The same in a layer that has no block from `end` on. `is_discard` tolerates lost chunks as the core does.
+    pub(crate) async fn zero_within(
+        &self,
+        blocks: Blocks,
+        end: u64,
+        mode: WriteMode,
+        is_discard: bool,
+    ) -> Result<(), Error> {
+        let (mut whole, fua) = (blocks.clone(), mode.fua);
         if self.has_parent() {
-            whole.start = blocks.start.next_multiple_of(GRANULE).min(blocks.end);
-            whole.end = (blocks.end / GRANULE * GRANULE).max(whole.start);
-            for edge in [blocks.start..whole.start, whole.end..blocks.end].into_iter().filter(|edge| !edge.is_empty()) {
-                self.write(edge.start, blocks::zeros(&edge), fua).await?;
+            let edges;
+            (whole, edges) = blocks::granules(&blocks);
+            for edge in edges {
+                self.write(edge.start, blocks::zeros(&edge), mode).await?;
             }
             // Durable first: a hole without its whiteout would show what the parent has.
             for part in blocks::split(whole.clone(), WINDOW).filter(|_| !planted!("discard_without_whiteout")) {
@@ -182,7 +208,8 @@ impl OpenLayer {
         self.unmap(whole, fua, is_discard).await
     }
 
-    async fn unmap(&self, blocks: Blocks, fua: bool, is_discard: bool) -> Result<(), Error> {
+    /// Removes blocks from this layer, so that those of its ancestors show.
+    pub(crate) async fn unmap(&self, blocks: Blocks, fua: bool, is_discard: bool) -> Result<(), Error> {
         let (offset, len) = (blocks.start * BLOCK_SIZE_U64, blocks::bytes(&blocks));
         let op = if is_discard { BlockOp::Discard { offset, len } } else { BlockOp::WriteZeroes { offset, len, fua } };
         self.run(op).await.map(drop)
@@ -191,7 +218,7 @@ impl OpenLayer {
     /// Without the bitmap, only markers hide what the parent has.
     async fn zero_by_markers(&self, blocks: Blocks, fua: bool) -> Result<(), Error> {
         for piece in blocks::split(blocks, blocks::PIECE) {
-            self.write(piece.start, blocks::zeros(&piece), fua).await?;
+            self.write(piece.start, blocks::zeros(&piece), WriteMode { fua, reserve: Reserve::None }).await?;
         }
         Ok(())
     }
@@ -211,7 +238,8 @@ impl OpenLayer {
         if let Some(data) = new.stored().filter(|_| new != old) {
             let op =
                 BlockOp::Write { offset: (WHITEOUT_BLOCK + number) * BLOCK_SIZE_U64, data: data.clone(), fua: true };
-            if let Err(error) = self.run(op).await {
+            let reserve = if planted!("discard_needs_space") { Reserve::None } else { Reserve::Record };
+            if let Err(error) = self.run_reserved(op, reserve).await {
                 self.whiteouts.borrow_mut().remove(&number);
                 return Err(error);
             }
@@ -311,7 +339,8 @@ impl OpenLayer {
         };
         if stored.as_ref() != Some(&header) {
             let data = Buf::copy_from(&header.encode());
-            self.run(BlockOp::Write { offset: HEADER_BLOCK * BLOCK_SIZE_U64, data, fua: true }).await?;
+            let write = BlockOp::Write { offset: HEADER_BLOCK * BLOCK_SIZE_U64, data, fua: true };
+            self.run_reserved(write, Reserve::Record).await?;
         }
         *self.header.borrow_mut() = Some(header);
         Ok(())

@@ -63,6 +63,11 @@ impl SharedVolume {
         self.ask(submit).await?
     }
 
+    /// See [`Volume::set_reserve`]. It applies to the operations that are started after it.
+    pub fn set_reserve(&self, reserve: cairn_types::Reserve) {
+        let _ = self.jobs.send(Box::new(move |volume| volume.set_reserve(reserve)));
+    }
+
     /// Its size in bytes.
     ///
     /// # Errors

@@ -3,6 +3,7 @@
 //! The names are divided into *trees*. Mounts take turns at changing a tree, and read all trees at any time. The top
 //! names of all trees are in the same two directories, for whose leases the mounts therefore compete.
 
+pub(super) mod brim;
 mod counters;
 mod kernel;
 mod mount;

@@ -191,6 +191,8 @@ pub enum JobRequest {
     Retry { id: u64 },
     /// The jobs that move replicas, or only the unfinished ones; answered by [`JobReply::Moves`].
     Moves { unfinished: bool },
+    /// The owner ends its attempt for lack of space. The job is queued behind the others, and has not failed.
+    Wait { id: u64, reason: String },
 }
 
 /// Replies to [`JobRequest`]. New variants go at the end.

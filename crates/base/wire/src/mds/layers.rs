@@ -210,6 +210,11 @@ pub enum LayerRequest {
     BeginWrites { volume: VolumeId, resumes: Option<u64> },
     /// The continuity of a block volume.
     Continuity { volume: VolumeId },
+    /// As [`super::MdsRequest::ChunkAllocate`] for a write that may use the reserve, so also on servers that are full.
+    AllocateReserved { data: VolumeId, epoch: Epoch, index: u64 },
+    /// The holder of a volume has discarded data or lacks space. If the cluster is nearly full, the unnamed layer below
+    /// the head is merged although the volume is in use.
+    Reclaim { volume: VolumeId },
 }
 
 /// Tells whether the content of a block volume may have changed since a client held it. Both numbers are log indexes,

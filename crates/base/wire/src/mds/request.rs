@@ -646,6 +646,8 @@ impl MdsRequest {
                 | layers::LayerRequest::BeginWrites { .. }
                 | layers::LayerRequest::Continuity { .. },
             ) => Level::CONTINUITY,
+            Self::Layer(layers::LayerRequest::AllocateReserved { .. } | layers::LayerRequest::Reclaim { .. })
+            | Self::Job(jobs::JobRequest::Wait { .. }) => Level::RESERVE,
             Self::Job(jobs::JobRequest::Moves { .. }) => Level::MOVE_JOBS,
             Self::Replicas(_) | Self::CsDurable { .. } | Self::MdsTopology => Level::COMPARISON,
             Self::Service(services::ServiceRequest::Watch { .. }) => Level::FEED_FILTERS,

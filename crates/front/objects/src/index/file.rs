@@ -4,6 +4,7 @@ use crate::{Error, lock};
 use cairn_env::Buf;
 use cairn_env::block::{BlockError, BlockOp, BlockReply};
 use cairn_service::SharedVolume;
+use cairn_types::Reserve;
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, Mutex};
@@ -26,6 +27,9 @@ const IO_SIZE_MAX: usize = 1 << 20;
 pub trait Device: Send + Sync + 'static {
     /// Carries out operations concurrently, and waits for all of them.
     fn run(&self, ops: Vec<BlockOp>) -> Result<Vec<BlockReply>, BlockError>;
+
+    /// Lets the writes from now on use the reserve of full chunk servers, or not.
+    fn set_reserve(&self, _reserve: Reserve) {}
 
     fn read(&self, offset: u64, len: usize) -> Result<Vec<u8>, BlockError> {
         let read = |at: usize| BlockOp::Read { offset: offset + at as u64, len: (len - at).min(IO_SIZE_MAX) as u32 };
@@ -58,6 +62,10 @@ impl Device for SharedVolume {
     fn run(&self, ops: Vec<BlockOp>) -> Result<Vec<BlockReply>, BlockError> {
         let all = futures::future::join_all(ops.into_iter().map(|op| SharedVolume::run(self, op)));
         futures::executor::block_on(all).into_iter().collect()
+    }
+
+    fn set_reserve(&self, reserve: Reserve) {
+        SharedVolume::set_reserve(self, reserve);
     }
 }
 
@@ -113,6 +121,19 @@ impl File {
         let mut state = lock(&self.state);
         state.is_ready = true;
         self.write_header(state.len, state.is_raised)
+    }
+
+    /// Whether the log and the database can grow. It writes zeros to an unused page beside each, and discards them.
+    pub fn has_space(&self) -> Result<bool, BlockError> {
+        let end = FILE_START + lock(&self.state).len.next_multiple_of(PAGE as u64);
+        let pages = [LOG_START - PAGE as u64, end];
+        let written =
+            self.device.run(pages.map(|offset| BlockOp::Write { offset, data: Buf::zeroed(PAGE), fua: false }).into());
+        self.device.run(pages.map(|offset| BlockOp::Discard { offset, len: PAGE as u64 }).into())?;
+        match written {
+            Err(BlockError::NoSpace) => Ok(false),
+            written => written.map(|_| true),
+        }
     }
 
     pub fn is_raised(&self) -> bool {

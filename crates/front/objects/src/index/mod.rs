@@ -9,6 +9,7 @@ mod cost_tests;
 mod deferred;
 mod file;
 mod filter;
+mod space;
 #[cfg(test)]
 pub mod tests;
 mod worker;
@@ -21,6 +22,7 @@ use crate::{Error, keys};
 use bytes::Bytes;
 use cairn_env::block::{BlockError, BlockOp};
 use cairn_stdx::checksum::crc32c;
+use cairn_types::Reserve;
 use deferred::{Deferred, is_version};
 use file::{File, LOG_SIZE, LOG_START, PAGE};
 use filter::Filter;
@@ -47,7 +49,8 @@ type Table = ReadOnlyTable<&'static [u8], &'static [u8]>;
 type Overlay = BTreeMap<Bytes, Option<Bytes>>;
 
 pub struct Index {
-    table: Table,
+    /// Absent only while the database is compacted.
+    table: Option<Table>,
     database: Database,
     device: Arc<dyn Device>,
     file: File,
@@ -66,6 +69,7 @@ pub struct Index {
     failure: Option<Error>,
     /// Commits since it was opened.
     pub commits: u64,
+    space: space::Space,
 }
 
 fn failed(error: impl Into<redb::Error>) -> Error {
@@ -89,23 +93,26 @@ pub fn encode(value: &impl Serialize) -> Vec<u8> {
     postcard::to_stdvec(value).expect("the types of this crate serialize")
 }
 
-/// Writes the overlay and a new salt to the database.
-fn save(database: &Database, overlay: &Overlay) -> Result<(), Error> {
+/// Writes the overlay and a new salt to the database. Returns the bytes by which its records have shrunk.
+fn save(database: &Database, overlay: &Overlay) -> Result<i64, Error> {
+    let mut shrunk = 0;
     let mut transaction = database.begin_write().map_err(failed)?;
     transaction.set_quick_repair(true);
     {
         let mut table = transaction.open_table(TABLE).map_err(failed)?;
         for (key, value) in overlay {
-            match value {
+            let old = match value {
                 Some(value) => table.insert(&key[..], &value[..]),
                 None => table.remove(&key[..]),
-            }
-            .map_err(failed)?;
+            };
+            let size = |value: &[u8]| (key.len() + value.len()) as i64;
+            shrunk += old.map_err(failed)?.map_or(0, |old| size(old.value())) - value.as_deref().map_or(0, size);
         }
         let salt: Salt = cairn_env_real::random_bytes();
         table.insert(keys::SALT, &salt[..]).map_err(failed)?;
     }
-    transaction.commit().map_err(failed)
+    transaction.commit().map_err(failed)?;
+    Ok(shrunk)
 }
 
 fn load(database: &Database) -> Result<(Table, Salt), Error> {
@@ -123,6 +130,8 @@ fn record<'a>(log: &'a [u8], salt: &Salt) -> Option<&'a [u8]> {
 
 impl Index {
     fn open(device: Arc<dyn Device>) -> Result<Self, Error> {
+        // Nothing can be deleted before the index is open.
+        device.set_reserve(Reserve::Erase);
         let file = File::open(Arc::clone(&device), VOLUME_SIZE)?;
         let is_new = redb::StorageBackend::len(&file).is_ok_and(|len| len == 0);
         let database =
@@ -145,8 +154,9 @@ impl Index {
             // The last record may not have been durable yet, and from now on it is visible.
             device.run(vec![BlockOp::Flush])?;
         }
+        device.set_reserve(Reserve::None);
         Ok(Self {
-            table,
+            table: Some(table),
             database,
             device,
             file,
@@ -160,12 +170,17 @@ impl Index {
             log_len,
             failure: None,
             commits: 0,
+            space: space::Space::default(),
         })
     }
 
     /// Lets the index defer changes and have a share. It needs cluster level 4, since earlier releases refuse it then.
     pub fn raise_format(&mut self) -> Result<(), Error> {
         Ok(self.file.raise()?)
+    }
+
+    fn table(&self) -> Result<&Table, Error> {
+        self.table.as_ref().ok_or_else(|| Error::Interrupted("the compaction of the index has failed".into()))
     }
 
     pub fn is_deferring(&self) -> bool {
@@ -180,7 +195,7 @@ impl Index {
     pub fn get<T: DeserializeOwned>(&self, key: &[u8]) -> Result<Option<T>, Error> {
         match self.overlay.get(key) {
             Some(value) => value.as_deref().map(decode).transpose(),
-            None => self.table.get(key).map_err(failed)?.map(|value| decode(value.value())).transpose(),
+            None => self.table()?.get(key).map_err(failed)?.map(|value| decode(value.value())).transpose(),
         }
     }
 
@@ -207,7 +222,7 @@ impl Index {
         from: &[u8],
     ) -> Result<impl Iterator<Item = Result<(Vec<u8>, T), Error>> + use<'a, T>, Error> {
         let from = from.max(prefix);
-        let mut stored = self.table.range::<&[u8]>(from..).map_err(failed)?.peekable();
+        let mut stored = self.table()?.range::<&[u8]>(from..).map_err(failed)?.peekable();
         let mut recent = self.overlay.range(Bytes::copy_from_slice(from)..).peekable();
         Ok(std::iter::from_fn(move || {
             loop {
@@ -269,18 +284,35 @@ impl Index {
         self.changed.extend(changed);
         let size = (RECORD_HEADER + content.len()).next_multiple_of(PAGE);
         if self.log_len + size > LOG_SIZE {
-            return self.checkpoint();
+            return self.with_reserve(Self::checkpoint);
         }
         let (len, sum) = ((content.len() as u32).to_le_bytes(), crc32c(&content).to_le_bytes());
-        self.device.write_durably(LOG_START + self.log_len as u64, [&self.salt[..], &len, &sum, &content].concat())?;
+        let append = |index: &mut Self| {
+            index
+                .device
+                .write_durably(LOG_START + index.log_len as u64, [&index.salt[..], &len, &sum, &content].concat())
+        };
+        match append(self) {
+            Err(BlockError::NoSpace) => {
+                self.space.set_full(true);
+                self.with_reserve(append)?;
+            }
+            outcome => outcome?,
+        }
         self.log_len += size;
         Ok(())
     }
 
     fn checkpoint(&mut self) -> Result<(), Error> {
         let planned = self.is_deferring().then(|| self.deferred.plan(&self.overlay, &self.changed));
-        save(&self.database, planned.as_ref().unwrap_or(&self.overlay))?;
-        (self.table, self.salt) = load(&self.database)?;
+        let shrunk = save(&self.database, planned.as_ref().unwrap_or(&self.overlay))?;
+        self.space.removed_size = self.space.removed_size.saturating_add_signed(shrunk);
+        if self.shrink()? {
+            // The commits of the compaction leave a database that takes long to open.
+            save(&self.database, &Overlay::new())?;
+        }
+        let (table, salt) = load(&self.database)?;
+        (self.table, self.salt) = (Some(table), salt);
         match planned {
             Some(written) => written.keys().for_each(|key| drop(self.overlay.remove(key))),
             None => self.overlay.clear(),
@@ -303,6 +335,12 @@ impl Index {
                 Err(_) => self.filter.stop_learning(),
             }
         }
-        if self.changed.len() >= OVERLAY_MAX { self.checkpoint() } else { Ok(()) }
+        if self.changed.len() < OVERLAY_MAX && !self.is_log_nearly_full() {
+            return Ok(());
+        }
+        match self.require_space() {
+            Err(Error::NoSpace) => Ok(()),
+            outcome => outcome.and_then(|()| self.checkpoint()),
+        }
     }
 }

@@ -189,7 +189,7 @@ fn a_raised_index_has_its_documented_bytes() {
     index.put(b"ok".to_vec(), &7_u8);
     index.put(keys::SHARE.to_vec(), &crate::shard_map::Share { modulus: 16, shard: 9 });
     index.commit().and_then(|()| index.checkpoint()).unwrap();
-    let stored = |key: &[u8]| index.table.get(key).unwrap().map(|value| value.value().to_vec());
+    let stored = |key: &[u8]| index.table().unwrap().get(key).unwrap().map(|value| value.value().to_vec());
     assert_eq!(device.read(0, 12).unwrap(), b"CairnS3I\x02\0\0\0");
     assert_eq!(stored(b"#deferred\0\0\0\0\0\0\0\0").unwrap(), b"\x01\x02ok\x01\x01\x07");
     assert_eq!((stored(b"#share"), stored(b"ok")), (Some(vec![16, 9]), None));

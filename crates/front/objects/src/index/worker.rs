@@ -3,6 +3,7 @@
 
 use super::{Device, Index};
 use crate::Error;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, mpsc};
 use tokio::sync::{oneshot, watch};
 
@@ -17,6 +18,7 @@ pub struct Worker {
     jobs: mpsc::Sender<Option<Job>>,
     /// Its sender is dropped when the thread has ended.
     failure: watch::Receiver<Option<Error>>,
+    is_full: Arc<AtomicBool>,
 }
 
 fn serve(index: &mut Index, jobs: &mpsc::Receiver<Option<Job>>) -> Result<(), Error> {
@@ -39,7 +41,6 @@ fn serve(index: &mut Index, jobs: &mpsc::Receiver<Option<Job>>) -> Result<(), Er
         let outcome = index.commit();
         answers.into_iter().for_each(|answer| answer(outcome.clone()));
         outcome?;
-        // In a full cluster a checkpoint fails, and reads must go on.
         if has_changes {
             index.keep_up()?;
         }
@@ -58,11 +59,16 @@ impl Worker {
         };
         let thread = std::thread::Builder::new().name("s3-index".into()).spawn(work);
         thread.map_err(|error| Error::Unavailable(format!("start a thread: {error}")))?;
-        let worker = Self { jobs: sender, failure };
-        match worker.run(|_| Ok(())).await {
-            Ok(()) => Ok(worker),
+        let worker = Self { jobs: sender, failure, is_full: Arc::default() };
+        match worker.run(|index| Ok(Arc::clone(&index.space.is_full))).await {
+            Ok(is_full) => Ok(Self { is_full, ..worker }),
             Err(_) => Err(worker.ended().await),
         }
+    }
+
+    /// Refuses a request that adds to the index while the cluster is known to be full.
+    pub async fn require_space(&self) -> Result<(), Error> {
+        if self.is_full.load(Ordering::Relaxed) { self.run(Index::require_space).await } else { Ok(()) }
     }
 
     /// Runs a transaction. It has no effect if `work` fails.

@@ -7,7 +7,7 @@ use super::blobs::{self, Extent, INLINE_MAX, Place, SegmentUse, StoredPiece};
 use super::segments::{Segments, Volumes};
 use super::versions;
 use crate::index::{Index, Worker};
-use crate::protocol::{BLOCK_SIZE, Blob, Call, Outcome, Reply, Request};
+use crate::protocol::{BLOCK_SIZE, Blob, Call, KeyRequest, Outcome, Reply, Request};
 use crate::shard_map::Share;
 use crate::{Error, damage, keys, listing};
 use bytes::Bytes;
@@ -25,6 +25,8 @@ pub const GRACE: Duration = Duration::from_secs(10);
 const GARBAGE_MIN: u64 = 64 << 20;
 /// Pieces that are relocated at a time.
 const RELOCATED_MAX: usize = 8;
+/// Pieces whose old places are discarded together. A compaction needs no more free space than they take.
+const DISCARDED_MAX: usize = 16;
 
 pub struct Contents<V> {
     pub index: Worker,
@@ -41,6 +43,12 @@ pub struct Contents<V> {
 
 fn is_about_keys(request: &Request) -> bool {
     matches!(request, Request::Key(..) | Request::Scan(_) | Request::Close { .. })
+}
+
+/// True for a request that stores something new. Changes of tags and retention may be what allows a deletion.
+fn adds(request: &Request) -> bool {
+    use KeyRequest::{CreateUpload, Put, PutPart, Reserve};
+    matches!(request, Request::Key(_, Put { .. } | CreateUpload { .. } | PutPart { .. } | Reserve { .. }))
 }
 
 fn apply(index: &mut Index, request: Request, modulus: u16) -> Result<Reply, Error> {
@@ -78,6 +86,9 @@ impl<V: Volumes> Contents<V> {
             Request::Read { blob, number, first, count } => return self.read(*blob, *number, *first, *count).await,
             Request::Keep(bodies) => self.in_use.borrow_mut().extend(bodies.iter().map(|it| (*it, Instant::now()))),
             _ => {}
+        }
+        if piece.is_some() || adds(&request) {
+            self.index.require_space().await?;
         }
         let piece = match piece {
             Some(piece) if data.len() <= INLINE_MAX => Some((piece, Place::Inline(Bytes::copy_from_slice(&data)))),
@@ -176,7 +187,11 @@ impl<V: Volumes> Contents<V> {
                 continue;
             }
             // A segment that cannot be read must not keep the others from being freed.
-            let outcome = self.free(segment).await;
+            let outcome = match self.free(segment).await {
+                // The space of its garbage has been returned already.
+                Err(Error::NoSpace) => break,
+                outcome => outcome,
+            };
             let has_copied = outcome.is_ok() && used.live > 0;
             result = result.and(outcome);
             if has_copied {
@@ -190,6 +205,7 @@ impl<V: Volumes> Contents<V> {
         self.segments.seal(segment);
         // From here on the index lists every piece that the segment will ever have.
         self.barrier().await;
+        let mut moved = Vec::new();
         loop {
             let live = self.index.run(move |index| blobs::live_in(index, segment, RELOCATED_MAX)).await?;
             if live.is_empty() {
@@ -197,9 +213,16 @@ impl<V: Volumes> Contents<V> {
             }
             let copies = live.into_iter().map(|(key, from)| async move {
                 let to = self.segments.append(&self.index, self.segments.read(from).await?).await?;
-                self.index.run(move |index| blobs::relocate(index, key, from, to)).await
+                self.index.run(move |index| blobs::relocate(index, key, from, to)).await.map(|()| from)
             });
-            futures::future::join_all(copies).await.into_iter().collect::<Result<(), Error>>()?;
+            let outcomes: Vec<Result<Extent, Error>> = futures::future::join_all(copies).await;
+            moved.extend(outcomes.iter().flatten());
+            let failure = outcomes.into_iter().find_map(Result::err);
+            if moved.len() >= DISCARDED_MAX || failure.is_some() {
+                self.barrier().await;
+                self.segments.discard(std::mem::take(&mut moved)).await?;
+            }
+            failure.map_or(Ok(()), Err)?;
         }
         self.barrier().await;
         self.segments.volumes.delete(segment).await?;

@@ -6,7 +6,7 @@ use cairn_client::LocalVolume;
 use cairn_env::Buf;
 use cairn_env::block::{BlockDevice, BlockDone, BlockError, BlockOp, BlockReply, BlockResult, Extent};
 use cairn_export::{Error, FileHolder};
-use cairn_types::VolumeId;
+use cairn_types::{Reserve, VolumeId};
 use cairn_wire::mds::file_layers::FileLayers;
 use cairn_wire::mds::layers::LAYERED_SIZE_MAX;
 use cairn_wire::mds::{LeaseMode, MdsError};
@@ -91,6 +91,7 @@ struct Shared {
     waiting: RefCell<Option<VecDeque<Waiting>>>,
     is_looking_for_cut: Cell<bool>,
     is_closed: Cell<bool>,
+    reserve: Cell<Reserve>,
 }
 
 /// See the module.
@@ -146,6 +147,7 @@ impl Shared {
             waiting: RefCell::new(None),
             is_looking_for_cut: Cell::new(false),
             is_closed: Cell::new(false),
+            reserve: Cell::default(),
         })
     }
 
@@ -210,7 +212,7 @@ impl Shared {
                     }
                     done(result);
                 };
-                volume.submit(op, Box::new(ended));
+                volume.submit_reserved(op, self.reserve.get(), Box::new(ended));
             }
             Stored::Layered(volume) => self.submit_layered(volume, op, done),
         }
@@ -354,6 +356,13 @@ impl Volume for FileContent {
 
     fn submit(&self, op: BlockOp, done: BlockDone) {
         self.0.in_turn(move |shared| shared.submit(op, done));
+    }
+
+    fn set_reserve(&self, reserve: Reserve) {
+        self.0.reserve.set(reserve);
+        if let Stored::Layered(volume) = self.0.stored() {
+            volume.set_reserve(reserve);
+        }
     }
 
     fn on_recall(&self, notify: RecallHook) {

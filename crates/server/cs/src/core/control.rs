@@ -182,6 +182,11 @@ impl CsCore {
             StoreRequest::CreateChunk { chunk, .. } => drop(volume.tagging.remove(chunk)),
             _ => {}
         }
+        let request = match done {
+            // The metadata servers place a chunk on a full server only for a write that frees space.
+            Done::Create { .. } => StoreRequest::Reserved(cairn_types::Reserve::Record, Box::new(request)),
+            _ => request,
+        };
         self.submit(Pending::Control { volume: id, done }, request);
     }
 

@@ -13,7 +13,7 @@ use cairn_env::{Buf, DiskErrorKind};
 use cairn_stdx::checksum::crc64;
 use cairn_stdx::planted;
 use cairn_store::{ChunkInfo, StoreError, StoreReply, StoreRequest};
-use cairn_types::{BLOCK_SIZE, ChunkId, ChunkVersion, Epoch, Instant, NodeId, Sequence, VolumeId};
+use cairn_types::{BLOCK_SIZE, ChunkId, ChunkVersion, Epoch, Instant, NodeId, Reserve, Sequence, VolumeId};
 use cairn_wire::cs::CsError;
 use cairn_wire::data::{
     BLOCK_UNKNOWN, DataOp, DataReply, DataRequest, DataStatus, FLAG_DURABLE, FLAG_FROZEN, FLAG_LABELS, FLAG_REPAIR,
@@ -286,6 +286,10 @@ impl CsCore {
                 durable,
                 copied: false,
             }
+        };
+        let store_request = match request.reserve() {
+            Reserve::None => store_request,
+            reserve => StoreRequest::Reserved(reserve, Box::new(store_request)),
         };
         let rest = (!whole).then(|| Box::new(DataCall { caller, request, payload, arrived }));
         if let Some(copy) = self.copies.get_mut(&chunk)

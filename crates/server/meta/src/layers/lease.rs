@@ -47,6 +47,7 @@ impl<K: Kv> Meta<K> {
             self.role(data).is_none() && self.extras(data).head.is_none() && self.file_inode(data).is_ok();
         let first_layer =
             (is_plain_file && mode == LeaseMode::Exclusive).then(|| self.first_layer(data)).transpose()?;
+        let mut merge = None;
         let (allowed, is_frozen) = match self.role(data) {
             None if first_layer.is_some() => (true, false),
             None => (self.block_volume(data).is_ok() && self.extras(data).head.is_none(), false),
@@ -59,8 +60,10 @@ impl<K: Kv> Meta<K> {
                 layer if layer.state == LayerState::Closing => (holds_head(layer.volume), false),
                 layer if layer.state == LayerState::Receiving => (self.receiver(id) == Some(client), false),
                 layer => {
-                    let may_write =
-                        self.may_rewrite(client, id, &layer) || crate::damage::listing::lacks_header(self, data);
+                    merge = super::merge::merge_target(self, client, &layer).map(|parent| (parent, layer.clone()));
+                    let may_write = merge.is_some()
+                        || self.may_rewrite(client, id, &layer)
+                        || crate::damage::listing::lacks_header(self, data);
                     (mode == LeaseMode::Exclusive && may_write, true)
                 }
             },
@@ -76,6 +79,7 @@ impl<K: Kv> Meta<K> {
         }
         let mut answer = self.lease_acquire(client, data, mode)?;
         first_layer.into_iter().for_each(|head| self.set_head(head));
+        merge.into_iter().for_each(|(parent, child)| super::merge::adopt_blocks(self, parent, &child));
         self.pass_remains_on(data);
         if let (true, MdsReply::Lease(grant)) = (is_frozen, &mut answer) {
             // Readers allow for one epoch more than they know, which the revocation of an agent fences.

@@ -1,6 +1,7 @@
 //! The metadata side of the jobs that copy between layers: merge and flatten.
 
 use crate::command::Answer;
+use crate::redundancy::reserve;
 use crate::state::Meta;
 use crate::storage::kv::Kv;
 use crate::storage::versioned::Layer;
@@ -13,6 +14,35 @@ use cairn_wire::mds::{MdsError, MdsReply};
 
 pub(crate) fn changed() -> MdsError {
     MdsError::Refused("the layers changed while the job ran".into())
+}
+
+/// See [`cairn_wire::mds::layers::LayerRequest::Reclaim`].
+pub(super) fn reclaim<K: Kv>(meta: &mut Meta<K>, volume: VolumeId) -> Answer {
+    let is_tight = reserve::too_full(meta, 0, false).any(|cs| meta.standing(cs).answers());
+    let parent = meta.head(volume).and_then(|(_, head)| head.parent).filter(|_| is_tight);
+    if parent.is_some_and(|id| meta.layer(id).is_ok_and(|layer| meta.merge_source(id, &layer).is_some())) {
+        match meta.form_of(volume) {
+            Some(_) => _ = meta.queue_seal(volume, SealEffort::Head, false),
+            None => meta.reconsider(parent, true),
+        }
+    }
+    Ok(MdsReply::Done)
+}
+
+/// The parent of a frozen layer that `client` is merging. It may then free the blocks that it has copied there.
+pub(super) fn merge_target<K: Kv>(meta: &Meta<K>, client: ClientId, child: &Layer) -> Option<(LayerId, Layer)> {
+    let id = child.parent.filter(|_| reserve::is_enabled(meta) && meta.sealed(child.data).is_none())?;
+    let parent = meta.layer(id).ok().filter(|parent| meta.merge_source(id, parent).is_some())?;
+    meta.owned_job(client, parent.job?).ok()?;
+    Some((id, parent))
+}
+
+/// From now on the parent may have the only copy of a block of its child, wherever that lies.
+pub(super) fn adopt_blocks<K: Kv>(meta: &mut Meta<K>, (id, parent): (LayerId, Layer), child: &Layer) {
+    meta.set_data_policy(parent.data, meta.data_inode(child.data).policy);
+    if parent.span < child.span {
+        meta.set_layer(id, Some(&Layer { span: child.span, ..parent }));
+    }
 }
 
 impl<K: Kv> Meta<K> {

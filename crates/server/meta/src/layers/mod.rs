@@ -69,6 +69,8 @@ impl<K: Kv> Meta<K> {
             ReceiveCommit { layer, size, label, volume_name, head } => {
                 self.receive_commit(client, layer, size, label, volume_name, head)
             }
+            AllocateReserved { data, epoch, index } => self.chunk_allocate(client, data, epoch, &[index], true),
+            Reclaim { volume } => merge::reclaim(self, volume),
             File(request) => self.file_layer_call(client, request),
             ReceiveAbort { layer } => self.receive_abort(client, layer),
             Chain(_) | Children { .. } | Map { .. } | SnapshotGet { .. } | SnapshotList { .. } | Continuity { .. } => {

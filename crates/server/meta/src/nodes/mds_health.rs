@@ -62,6 +62,7 @@ impl<K: Kv> Meta<K> {
             }
             VolumeCreate { name, .. } => self.volume_get(name).is_err(),
             ChunkAllocate { volume, indexes, .. } => indexes.iter().any(|index| self.chunk(*volume, *index).is_none()),
+            Layer(LayerRequest::AllocateReserved { data, index, .. }) => self.chunk(*data, *index).is_none(),
             KvPut { key, .. } => self.user_get(key) == MdsReply::Kv { value: None },
             CreateUnnamed(_) => true,
             Quota(QuotaRequest::Set { directory, bytes, files, .. }) => {
@@ -81,8 +82,11 @@ impl<K: Kv> Meta<K> {
             return None;
         }
         let full: Vec<String> = self.ailing.iter().filter(|(_, c)| c.no_room).map(|(mds, _)| mds.to_string()).collect();
+        // Deleting data frees nothing there.
+        let is_free = self.level() >= cairn_types::Level::FREE_WORDING;
+        let or = if is_free { "add metadata servers elsewhere" } else { "delete files or volumes" };
         Some(MdsError::NoSpace(format!(
-            "the disks of {} have no free space for more metadata; free some space on them, or delete files or volumes",
+            "the disks of {} have no free space for more metadata; free some space on them, or {or}",
             full.join(", ")
         )))
     }

@@ -12,3 +12,4 @@ pub(crate) mod queue;
 pub(crate) mod rebalance;
 pub(crate) mod relocate;
 pub(crate) mod repair;
+pub(crate) mod reserve;

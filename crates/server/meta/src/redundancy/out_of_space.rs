@@ -1,12 +1,13 @@
 //! Moves replicas off full chunk servers, and logs events about space usage.
 //!
 //! New chunks are placed only on servers below `mds.alloc.fill_margin`. But chunks are thinly provisioned, so they can
-//! grow until their server is full. The lease holder then asks for another location. Each server reserves working space
-//! beyond the capacity that it reports, so deletions, reads and overwrites of mapped blocks never need free space.
+//! grow until their server is full. The lease holder then asks for another location. Without one, the chunk goes on with
+//! fewer replicas if their servers have space. Deletions, reads and overwrites of mapped blocks need none.
 
 use crate::command::Answer;
 use crate::redundancy::placement::{self, PlacementRequest, REPAIR_FILL_PER_CENT};
 use crate::redundancy::repair::PRIORITY_MOVE;
+use crate::redundancy::reserve;
 use crate::state::Meta;
 use crate::storage::keys;
 use crate::storage::kv::Kv;
@@ -102,6 +103,11 @@ impl<K: Kv> Meta<K> {
                         new.replicas.push(replica);
                     }
                     Room::Busy => {}
+                    // It goes on as it would if that server were dead.
+                    Room::None(_) if reserve::may_leave_behind(self, &old, cs) => {
+                        new.bump();
+                        new.take_out(cs, false);
+                    }
                     Room::None(refusal) => {
                         self.report_no_space(1, volume, client, &refusal);
                         return Err(MdsError::NoSpace(refusal));
@@ -145,7 +151,7 @@ impl<K: Kv> Meta<K> {
         }
         if placement::choose(&wish(&excluded[..idle]), slots).is_empty() {
             let all = wish(&excluded[..idle]);
-            return Room::None(format!("{full} is full; {}", placement::explain(&all, 1, 0, slots)));
+            return Room::None(format!("{full} is full; {}", reserve::explain(self, &all, 1, 0)));
         }
         Room::Busy
     }

@@ -5,7 +5,7 @@
 //! and an interrupted move wastes only the copying.
 
 use crate::redundancy::locality::{self, Home};
-use crate::redundancy::placement::{self, REPAIR_FILL_PER_CENT};
+use crate::redundancy::{placement, reserve};
 use crate::state::{Meta, decode_record};
 use crate::storage::keys;
 use crate::storage::kv::Kv;
@@ -272,7 +272,7 @@ impl<K: Kv> Meta<K> {
         let slots = self.slots();
         let domain = |cs: CsId| placement::domain_of(slots, cs, level);
         let per_cs = self.config(MOVES);
-        let from = self.servers[&source].stats;
+        let (from, limit) = (self.servers[&source].stats, WHOLE / 100 * reserve::upkeep_percent(self));
         let leaving = size.saturating_mul(self.globals.counts.replicating + 1);
         let source_after = fill(from.used.saturating_sub(leaving), from.capacity);
         let stays = |cs: &CsId| *cs != source;
@@ -286,7 +286,7 @@ impl<K: Kv> Meta<K> {
             let coming = size.saturating_mul(u64::from(server.rebuilding) + 1);
             let target_after = fill(server.stats.used.saturating_add(coming), server.stats.capacity);
             let apart = chunk.servers().filter(stays).all(|cs| domain(cs) != domain(*target));
-            let room = target_after <= source_after + slack && target_after < WHOLE / 100 * REPAIR_FILL_PER_CENT;
+            let room = target_after <= source_after + slack && target_after < limit;
             room && apart && chunk.replica(*target).is_none() && u64::from(server.rebuilding) < per_cs
         });
         place.filter(|target| self.goes_for(chunk, source, *target, policy))

@@ -102,7 +102,8 @@ impl<K: Kv> Meta<K> {
         if chunk.state != ChunkState::Healthy || chunk.queued.is_some() || chunk.is_replicating() {
             return Step::Unsettled;
         }
-        let holders: Vec<CsId> = chunk.servers().chain(self.barred_for(chunk)).collect();
+        let too_full = super::reserve::too_full(self, super::reserve::replica_size(self, chunk, &policy), true);
+        let holders: Vec<CsId> = chunk.servers().chain(self.barred_for(chunk)).chain(too_full).collect();
         let moves_max = self.config(MOVES).max(1);
         let is_busy = |cs: &&CsId| u64::from(self.servers[*cs].rebuilding) >= moves_max || self.probation.has(**cs);
         let unavailable: Vec<CsId> = self.servers.keys().filter(is_busy).chain(&holders).copied().collect();

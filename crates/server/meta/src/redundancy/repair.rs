@@ -9,7 +9,7 @@
 use crate::damage::{losses, witness};
 use crate::redundancy::locality::Home;
 use crate::redundancy::placement::{self, PlacementRequest};
-use crate::redundancy::probation;
+use crate::redundancy::{probation, reserve};
 use crate::state::{Meta, short};
 use crate::storage::keys;
 use crate::storage::kv::Kv;
@@ -344,7 +344,14 @@ impl<K: Kv> Meta<K> {
             return (targets, RETRY_WAIT_NS);
         }
         let mut excluded: Vec<CsId> = chunk.servers().chain(barred.iter().copied()).collect();
+        // The last free space goes only to a drain, or to a chunk that waits for a copy or could lose data without it.
+        let may_wait =
+            matches!(priority, PRIORITY_URGENT | PRIORITY_DEGRADED) && members.len() > 1 && !self.is_torn(chunk);
+        let size = may_wait.then(|| reserve::replica_size(self, chunk, policy));
+        excluded.extend(size.into_iter().flat_map(|size| reserve::too_full(self, size, false)));
         let unavailable = excluded.len();
+        let is_copying = |cs: &CsId| self.servers[cs].rebuilding > 0;
+        excluded.extend(size.into_iter().flat_map(|size| reserve::too_full(self, size, true)).filter(is_copying));
         excluded.extend(self.servers.iter().filter(|(_, server)| server.rebuilding >= busy_at).map(|(cs, _)| cs));
         let any_busy = excluded.len() > unavailable;
         if any_busy {
@@ -386,7 +393,7 @@ impl<K: Kv> Meta<K> {
         let (targets, retry_ns) = self.targets(&chunk, &policy, missing);
         (targets.is_empty() && retry_ns == RETRY_NO_TARGET_NS).then(|| {
             let wish = self.wish(chunk.id, &policy, true);
-            let why = placement::explain(&wish, normal, normal.saturating_sub(missing), self.slots());
+            let why = reserve::explain(self, &wish, normal, normal.saturating_sub(missing));
             format!("{}: {why}", self.what_is(volume))
         })
     }

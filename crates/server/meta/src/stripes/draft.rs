@@ -6,6 +6,7 @@ use super::{reply, server_failed};
 use crate::command::Answer;
 use crate::layers::changed;
 use crate::redundancy::placement::PlacementRequest;
+use crate::redundancy::{probation, reserve};
 use crate::state::Meta;
 use crate::storage::keys;
 use crate::storage::kv::Kv;
@@ -85,8 +86,12 @@ impl<K: Kv> Meta<K> {
     pub(super) fn place_group(&self, form: SealedForm) -> Result<Vec<CsId>, String> {
         let policy = crate::record::Policy { domain: form.domain, tier: form.tier, ..Default::default() };
         let (usual, count) = (self.wish(ChunkId(self.globals.next_chunk), &policy, false), form.encoding.shards());
-        let chosen =
-            crate::redundancy::probation::choose(self, &PlacementRequest { count, strict_domain: true, ..usual });
+        let request = PlacementRequest { count, strict_domain: true, ..usual };
+        let mut chosen = probation::choose(self, &request);
+        if chosen.len() < count && reserve::is_enabled(self) {
+            // The job knows how much it needs, and whether it frees more than that.
+            chosen = reserve::choose(self, &request);
+        }
         if chosen.len() < count {
             return Err(format!(
                 "encoding={} needs {count} {}s with an active chunk server and free space, but the cluster has {}",

@@ -5,6 +5,7 @@ use super::{GroupId, group_id, group_key, own_family, reply};
 use crate::command::Answer;
 use crate::redundancy::placement::PlacementRequest;
 use crate::redundancy::repair::SECOND_NS;
+use crate::redundancy::reserve;
 use crate::state::Meta;
 use crate::storage::keys;
 use crate::storage::kv::Kv;
@@ -40,6 +41,10 @@ impl<K: Kv> Meta<K> {
         for position in bad {
             let mut excluded = self.barred_in(group, position);
             excluded.extend(self.neighbors(&group.sealed, chosen.iter().map(|(_, cs)| *cs)));
+            if reachable + chosen.len() > group.needed() {
+                let size = group.sealed.info.data_size() / u64::from(form.encoding.data);
+                excluded.extend(reserve::too_full(self, size.min(1 << group.sealed.chunk_shift), false));
+            }
             let chunk = ChunkId(self.globals.next_chunk + chosen.len() as u64);
             let request =
                 PlacementRequest { excluded: &excluded, ..self.wish(chunk, &group.sealed.shard_policy(), true) };

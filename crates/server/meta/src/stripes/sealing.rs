@@ -22,7 +22,7 @@ impl Policy {
 
 impl<K: Kv> Meta<K> {
     /// The form that a volume wants for its frozen layers; none for replicas.
-    pub(super) fn form_of(&self, volume: VolumeId) -> Option<SealedForm> {
+    pub(crate) fn form_of(&self, volume: VolumeId) -> Option<SealedForm> {
         self.layer_owner(volume).ok()?.policy.form(self.extras(volume).encoding).filter(|_| !self.is_small_file(volume))
     }
 

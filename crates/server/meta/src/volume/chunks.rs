@@ -7,13 +7,12 @@
 use crate::command::Answer;
 use crate::redundancy::background::step_chunks;
 use crate::redundancy::locality::Home;
-use crate::redundancy::placement::Slot;
-use crate::redundancy::placement::{self, PlacementRequest};
+use crate::redundancy::placement::PlacementRequest;
 use crate::redundancy::repair::RETRY_WAIT_NS;
+use crate::redundancy::reserve;
 use crate::state::{Meta, decode_record};
 use crate::storage::keys;
 use crate::storage::kv::Kv;
-use crate::storage::record::Standing;
 use crate::storage::record::{Chunk, ChunkState, Inode, Order, OrderKindRecord, Policy, StaleCopy};
 use cairn_stdx::planted;
 use cairn_types::{ChunkId, ChunkVersion, ClientId, CsId, Epoch, InodeId, LayerId, Level, VolumeId};
@@ -345,6 +344,7 @@ impl<K: Kv> Meta<K> {
         volume: VolumeId,
         epoch: Epoch,
         indexes: &[u64],
+        is_reserved: bool,
     ) -> Answer {
         let mut inode = self.held_inode(client, volume, epoch, true)?;
         if inode.kind == InodeKind::File && self.role(volume).is_none() && self.key_of(InodeId(volume.0)).is_some() {
@@ -376,13 +376,19 @@ impl<K: Kv> Meta<K> {
                 entries.push(self.map_entry(volume, index, &chunk));
                 continue;
             }
+            let is_reserved = is_reserved || reserve::is_entitled(self, volume, index, &inode.policy);
             // A header is needed to take or delete a snapshot.
-            let is_exempt = || Some(index) == header || (index == 0 && crate::packs::source_of(self, volume).is_some());
-            if let Some(refusal) = self.quota_refusal(client).filter(|_| !is_exempt()) {
+            if let Some(refusal) = self.quota_refusal(client).filter(|_| !is_reserved && Some(index) != header) {
                 self.report_no_space(inode.policy.minimum.into(), volume, client, &refusal);
                 return Err(MdsError::NoSpace(refusal));
             }
-            let chunk = self.place_chunk(ChunkId(next_chunk), client, volume, &inode, &new_chunks)?;
+            let chunk = self.place_chunk(
+                ChunkId(next_chunk),
+                client,
+                (volume, &inode),
+                &new_chunks,
+                is_reserved.then_some(index),
+            )?;
             next_chunk += 1;
             new_chunks.push((index, chunk));
         }
@@ -416,13 +422,14 @@ impl<K: Kv> Meta<K> {
 
     /// A new chunk on servers of its own choice: as many as wanted, at least as many as writes need. The first is at
     /// the volume's home if a disk there has space for it, and for what it got of the `earlier` chunks of this call.
+    /// `reserved` is its index if it may go to full servers.
     fn place_chunk(
         &mut self,
         id: ChunkId,
         client: ClientId,
-        volume: VolumeId,
-        inode: &Inode,
+        (volume, inode): (VolumeId, &Inode),
         earlier: &[(u64, Chunk)],
+        reserved: Option<u64>,
     ) -> Result<Chunk, MdsError> {
         let policy = &inode.policy;
         let wish = PlacementRequest { count: policy.replicas as usize, ..self.wish(id, policy, false) };
@@ -432,13 +439,14 @@ impl<K: Kv> Meta<K> {
         let others = PlacementRequest { count: wish.count - chosen.len(), members: local.as_slice(), ..wish };
         chosen.extend(crate::redundancy::probation::choose(self, &others));
         let needed = policy.minimum as usize;
-        if chosen.len() < needed && crate::packs::source_of(self, volume).is_some() {
-            let is_open = |slot: &Slot| u64::from(self.standing(slot.cs) == Standing::Good);
-            let slots = self.slots().iter().map(|slot| Slot { weight: slot.repair_weight.max(is_open(slot)), ..*slot });
-            chosen = placement::choose(&wish, &slots.collect::<Vec<_>>());
+        if let Some(index) = reserved.filter(|_| chosen.len() < wish.count) {
+            let anywhere = reserve::place(self, &wish, volume, index);
+            if anywhere.len() > chosen.len() {
+                chosen = anywhere;
+            }
         }
         if chosen.len() < needed {
-            let refusal = placement::explain(&wish, needed, chosen.len(), self.slots());
+            let refusal = reserve::explain(self, &wish, needed, chosen.len());
             self.report_no_space(needed, volume, client, &refusal);
             return Err(MdsError::NoSpace(refusal));
         }

@@ -11,6 +11,7 @@ mod volume;
 use crate::finding::count;
 use crate::observer::Observer;
 use crate::{Alert, Alerts, Error, Finding, Rule, Severity, Subject, View};
+use cairn_admin::space;
 use cairn_service::Local;
 use cairn_types::text::escape;
 use serde::Serialize;
@@ -22,6 +23,8 @@ pub use events::event_codes;
 const FINDINGS_MAX: usize = 20;
 /// Events that are searched for a code.
 const EVENTS_MAX: u64 = 10_000;
+/// The rules whose findings say what holds the space.
+const SPACE_RULES: [&str; 4] = ["cluster-full", "repair-space-low", "quota-reached", "space-forecast"];
 const THING_SIZE_MAX: usize = 1024;
 
 /// What is known about one thing.
@@ -112,6 +115,9 @@ impl Alerts {
         }
         let hosts = self.handle.run(async |local: Local| hosts::Hosts::read(&local).await).await?;
         hosts.amend(&view, &mut alerts);
+        if thing == "cluster" || rule_of(&thing).is_some_and(|rule| SPACE_RULES.contains(&rule.name)) {
+            self.name_holders(&mut alerts).await;
+        }
         if let Some(rule) = rule_of(&thing) {
             return Ok(of_rule(rule, &thing, alerts));
         }
@@ -135,6 +141,19 @@ impl Alerts {
             }),
             outcome => outcome,
         }
+    }
+
+    async fn name_holders(&self, alerts: &mut [Alert]) {
+        let mut concerned = alerts.iter_mut().filter(|alert| SPACE_RULES.contains(&alert.rule.as_str())).peekable();
+        if concerned.peek().is_none() {
+            return;
+        }
+        let count = async |local: Local| Ok::<_, Error>(space::report(&local, space::BRIEF).await?);
+        let sentence = match self.handle.run(count).await {
+            Ok(report) => format!(" The space is held by {}.", report.summary()),
+            Err(error) => format!(" What holds the space could not be counted: {error}."),
+        };
+        concerned.for_each(|alert| alert.explanation.cause += &sentence);
     }
 
     /// Every condition that holds now, and the raised alerts that a single view cannot show.

@@ -31,11 +31,29 @@ fn bring_back(view: &View, finding: Finding) -> Finding {
     view.down_servers().take(NAMED_MAX).fold(finding, explain)
 }
 
-pub(super) fn add_space(finding: Finding) -> Finding {
+/// Adds what frees space or adds some.
+pub(super) fn add_space(view: &View, mut finding: Finding) -> Finding {
+    if super::servers::mds_full(view).iter().any(|it| it.finding.severity == Critical) {
+        let purpose = "First make space for the metadata, which merges and new chunks need; deleting data does not";
+        finding = finding.run("cairn explain metadata-disk-full", purpose);
+    }
     finding
-        .run("cairn volume list", "Look for volumes to delete")
+        .run("cairn space", "See which volumes, snapshots, files and buckets hold the space")
+        .run("cairn trash list", "Look for volumes to purge; they keep their space while they are in the trash")
         .run("cairn snapshot list", "Look for snapshots to delete")
+        .run("cairn volume list", "Look for volumes to delete")
         .run("cairn disk add DEVICE_OR_MOUNT_POINT", "On a host with a new disk, add it")
+}
+
+fn is_filling_up(view: &View) -> bool {
+    view.servers().any(|cs| fill(cs.stats.used, cs.stats.capacity).is_some())
+}
+
+pub(super) fn repair_space(view: &View) -> Vec<Condition> {
+    let Some(warning) = &view.repair_warning else { return Vec::new() };
+    let effect = "After that failure, chunks would stay degraded. Repair leaves the last free space to writes.";
+    let finding = add_space(view, Finding::new(Warning, format!("{warning}."), effect));
+    Condition::of_cluster("The cluster lacks the space to repair a failure", finding)
 }
 
 pub(super) fn lost(view: &View) -> Vec<Condition> {
@@ -152,7 +170,7 @@ pub(super) fn stuck(view: &View) -> Vec<Condition> {
     );
     let finding = bring_back(view, finding)
         .run("cairn disk add DEVICE_OR_MOUNT_POINT", "On a host in another failure domain, add a disk");
-    Condition::of_cluster("Repair cannot proceed", finding)
+    Condition::of_cluster("Repair cannot proceed", if is_filling_up(view) { add_space(view, finding) } else { finding })
 }
 
 pub(super) fn allocation(view: &View) -> Vec<Condition> {
@@ -160,10 +178,20 @@ pub(super) fn allocation(view: &View) -> Vec<Condition> {
     let finding = Finding::new(
         Critical,
         format!("A chunk could not be placed: {}.", event.text),
-        "Writes that need space wait on mounts and fail with ENOSPC on block volumes. Reads and deletes continue.",
+        "Writes that need space wait on mounts, devices and vhost-user disks, and fail elsewhere. Reads and deletes \
+         continue.",
     )
     .run("cairn stat", "Compare the free space and the active hosts with the replica count");
-    Condition::of_cluster("Writes that need space are waiting or failing", add_space(bring_back(view, finding)))
+    let finding = match bring_back(view, finding) {
+        finding if view.quota.is_some_and(|quota| view.stat.used >= quota) => {
+            finding.run("cairn explain quota-reached", "The capacity quota is used up")
+        }
+        finding if view.down_servers().next().is_some() && !is_filling_up(view) => {
+            finding.run("cairn disk add DEVICE_OR_MOUNT_POINT", "Or, on a host in another failure domain, add a disk")
+        }
+        finding => add_space(view, finding),
+    };
+    Condition::of_cluster("Writes that need space are waiting or failing", finding)
 }
 
 pub(super) fn quota(view: &View) -> Vec<Condition> {
@@ -216,7 +244,7 @@ pub(super) fn cluster_full(view: &View) -> Vec<Condition> {
         "There may be too little space to rebuild a failed server. When the cluster is full, writes that need space \
          wait or fail.",
     );
-    Condition::of_cluster(format!("The cluster is {percent}% full"), add_space(finding))
+    Condition::of_cluster(format!("The cluster is {percent}% full"), add_space(view, finding))
 }
 
 pub(super) fn server_full(view: &View) -> Vec<Condition> {
@@ -230,7 +258,7 @@ pub(super) fn server_full(view: &View) -> Vec<Condition> {
              Rebalancing relieves it if its tier has emptier servers in suitable failure domains.",
         )
         .run("cairn get-event --code MDS-5042", "See whether failure domains prevent rebalancing");
-        Some(Condition::of_server(cs, &format!("is {percent}% full"), add_space(finding)))
+        Some(Condition::of_server(cs, &format!("is {percent}% full"), add_space(view, finding)))
     };
     view.servers().filter_map(condition).collect()
 }

@@ -29,7 +29,8 @@ pub(crate) fn is_masked(view: &View, alert: &Alert) -> bool {
         ("replication-late", _) => view.protection.replications.iter().any(|it| it.state == "diverged"),
         ("mirror-degraded", _) => has_mirror(&["copying", "switching"]),
         ("failover-unavailable", _) => has_mirror(&["disconnected", "blocked", "stalled", "copying", "switching"]),
-        ("chunk-server-down", _) => false,
+        ("chunk-server-down" | "job-waiting", _) => false,
+        ("repair-space-low", _) => view.down_servers().next().is_some(),
         (_, Some(Subject::ChunkServer(id))) => {
             let is_silent = view.figures.as_ref().is_some_and(|figures| !figures.disks.contains_key(&id));
             view.servers().any(|cs| cs.cs == id && (!cs.state.serves() || (rule == "disk-slow" && is_silent)))

@@ -77,5 +77,5 @@ pub(super) fn forecast(view: &View, figures: &Figures) -> Vec<Condition> {
         format!("At the growth of the recent past, the free space lasts for at most {days}."),
         "When the cluster is full, writes that need space wait or fail.",
     );
-    Condition::of_cluster(format!("The cluster will be full within {days}"), super::data::add_space(finding))
+    Condition::of_cluster(format!("The cluster will be full within {days}"), super::data::add_space(view, finding))
 }

@@ -163,6 +163,14 @@ const CASES: &[Case] = &[
     (|v| v.quota = Some(500), ""),
     (|v| v.quota = Some(440), "quota-reached WARNING"),
     (|v| v.quota = Some(400), "quota-reached CRITICAL"),
+    (|v| v.repair_warning = Some("One host holds 9 B".to_owned()), "repair-space-low WARNING"),
+    (
+        |v| {
+            job(v, JobState::Queued);
+            v.jobs[0].error = Some("no space".to_owned())
+        },
+        "agent-missing WARNING, job-waiting:1 WARNING",
+    ),
     (|v| v.stat.used = 3199, ""),
     (|v| v.stat.used = 3200, "cluster-full WARNING"),
     (|v| v.stat.used = 3800, "cluster-full CRITICAL"),

@@ -48,6 +48,19 @@ pub(super) fn agent(view: &View) -> Vec<Condition> {
     Condition::of_cluster("Jobs are waiting for an agent", finding)
 }
 
+pub(super) fn waiting(view: &View) -> Vec<Condition> {
+    let condition = |job: &JobInfo| {
+        // An attempt runs for a moment before it finds that it must wait again.
+        let reason = job.error.as_ref().filter(|_| !job.state.is_final() && job.done == 0)?;
+        let cause = format!("The job to {} {} waits: {reason}.", job.kind.name(), job.subject);
+        let finding = Finding::new(Warning, cause, "No data is lost. It goes on by itself when it can.");
+        let finding = super::data::add_space(view, finding).run(format!("cairn job cancel {}", job.id), "Or cancel it");
+        let summary = format!("Job {} ({} of {}) waits", job.id, job.kind.name(), job.subject);
+        Some(Condition::new(Subject::Job(job.id), summary, finding))
+    };
+    view.jobs.iter().filter_map(condition).collect()
+}
+
 /// True when two jobs have the same purpose, as a job and its retry do.
 pub(crate) fn is_same_work(a: &JobInfo, b: &JobInfo) -> bool {
     match (a.kind, b.kind) {

@@ -142,8 +142,8 @@ impl Worker {
         let mut config = self.options.config.clone();
         config.purpose = format!("csi {}", self.name);
         config.host_name.clone_from(&self.options.node);
-        // A file system handles a stall better than a failed write.
-        config.on_no_space = cairn_client::OnNoSpace::Wait;
+        // The device does the waiting.
+        config.on_no_space = cairn_client::OnNoSpace::Fail;
         config
     }
 
@@ -196,6 +196,8 @@ impl Worker {
     /// Runs beside the keeper of the lease, because the kernel reads a new device at once.
     async fn present(&self, device: Rc<Gate>, opened: oneshot::Sender<()>) -> Result<()> {
         let (id, dir) = (device_id(&self.name), &self.options.state_dir);
+        // A file system handles a stall better than a failed write.
+        let device = cairn_access::waiting_for_space(device);
         let started = match self.front {
             Front::Socket(ref socket) => {
                 let (exports, listener) = (Exports::new(), crate::listen(socket)?);

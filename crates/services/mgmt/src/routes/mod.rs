@@ -38,6 +38,7 @@ mod servers;
 mod services;
 mod session;
 mod snapshots;
+mod space;
 mod sso;
 mod stream;
 mod templates;
@@ -84,6 +85,7 @@ fn api() -> OpenApiRouter<App> {
         snapshots::routes,
         trash::routes,
         damage::routes,
+        space::routes,
         templates::routes,
         directories::routes,
         keys::routes,

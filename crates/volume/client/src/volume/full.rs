@@ -19,7 +19,8 @@ use crate::io::Ctx;
 use cairn_env::Buf;
 use cairn_env::block::BlockError;
 use cairn_stdx::planted;
-use cairn_types::{BLOCK_SIZE, Duration};
+use cairn_types::{BLOCK_SIZE, Duration, Reserve};
+use cairn_wire::mds::layers::LayerRequest;
 use cairn_wire::mds::{MdsError, MdsReply, MdsRequest};
 
 const LATER: Duration = Duration::from_secs(1);
@@ -99,6 +100,24 @@ impl Volume {
         entry.and_then(|entry| entry.rep(slot)).is_some_and(|rep| rep.current)
     }
 
+    /// No server takes a new chunk. Asks again if a write that may use the reserve waits for it, and says whether it did.
+    pub(super) fn ask_for_reserve(&mut self, ctx: &mut Ctx<'_>, index: u64) -> bool {
+        let may_use = |part: &Part| matches!(&part.body, Body::Write(write) if write.reserve > Reserve::None);
+        let waiting = self.chunks.get(&index).map_or(&[][..], |chunk| &chunk.waiting);
+        let is_wanted = waiting.iter().any(|id| self.parts.get(*id).is_some_and(may_use));
+        if is_wanted {
+            let request = LayerRequest::AllocateReserved { data: self.id, epoch: self.epoch, index };
+            ctx.call(MdsRequest::Layer(request), self.waiter(super::VolumeCall::AllocateReserved { index }));
+        }
+        is_wanted
+    }
+
+    pub(super) fn on_allocated_reserved(&mut self, ctx: &mut Ctx<'_>, index: u64, result: Result<MdsReply, MdsError>) {
+        // A cluster that is not upgraded yet refuses the request.
+        let as_full = |error| if let MdsError::Refused(why) = error { MdsError::NoSpace(why) } else { error };
+        self.end_allocation(ctx, vec![index], result.map_err(as_full));
+    }
+
     /// Asks for another place for the copy in `slot`.
     pub(super) fn ask_for_room(&mut self, ctx: &mut Ctx<'_>, slot: u16, index: u64) {
         if self.is_current(index, slot) && self.no_room_until.is_some_and(|until| ctx.io.now < until) {
@@ -166,9 +185,11 @@ impl Volume {
     }
 
     /// A take-over that waits for nothing else goes on without a copy that has no room and cannot vouch for itself, or
-    /// gets damaged what it lacks: it lacks what may have been acknowledged, so it is stale.
+    /// gets damaged what it lacks: it lacks what may have been acknowledged, so it is stale. For lack of room that may
+    /// leave the chunk below its minimum, because the volume must open to be read or emptied.
     fn leave_out_full(&mut self, ctx: &mut Ctx<'_>, index: u64) {
-        match self.replaceable(index).filter(|_| self.has_spare(index)) {
+        let spare = self.replaceable(index).filter(|_| self.has_spare(index));
+        match spare.or_else(|| self.find_leaver(index, |at| at == At::Refused, false)) {
             Some(slot) => self.fail_copy(ctx, slot, index),
             None => self.retry_refused(ctx, index),
         }

@@ -670,8 +670,22 @@ impl Volume {
         ctx.call(request, self.waiter(VolumeCall::Allocate { indexes }));
     }
 
-    pub(super) fn on_allocated(&mut self, ctx: &mut Ctx<'_>, indexes: Vec<u64>, result: Result<MdsReply, MdsError>) {
+    pub(super) fn on_allocated(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        mut indexes: Vec<u64>,
+        result: Result<MdsReply, MdsError>,
+    ) {
         self.allocating = false;
+        if matches!(result, Err(MdsError::NoSpace(_))) {
+            indexes.retain(|index| !self.ask_for_reserve(ctx, *index));
+        }
+        if !indexes.is_empty() {
+            self.end_allocation(ctx, indexes, result);
+        }
+    }
+
+    pub(super) fn end_allocation(&mut self, ctx: &mut Ctx<'_>, indexes: Vec<u64>, result: Result<MdsReply, MdsError>) {
         for index in &indexes {
             self.chunk(*index).allocating = false;
         }

@@ -12,7 +12,7 @@ use crate::io::Ctx;
 use cairn_env::block::{BlockDone, BlockError, BlockOp, BlockReply, BlockResult, Extent};
 use cairn_env::{Buf, BufMut};
 use cairn_stdx::planted;
-use cairn_types::{BLOCK_SIZE, BLOCK_SIZE_U64};
+use cairn_types::{BLOCK_SIZE, BLOCK_SIZE_U64, Reserve};
 use cairn_wire::data::DATA_BLOCKS_MAX;
 use cairn_wire::mds::{LeaseMode, MdsError, MdsReply, MdsRequest};
 
@@ -124,6 +124,7 @@ pub(super) struct Op {
     locked: bool,
     /// Belongs to the reconciliation: not held back while the volume is paused.
     pub internal: bool,
+    reserve: Reserve,
     /// Parts and calls unanswered.
     pub left: u32,
     pub error: Option<BlockError>,
@@ -177,14 +178,14 @@ fn gather(pieces: &[Option<Buf>]) -> Vec<u8> {
 
 impl Volume {
     /// Takes an operation of a user.
-    pub(crate) fn submit(&mut self, ctx: &mut Ctx<'_>, op: BlockOp, done: BlockDone) {
+    pub(crate) fn submit(&mut self, ctx: &mut Ctx<'_>, (op, reserve): (BlockOp, Reserve), done: BlockDone) {
         // Reads keep nothing from settling.
         if !matches!(op, BlockOp::Read { .. } | BlockOp::Extents { .. }) {
             self.last_traffic = ctx.io.now;
         }
         match self.check(op) {
             Ok(kind) => {
-                self.add_op(ctx, kind, Done::User(done), false);
+                self.add_reserved_op(ctx, (kind, reserve), Done::User(done), false);
                 self.pump(ctx);
             }
             Err(answer) => ctx.done.push(Completion::Block(done, answer)),
@@ -252,6 +253,18 @@ impl Volume {
 
     /// Queues an operation behind those it overlaps.
     pub(super) fn add_op(&mut self, ctx: &mut Ctx<'_>, kind: Kind, done: Done, internal: bool) -> u64 {
+        // A volume must open before anything in it can be freed.
+        let is_opening = matches!(done, Done::Reconcile);
+        self.add_reserved_op(ctx, (kind, if is_opening { Reserve::Erase } else { Reserve::None }), done, internal)
+    }
+
+    fn add_reserved_op(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        (kind, reserve): (Kind, Reserve),
+        done: Done,
+        internal: bool,
+    ) -> u64 {
         let id = self.next_op;
         self.next_op += 1;
         let lock = match &kind {
@@ -280,6 +293,7 @@ impl Volume {
             stage: Stage::Queued,
             locked: lock.is_some(),
             internal,
+            reserve,
             left: 0,
             error: None,
             pieces: Vec::new(),
@@ -376,11 +390,10 @@ impl Volume {
         assert!(bytes.is_multiple_of(BLOCK_SIZE), "whole blocks are written");
         let mut pieces: std::collections::VecDeque<Buf> = pieces.into();
         for cut in cut(self.chunk_blocks, first, first + (bytes / BLOCK_SIZE) as u64, DATA_BLOCKS_MAX) {
-            if !self.ops.contains_key(&id) {
-                return;
-            }
-            let data = take_blocks(&mut pieces, cut.2);
-            self.add_part(ctx, id, cut, Body::Write(Box::new(WritePart::data(ctx.workers, data, fua))));
+            let Some(op) = self.ops.get(&id) else { return };
+            let mut write = WritePart::data(ctx.workers, take_blocks(&mut pieces, cut.2), fua);
+            write.reserve = op.reserve;
+            self.add_part(ctx, id, cut, Body::Write(Box::new(write)));
         }
     }
 

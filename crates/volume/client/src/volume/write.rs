@@ -10,8 +10,8 @@ use cairn_env::Buf;
 use cairn_env::block::BlockError;
 use cairn_stdx::checksum::crc64;
 use cairn_stdx::planted;
-use cairn_types::{BLOCK_SIZE, ChunkVersion, Duration, Instant, Sequence};
-use cairn_wire::data::{DataOp, DataReply, DataRequest, DataStatus, FLAG_DURABLE};
+use cairn_types::{BLOCK_SIZE, ChunkVersion, Duration, Instant, Reserve, Sequence};
+use cairn_wire::data::{DataOp, DataReply, DataRequest, DataStatus, FLAG_DURABLE, reserve_flags};
 use std::ops::Range;
 use std::rc::Rc;
 
@@ -134,6 +134,7 @@ impl Target {
 pub(super) struct WritePart {
     pub unmap: bool,
     fua: bool,
+    pub reserve: Reserve,
     data: Vec<Buf>,
     checksums: Vec<u64>,
     /// Zero until first sent.
@@ -161,6 +162,7 @@ impl WritePart {
         Self {
             unmap: true,
             fua,
+            reserve: Reserve::None,
             data: Vec::new(),
             checksums: Vec::new(),
             sequence: 0,
@@ -178,7 +180,14 @@ impl WritePart {
     /// Returns what was sent, and leaves a write of the same data that has not begun.
     pub(super) fn take_sent(&mut self) -> Self {
         let (data, checksums) = (self.data.clone(), self.checksums.clone());
-        let again = Self { unmap: self.unmap, data, checksums, is_repeated: true, ..Self::unmap(self.fua) };
+        let again = Self {
+            unmap: self.unmap,
+            reserve: self.reserve,
+            data,
+            checksums,
+            is_repeated: true,
+            ..Self::unmap(self.fua)
+        };
         Self { packet: None, ..std::mem::replace(self, again) }
     }
 
@@ -431,7 +440,7 @@ impl Volume {
         if write.packet.as_ref().is_none_or(|(version, _)| *version != entry.version) {
             let request = DataRequest {
                 op: if write.unmap { DataOp::Unmap } else { DataOp::Write },
-                flags: if write.fua { FLAG_DURABLE } else { 0 },
+                flags: reserve_flags(write.reserve) | if write.fua { FLAG_DURABLE } else { 0 },
                 volume,
                 chunk: entry.chunk,
                 version: entry.version,

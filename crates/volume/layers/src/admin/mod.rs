@@ -10,4 +10,4 @@ mod stripes;
 
 pub use catalog::Target;
 pub use diff::Diff;
-pub use space::{Space, Usage};
+pub use space::{Held, Space, Usage};

@@ -6,6 +6,7 @@ use crate::blocks::{self, BlockSet, Footprint, WINDOW};
 use crate::read::{Cancel, FrozenLayer};
 use crate::{Cluster, Error};
 use cairn_types::{BLOCK_SIZE_U64, LayerId, VolumeId};
+use cairn_wire::mds::VolumeInfo;
 use cairn_wire::mds::layers::{ChainOf, LayerInfo, LayerState};
 use futures::{StreamExt, TryStreamExt};
 use std::collections::BTreeMap;
@@ -30,6 +31,15 @@ pub struct Space {
     pub volume: Usage,
     /// Its snapshots, by layer.
     pub snapshots: BTreeMap<LayerId, Usage>,
+}
+
+/// Bytes that the layers of a volume take on the chunk servers, with replicas and parity.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Held {
+    /// The volume reads them.
+    pub current: u64,
+    /// It does not: they belong to its snapshots, or wait for a merge.
+    pub past: u64,
 }
 
 /// The layers that matter to one volume; a parent stands before its children.
@@ -57,6 +67,40 @@ impl Cluster {
             }
         }
         self.count_space(volume).await
+    }
+
+    /// Counts the layers of a volume, and those of its origins for which `claims` is true.
+    ///
+    /// # Errors
+    /// [`Error::Mds`] when there is no such volume, and [`Error::Stale`] when a job changes its layers meanwhile.
+    pub async fn held(&self, volume: &VolumeInfo, claims: impl Fn(&LayerInfo) -> bool) -> Result<Held, Error> {
+        let tree = self.tree(volume.volume).await?;
+        let is_own = |node: &usize| tree.layers[*node].info.volume == volume.volume;
+        let head = (0..tree.layers.len()).filter(is_own).find(|node| tree.layers[*node].info.state == LayerState::Head);
+        let chain: Vec<usize> = std::iter::successors(head, |node| tree.parents[*node]).collect();
+        let mut nodes: Vec<usize> =
+            chain.iter().copied().filter(|it| is_own(it) || claims(&tree.layers[*it].info)).collect();
+        let read_count = nodes.len();
+        nodes.extend((0..tree.layers.len()).filter(|node| is_own(node) && !chain.contains(node)));
+        let layers = || nodes.iter().map(|node| &tree.layers[*node]);
+        let (span, mut held) = (layers().map(|layer| layer.info.span).max().unwrap_or(0), Held::default());
+        for window in blocks::split(0..span.div_ceil(BLOCK_SIZE_U64), WINDOW) {
+            let footprints = futures::stream::iter(layers()).map(|layer| layer.footprint(window.clone()));
+            let footprints: Vec<Footprint> = footprints.buffered(LAYERS_IN_FLIGHT_MAX).try_collect().await?;
+            let mut hidden = BlockSet::new();
+            for (position, (layer, footprint)) in layers().zip(footprints).enumerate() {
+                let raw = |bytes: u64| match layer.info.sealed.map(|sealed| sealed.form.encoding) {
+                    Some(encoding) => bytes * encoding.shards() as u64 / u64::from(encoding.data),
+                    None => bytes * u64::from(volume.redundancy.replicas()),
+                };
+                let shown = blocks::bytes_in(&blocks::without(footprint.data.clone(), &hidden));
+                let current = if position < read_count { shown } else { 0 };
+                held.current += raw(current);
+                held.past += raw(blocks::bytes_in(&footprint.data) - current);
+                hidden.extend(footprint.touched());
+            }
+        }
+        Ok(held)
     }
 
     async fn count_space(&self, volume: VolumeId) -> Result<Space, Error> {

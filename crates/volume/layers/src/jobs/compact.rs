@@ -1,9 +1,10 @@
 //! The compaction of a pack: its files move to other packs, and it is freed with the last of them.
 
 use super::Progress;
+use super::space::{Demand, FreeSpace};
 use crate::packs::{NewRecord, PackReader, PackWriter, ask};
 use crate::{Cluster, Error};
-use cairn_types::{Duration, InodeId, VolumeId};
+use cairn_types::{Duration, InodeId, Reserve, VolumeId};
 use cairn_wire::mds::MdsRequest;
 use cairn_wire::mds::small_files::{Pointer, SmallFileReply, SmallFileRequest, StorageClass};
 use futures::future::try_join_all;
@@ -35,11 +36,14 @@ pub(super) async fn run(cluster: &Cluster, pack: VolumeId, progress: &Progress) 
         }
     }
     progress.begin(live_size);
-    let (reader, writer) = (PackReader::new(cluster), PackWriter::new(cluster));
+    let (reader, writer) = (PackReader::new(cluster), PackWriter::with_reserve(cluster, Reserve::Move));
     let (mut after, mut outcome) = (InodeId(0), Ok(()));
     loop {
         let (files, _) = members(cluster, pack, after).await?;
-        let Some((last, ..)) = files.last() else { return outcome };
+        let Some((last, _, class)) = files.last() else { return outcome };
+        if after == InodeId(0) {
+            FreeSpace::read(cluster).await?.require(Demand::replicated(live_size, class.replicas), u64::MAX)?;
+        }
         after = *last;
         let (mut originals, mut copies) = (Vec::new(), Vec::new());
         for (file, pointer, class) in files {

@@ -1,13 +1,14 @@
 //! Flattening: what a clone reads from its origin is copied into the clone's lowest layer, which then has no parent.
 
+use super::space::{Demand, FreeSpace};
 use super::{Progress, ROUNDS_MAX};
 use crate::blocks::{self, Stored, WINDOW, marker_block};
 use crate::cluster::Backoff;
-use crate::open_layer::OpenLayer;
+use crate::open_layer::{OpenLayer, WriteMode};
 use crate::read::{Cancel, FrozenLayer, FrozenStack, View};
 use crate::{Cluster, Error};
 use cairn_env::block::BlockOp;
-use cairn_types::{BLOCK_SIZE_U64, Duration, VolumeId};
+use cairn_types::{BLOCK_SIZE, BLOCK_SIZE_U64, Duration, VolumeId};
 use cairn_wire::layer_header::LayerHeader;
 use cairn_wire::mds::layers::{Chain, ChainOf, LayerRequest, LayerState};
 use cairn_wire::mds::{LeaseMode, MdsError};
@@ -24,7 +25,8 @@ pub(super) async fn run(cluster: &Cluster, job: u64, volume: VolumeId, progress:
         let step = match chain.layers[origin - 1].state {
             LayerState::Head => cluster.cut(vec![(volume, None)]).await,
             LayerState::Frozen if chain.encoding.is_some() || chain.layers[origin - 1].sealed.is_some() => {
-                Box::pin(super::rewrite::run(cluster, job, &chain, &chain.layers[origin - 1..], progress)).await
+                let form = cluster.seal_plan(volume).await?.form;
+                Box::pin(super::rewrite::run(cluster, job, (&chain, form), &chain.layers[origin - 1..], progress)).await
             }
             LayerState::Frozen => flatten(cluster, job, &chain, origin - 1, progress).await,
             LayerState::Closing | LayerState::Receiving => cluster.settle(volume).await,
@@ -49,10 +51,14 @@ async fn flatten(
     let origin = FrozenStack::empty().updated(cluster, &chain.layers[position + 1..], chain.chunk_size, &cancel);
     let windows = blocks::split(0..root.span / BLOCK_SIZE_U64, WINDOW);
     let (before, mut total) = (FrozenLayer::new(cluster, root.clone(), chain.chunk_size, &cancel), 0);
+    let mut added = 0;
     for window in windows.clone() {
-        let whiteouts = before.whiteouts(window.start).await?.covered(window.clone());
-        total += blocks::bytes_in(&blocks::without(origin.allocated(window).await?, &whiteouts));
+        let own = before.footprint(window.clone()).await?;
+        let shown = blocks::without(origin.allocated(window).await?, &own.whiteouts);
+        total += blocks::bytes_in(&shown);
+        added += blocks::bytes_in(&blocks::without(shown, &own.data));
     }
+    FreeSpace::read(cluster).await?.require(Demand::of(cluster, root.data, None, added).await?, 0)?;
     progress.begin(total);
 
     let (target, marker_block) =
@@ -65,7 +71,7 @@ async fn flatten(
         let copy = async |piece: blocks::Blocks| {
             let content = blocks::concat(&view.read(piece.clone()).await?).freeze();
             for (_, run, data) in blocks::runs(piece.start, &content, None).filter(|(kind, ..)| *kind == Stored::Data) {
-                target.write(run.start, data, false).await?;
+                target.write(run.start, data, WriteMode::COPY).await?;
             }
             Ok(())
         };
@@ -76,4 +82,38 @@ async fn flatten(
     let epoch = target.lease.epoch();
     target.release().await;
     cluster.change(LayerRequest::Detach { job, layer: root.layer, epoch }).await
+}
+
+/// Frees what a flatten has copied: the blocks of the clone's lowest layer that its origin has too.
+pub(super) async fn undo(cluster: &Cluster, volume: VolumeId) -> Result<(), Error> {
+    let chain = cluster.chain(ChainOf::Volume(volume)).await?;
+    let Some(position) = chain.layers.iter().position(|info| info.volume != volume) else { return Ok(()) };
+    let (root, marker) = (&chain.layers[position - 1], chain.marker.ok_or(Error::Stale)?);
+    if root.state != LayerState::Frozen || root.sealed.is_some() || chain.encoding.is_some() {
+        return Ok(());
+    }
+    let frozen = FrozenStack::empty().updated(cluster, &chain.layers[position..], chain.chunk_size, &Cancel::default());
+    let origin = View { open: Vec::new(), frozen, marker: Some(marker_block(&marker)) };
+    let target = OpenLayer::open(cluster, root.data, LeaseMode::Exclusive).await?;
+    target.join_chain(origin.marker.as_ref());
+    // The flatten may have told a recovery already that the layer has no parent.
+    target.write_header(LayerHeader::of(root, marker)).await?;
+    for window in blocks::split(0..root.span / BLOCK_SIZE_U64, WINDOW) {
+        let own = target.footprint(window.clone()).await?;
+        let both = &blocks::without(own.data, &own.whiteouts) & &origin.allocated(window).await?;
+        for piece in blocks::pieces(&both) {
+            let (ours, theirs) = futures::try_join!(target.read(piece.clone()), origin.read(piece.clone()))?;
+            let theirs = blocks::concat(&theirs);
+            let within = |block: u64| {
+                (block - piece.start) as usize * BLOCK_SIZE..(block + 1 - piece.start) as usize * BLOCK_SIZE
+            };
+            let runs = blocks::runs_by(piece.clone(), 1, |block| ours[within(block)] == theirs[within(block)]);
+            for (_, run) in runs.filter(|(is_same, _)| *is_same) {
+                target.unmap(run, false, false).await?;
+            }
+        }
+    }
+    target.run(BlockOp::Flush).await?;
+    target.release().await;
+    Ok(())
 }

@@ -1,19 +1,23 @@
 //! Merging: the only child of an unnamed layer is copied down into it, and takes its place.
 //!
 //! The cost is that of the child, not of the parent, which is usually the larger. Readers of the child see no change
-//! meanwhile, because every block that is written in the parent is hidden by the child.
+//! meanwhile, because every block that is written in the parent is hidden by the child. Where space is short, the child
+//! is [drained](drain) first.
 
+mod drain;
+
+use super::space::{Demand, FreeSpace};
 use super::{Progress, ROUNDS_MAX};
-use crate::blocks::{self, Stored, WINDOW, marker_block};
+use crate::blocks::{self, BlockSet, Blocks, Stored, WINDOW, marker_block};
 use crate::cluster::Backoff;
-use crate::open_layer::OpenLayer;
+use crate::open_layer::{OpenLayer, WriteMode};
 use crate::read::{Cancel, FrozenLayer};
 use crate::{Cluster, Error};
 use cairn_env::block::BlockOp;
 use cairn_stdx::planted;
 use cairn_types::{BLOCK_SIZE_U64, Duration, LayerId};
 use cairn_wire::layer_header::LayerHeader;
-use cairn_wire::mds::layers::{Chain, ChainOf, LayerInfo, LayerRequest, LayerState};
+use cairn_wire::mds::layers::{Chain, ChainOf, LayerInfo, LayerRequest, LayerState, Marker};
 use cairn_wire::mds::{LeaseMode, MdsError};
 
 pub(super) async fn run(
@@ -23,7 +27,7 @@ pub(super) async fn run(
     mut may_freeze: bool,
     progress: &Progress,
 ) -> Result<(), Error> {
-    let mut backoff = Backoff::up_to(Duration::from_secs(1));
+    let (mut backoff, mut has_run_out) = (Backoff::up_to(Duration::from_secs(1)), false);
     for _ in 0..ROUNDS_MAX {
         let chain = match cluster.chain(ChainOf::Layer(layer)).await {
             Err(error) if error.is_not_found() => return Ok(()),
@@ -40,72 +44,164 @@ pub(super) async fn run(
         }
         let is_head = child.state == LayerState::Head;
         let is_closing = [&chain.layers[0], child].iter().any(|info| info.state == LayerState::Closing);
-        let step = if is_closing || (is_head && !child.held && !child.clean) {
-            cluster.settle(child.volume).await
-        } else if is_head && child.held {
-            if !std::mem::take(&mut may_freeze) {
-                // It is queued again when the volume is closed.
-                return Ok(());
-            }
-            cluster.cut(vec![(child.volume, None)]).await
-        } else {
-            match merge(cluster, job, &chain, child, progress).await {
-                Ok(()) => return Ok(()),
-                Err(error) => Err(error),
+        let merge = Merge::new(cluster, &chain, child, progress)?;
+        let step = async {
+            if is_closing || (is_head && !child.held && !child.clean) {
+                cluster.settle(child.volume).await.map(|()| Step::Again)
+            } else if !is_head || !child.held {
+                merge.run(job, has_run_out).await
+            } else if may_freeze && merge.is_worth_a_cut().await? {
+                may_freeze = false;
+                cluster.cut(vec![(child.volume, None)]).await.map(|()| Step::Again)
+            } else {
+                // It is queued again when the volume is closed, or its holder asks.
+                Ok(Step::Done)
             }
         };
-        match step {
-            Ok(()) | Err(Error::Stale | Error::Mds(MdsError::Refused(_))) => backoff.pause(cluster).await,
+        match Box::pin(step).await {
+            Ok(Step::Done) => return Ok(()),
+            Ok(Step::Again) | Err(Error::Stale | Error::Mds(MdsError::Refused(_))) => backoff.pause(cluster).await,
             Err(error) if error.is_not_found() => backoff.pause(cluster).await,
+            Err(error) if error.lacks_space() && !has_run_out => has_run_out = true,
             Err(error) => return Err(error),
         }
     }
     Err(Error::Stale)
 }
 
-/// `child` is frozen, or is a head that nobody holds: whoever opens that meanwhile makes this fail as stale.
-async fn merge(
-    cluster: &Cluster,
-    job: u64,
-    chain: &Chain,
-    child: &LayerInfo,
-    progress: &Progress,
-) -> Result<(), Error> {
-    let (parent, marker) = (&chain.layers[0], chain.marker.ok_or(Error::Stale)?);
-    let marker_block = marker_block(&marker);
-    let source = FrozenLayer::new(cluster, child.clone(), chain.chunk_size, &Cancel::default());
-    let windows = blocks::split(0..child.span / BLOCK_SIZE_U64, WINDOW);
-    let mut total = 0;
-    for window in windows.clone() {
-        total += blocks::bytes_in(&source.footprint(window).await?.data);
-    }
-    progress.begin(total);
+enum Step {
+    Done,
+    /// The layers have changed, and are looked at again.
+    Again,
+}
 
-    let target = OpenLayer::open(cluster, parent.data, LeaseMode::Exclusive).await?;
-    target.join_chain(parent.parent.and(Some(&marker_block)));
-    // From here on it is not the deleted snapshot any more, also for a recovery.
-    target.write_header(LayerHeader::of(parent, marker)).await?;
-    for window in windows {
-        let footprint = source.footprint(window).await?;
-        for run in footprint.whiteouts.iter().filter(|_| !planted!("merge_drops_whiteouts")) {
-            target.zero(run.clone(), false, false).await?;
+/// The bytes of data in the child, those that the parent lacks, and whether it hides any of the parent's.
+#[derive(Default)]
+struct Overlap {
+    stored: u64,
+    added: u64,
+    hides_any: bool,
+}
+
+/// The two layers.
+struct Merge<'a> {
+    cluster: &'a Cluster,
+    parent: LayerInfo,
+    child: FrozenLayer,
+    marker: Marker,
+    chunk_size: u64,
+    progress: &'a Progress,
+}
+
+impl<'a> Merge<'a> {
+    fn new(cluster: &'a Cluster, chain: &Chain, child: &LayerInfo, progress: &'a Progress) -> Result<Self, Error> {
+        let (marker, chunk_size) = (chain.marker.ok_or(Error::Stale)?, chain.chunk_size);
+        let child = FrozenLayer::new(cluster, child.clone(), chunk_size, &Cancel::default());
+        Ok(Self { cluster, parent: chain.layers[0].clone(), child, marker, chunk_size, progress })
+    }
+
+    fn windows(&self) -> impl Iterator<Item = Blocks> + use<> {
+        blocks::split(0..self.child.info.span / BLOCK_SIZE_U64, WINDOW)
+    }
+
+    async fn overlap(&self) -> Result<Overlap, Error> {
+        let parent = FrozenLayer::new(self.cluster, self.parent.clone(), self.chunk_size, &Cancel::default());
+        let mut sums = Overlap::default();
+        for window in self.windows() {
+            let child = self.child.footprint(window.clone()).await?;
+            let touched = child.touched();
+            if !touched.is_empty() {
+                let below = parent.mapped(window).await?;
+                sums.stored += blocks::bytes_in(&child.data);
+                sums.hides_any |= !(&touched & &below).is_empty();
+                sums.added += blocks::bytes_in(&blocks::without(child.data, &below));
+            }
         }
-        let copy = async |piece: blocks::Blocks| {
-            for (kind, run, data) in blocks::runs(piece.start, &source.read(piece).await?, Some(&marker_block)) {
+        Ok(sums)
+    }
+
+    /// After a cut, overwriting the blocks of the head needs space. Where that is short, the cut must free some.
+    async fn is_worth_a_cut(&self) -> Result<bool, Error> {
+        let Overlap { stored, hides_any, .. } = self.overlap().await?;
+        let demand = Demand::of(self.cluster, self.child.info.data, None, stored).await?;
+        Ok(hides_any || FreeSpace::read(self.cluster).await?.has_plenty_for(demand))
+    }
+
+    /// The child is frozen, or is a head that nobody holds: whoever opens that meanwhile makes this fail as stale.
+    async fn run(mut self, job: u64, has_run_out: bool) -> Result<Step, Error> {
+        let Overlap { stored, added, .. } = self.overlap().await?;
+        self.progress.begin(stored);
+        let batch_size = self.batch_size(added, has_run_out).await?;
+        if batch_size.is_some() && self.child.info.state == LayerState::Head {
+            // Its user must not have to wait for the job to give the lease back.
+            return self.cluster.cut(vec![(self.child.info.volume, None)]).await.map(|()| Step::Again);
+        }
+        let mut target = self.open_parent().await?;
+        // From here on it is not the deleted snapshot any more, also for a recovery.
+        let span = self.parent.span.max(self.child.info.span);
+        target.write_header(LayerHeader { span, ..LayerHeader::of(&self.parent, self.marker) }).await?;
+        if let Some(batch_size) = batch_size {
+            target = Box::pin(self.drain(target, batch_size)).await?;
+        }
+        for window in self.windows() {
+            let footprint = self.child.footprint(window).await?;
+            self.copy_whiteouts(&target, &footprint.whiteouts).await?;
+            self.copy(&target, &footprint.data).await?;
+        }
+        target.run(BlockOp::Flush).await?;
+        let (child, parent) = (&self.child.info, &self.parent);
+        let merged_from = Some((child.data, child.epoch, parent.layer));
+        target
+            .write_header(LayerHeader { parent: parent.parent, merged_from, ..LayerHeader::of(child, self.marker) })
+            .await?;
+        let epoch = target.lease.epoch();
+        target.release().await;
+        self.cluster.change(LayerRequest::MergeCommit { job, child: (child.data, child.epoch), epoch }).await?;
+        Ok(Step::Done)
+    }
+
+    /// The bytes to copy before they are freed in the child; none if there is space for all that the parent lacks.
+    async fn batch_size(&self, added: u64, has_run_out: bool) -> Result<Option<u64>, Error> {
+        if (added == 0 && !has_run_out) || planted!("merge_copies_all_first") {
+            return Ok(None);
+        }
+        let space = FreeSpace::read(self.cluster).await?;
+        // Other jobs see the same free space.
+        let demand = Demand::of(self.cluster, self.parent.data, None, added.saturating_mul(2)).await?;
+        if !has_run_out && (added <= space.batch_size() || space.has_plenty_for(demand)) {
+            return Ok(None);
+        }
+        if self.cluster.has_reserve().await? {
+            return Ok(Some(space.batch_size()));
+        }
+        space.require(Demand::of(self.cluster, self.parent.data, None, added).await?, u64::MAX).map(|()| None)
+    }
+
+    async fn open_parent(&self) -> Result<OpenLayer, Error> {
+        let target = OpenLayer::open(self.cluster, self.parent.data, LeaseMode::Exclusive).await?;
+        target.join_chain(self.parent.parent.and(Some(&marker_block(&self.marker))));
+        Ok(target)
+    }
+
+    async fn copy_whiteouts(&self, target: &OpenLayer, whiteouts: &BlockSet) -> Result<(), Error> {
+        for run in whiteouts.iter().filter(|_| !planted!("merge_drops_whiteouts")) {
+            target.zero(run.clone()).await?;
+        }
+        Ok(())
+    }
+
+    async fn copy(&self, target: &OpenLayer, set: &BlockSet) -> Result<(), Error> {
+        let marker_block = marker_block(&self.marker);
+        let copy = async |piece: Blocks| {
+            for (kind, run, data) in blocks::runs(piece.start, &self.child.read(piece).await?, Some(&marker_block)) {
                 match kind {
                     Stored::Absent => {}
-                    Stored::Zeroed => target.zero(run, false, false).await?,
-                    Stored::Data => target.write(run.start, data, false).await?,
+                    Stored::Zeroed => target.zero(run).await?,
+                    Stored::Data => target.write(run.start, data, WriteMode::MOVE).await?,
                 }
             }
             Ok(())
         };
-        progress.copy(&footprint.data, copy).await?;
+        self.progress.copy(set, copy).await
     }
-    target.run(BlockOp::Flush).await?;
-    let merged_from = Some((child.data, child.epoch, parent.layer));
-    target.write_header(LayerHeader { parent: parent.parent, merged_from, ..LayerHeader::of(child, marker) }).await?;
-    let epoch = target.lease.epoch();
-    target.release().await;
-    cluster.change(LayerRequest::MergeCommit { job, child: (child.data, child.epoch), epoch }).await
 }

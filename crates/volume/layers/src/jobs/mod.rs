@@ -12,12 +12,13 @@ mod repair;
 mod rewrite;
 mod seal;
 mod sealer;
+pub(crate) mod space;
 
 pub use sealer::{SealPolicy, run_sealer};
 
-use crate::blocks::{self, BlockSet, Blocks, PIECE};
+use crate::blocks::{self, BlockSet, Blocks};
 use crate::{Cluster, Error};
-use cairn_types::Duration;
+use cairn_types::{Duration, Instant};
 use cairn_wire::mds::jobs::{JobInfo, JobKind, JobRequest, JobState};
 use cairn_wire::mds::layers::Chain;
 use futures::future::LocalBoxFuture;
@@ -35,6 +36,9 @@ const ROUNDS_MAX: usize = 100;
 const POLL_EVERY: Duration = Duration::from_millis(500);
 /// A failed attempt is reported after this time, which spaces the attempts.
 const FAILURE_PAUSE: Duration = Duration::from_secs(3);
+
+/// After a job has found no space, the agent leaves the jobs that wait alone for this long.
+const SPACE_PAUSE: Duration = Duration::from_secs(5);
 
 /// Bytes copied and to copy.
 #[derive(Default)]
@@ -60,8 +64,11 @@ impl Progress {
             self.add(blocks::bytes(&piece));
             Ok(())
         };
-        let pieces = set.iter().flat_map(|run| blocks::split(run.clone(), PIECE));
-        futures::stream::iter(pieces).map(counted).buffer_unordered(PIECES_IN_FLIGHT_MAX).try_collect().await
+        futures::stream::iter(blocks::pieces(set))
+            .map(counted)
+            .buffer_unordered(PIECES_IN_FLIGHT_MAX)
+            .try_collect()
+            .await
     }
 }
 
@@ -74,6 +81,7 @@ pub(crate) async fn touched(cluster: &Cluster, chain: &Chain) -> Result<u64, Err
 pub fn run_agent(cluster: Cluster) -> LocalBoxFuture<'static, ()> {
     Box::pin(async move {
         let running: Rc<RefCell<BTreeSet<u64>>> = Rc::default();
+        let rests_until = Rc::new(Cell::new(Instant(0)));
         // Set while this session may own a job that it does not run.
         let mut is_unsure = false;
         loop {
@@ -84,7 +92,9 @@ pub fn run_agent(cluster: Cluster) -> LocalBoxFuture<'static, ()> {
                 }
                 running => {
                     let is_busy = running.borrow().len() >= JOBS_MAX;
-                    claim(&cluster, is_busy).await.inspect_err(|error| is_unsure = error.is_unavailable())
+                    claim(&cluster, is_busy, rests_until.get())
+                        .await
+                        .inspect_err(|error| is_unsure = error.is_unavailable())
                 }
             };
             let Ok(Some(job)) = claimed else {
@@ -95,19 +105,20 @@ pub fn run_agent(cluster: Cluster) -> LocalBoxFuture<'static, ()> {
             while !running.borrow_mut().insert(job.id) {
                 cluster.backend().sleep(POLL_EVERY).await;
             }
-            let (theirs, running) = (cluster.clone(), Rc::clone(&running));
+            let (theirs, running, rests_until) = (cluster.clone(), Rc::clone(&running), Rc::clone(&rests_until));
             cluster.backend().spawn(Box::pin(async move {
-                run_job(&theirs, &job).await;
+                run_job(&theirs, &job, &rests_until).await;
                 running.borrow_mut().remove(&job.id);
             }));
         }
     })
 }
 
-async fn claim(cluster: &Cluster, only_repair: bool) -> Result<Option<JobInfo>, Error> {
+async fn claim(cluster: &Cluster, only_repair: bool, rests_until: Instant) -> Result<Option<JobInfo>, Error> {
     // Asked first without a commit, so that an idle agent writes nothing to the log.
     let next = cluster.job_call(JobRequest::Peek).await?.pop();
-    if next.is_none_or(|job| only_repair && !matches!(job.kind, JobKind::Repair { .. })) {
+    let is_resting = |job: &JobInfo| job.error.is_some() && cluster.backend().now() < rests_until;
+    if next.is_none_or(|job| is_resting(&job) || (only_repair && !matches!(job.kind, JobKind::Repair { .. }))) {
         return Ok(None);
     }
     Ok(cluster.job_call(JobRequest::Claim).await?.pop())
@@ -126,10 +137,12 @@ async fn find_owned(cluster: &Cluster, running: &RefCell<BTreeSet<u64>>) -> Resu
     Ok(None)
 }
 
-async fn run_job(cluster: &Cluster, job: &JobInfo) {
+async fn run_job(cluster: &Cluster, job: &JobInfo, rests_until: &Cell<Instant>) {
     let (id, progress) = (job.id, Progress::default());
     let title = format!("job {id} ({} of {})", job.kind.name(), job.subject);
-    cluster.backend().log(&format!("{title} started"));
+    if job.error.is_none() {
+        cluster.backend().log(&format!("{title} started"));
+    }
     let report = async || {
         let (done, total) = (progress.done.get(), progress.total.get());
         cluster.job_call(JobRequest::Progress { id, done, total }).await
@@ -146,7 +159,9 @@ async fn run_job(cluster: &Cluster, job: &JobInfo) {
     let work = async {
         loop {
             let Err(error) = attempt().await else { return Ok(()) };
-            cluster.backend().sleep(FAILURE_PAUSE).await;
+            if !error.lacks_space() || !cluster.has_reserve().await.unwrap_or(false) {
+                cluster.backend().sleep(FAILURE_PAUSE).await;
+            }
             // An outage of the metadata servers is no failure of the job.
             if !error.is_unavailable() {
                 return Err(error);
@@ -169,18 +184,25 @@ async fn run_job(cluster: &Cluster, job: &JobInfo) {
         outcome = Box::pin(work).fuse() => outcome,
         error = Box::pin(watch).fuse() => Err(error),
     };
-    let error = outcome.err().map(|error| error.to_string());
-    cluster
-        .backend()
-        .log(&error.as_ref().map_or(format!("{title} finished"), |error| format!("{title} stopped: {error}")));
     if progress.total.get() > 0 {
         let _ = report().await;
     }
-    while cluster
-        .job_call(JobRequest::Finish { id, error: error.clone() })
-        .await
-        .is_err_and(|error| error.is_unavailable())
+    if let (Err(_), JobKind::Flatten { volume }, 1..) = (&outcome, job.kind, progress.done.get())
+        && let Err(error) = Box::pin(flatten::undo(cluster, volume)).await
     {
+        cluster.backend().log(&format!("{title} could not free what it had copied: {error}"));
+    }
+    let (line, request) = match outcome {
+        Ok(()) => (Some("finished".to_owned()), JobRequest::Finish { id, error: None }),
+        Err(error) if error.lacks_space() && cluster.has_reserve().await.unwrap_or(false) => {
+            rests_until.set(cluster.backend().now() + SPACE_PAUSE);
+            let line = job.error.is_none().then(|| format!("waits: {error}"));
+            (line, JobRequest::Wait { id, reason: error.to_string() })
+        }
+        Err(error) => (Some(format!("stopped: {error}")), JobRequest::Finish { id, error: Some(error.to_string()) }),
+    };
+    line.iter().for_each(|line| cluster.backend().log(&format!("{title} {line}")));
+    while cluster.job_call(request.clone()).await.is_err_and(|error| error.is_unavailable()) {
         cluster.backend().sleep(POLL_EVERY).await;
     }
 }

@@ -9,7 +9,7 @@ use crate::open_layer::OpenLayer;
 use crate::{Cluster, Error};
 use cairn_env::Buf;
 use cairn_env::block::{BlockOp, BlockResult};
-use cairn_types::{BLOCK_SIZE_U64, Duration, VolumeId};
+use cairn_types::{BLOCK_SIZE_U64, Duration, Reserve, VolumeId};
 use cairn_wire::layer_header::StripeHeader;
 use cairn_wire::mds::LeaseMode;
 use std::collections::VecDeque;
@@ -22,6 +22,7 @@ const WRITES_IN_FLIGHT_MAX: usize = 2;
 pub(super) struct Output {
     cluster: Cluster,
     layer: OpenLayer,
+    reserve: Reserve,
     in_flight: VecDeque<Answered<BlockResult>>,
 }
 
@@ -38,13 +39,13 @@ async fn in_time<T>(cluster: &Cluster, work: impl Future<Output = Result<T, Erro
 }
 
 impl Output {
-    async fn open(cluster: &Cluster, volume: VolumeId) -> Result<Self, Error> {
+    async fn open(cluster: &Cluster, volume: VolumeId, reserve: Reserve) -> Result<Self, Error> {
         let layer = in_time(cluster, OpenLayer::open(cluster, volume, LeaseMode::Exclusive)).await?;
-        Ok(Self { cluster: cluster.clone(), layer, in_flight: VecDeque::new() })
+        Ok(Self { cluster: cluster.clone(), layer, reserve, in_flight: VecDeque::new() })
     }
 
-    pub(super) async fn open_data(cluster: &Cluster, volume: VolumeId) -> Result<Self, Error> {
-        Self::open(cluster, volume).await.inspect(|output| output.layer.join_chain(None))
+    pub(super) async fn open_data(cluster: &Cluster, volume: VolumeId, reserve: Reserve) -> Result<Self, Error> {
+        Self::open(cluster, volume, reserve).await.inspect(|output| output.layer.join_chain(None))
     }
 
     /// Starts a write, once few enough are in flight.
@@ -54,7 +55,7 @@ impl Output {
 
     async fn submit(&mut self, op: BlockOp, in_flight_max: usize) -> Result<(), Error> {
         self.drain(in_flight_max - 1).await?;
-        self.in_flight.push_back(callback(|done| self.layer.lease.submit(op, done)));
+        self.in_flight.push_back(callback(|done| self.layer.lease.submit_reserved(op, self.reserve, done)));
         Ok(())
     }
 
@@ -91,10 +92,11 @@ impl ShardOutput {
         cluster: &Cluster,
         (data, group): (VolumeId, u64),
         shards: &[(u8, VolumeId)],
+        reserve: Reserve,
     ) -> Result<Vec<Self>, Error> {
         let open = |&(position, volume): &(u8, VolumeId)| async move {
             let header = StripeHeader::Shard { data, group, position };
-            Ok(Self { output: Output::open(cluster, volume).await?, header })
+            Ok(Self { output: Output::open(cluster, volume, reserve).await?, header })
         };
         futures::future::try_join_all(shards.iter().map(open)).await
     }

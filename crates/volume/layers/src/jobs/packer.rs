@@ -6,7 +6,7 @@ use crate::{Cluster, Error};
 use cairn_env::BufMut;
 use cairn_erasure::Transform;
 use cairn_stdx::planted;
-use cairn_types::{BLOCK_SIZE, VolumeId};
+use cairn_types::{BLOCK_SIZE, Reserve, VolumeId};
 use cairn_wire::mds::stripes::{SealedForm, SealedInfo, StripeReply, StripeRequest};
 
 pub(super) struct Packer {
@@ -84,7 +84,7 @@ impl Packer {
         ShardOutput::finish_all(std::mem::take(&mut self.shards)).await?;
         match self.cluster.stripe_call(StripeRequest::DraftGroup { data: self.data }).await? {
             StripeReply::Shards { group, shards, .. } if group == self.info.groups => {
-                self.shards = ShardOutput::open_all(&self.cluster, (self.data, group), &shards).await?;
+                self.shards = ShardOutput::open_all(&self.cluster, (self.data, group), &shards, Reserve::Move).await?;
                 self.info.groups += 1;
                 Ok(())
             }

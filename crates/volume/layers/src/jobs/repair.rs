@@ -7,7 +7,7 @@ use crate::geometry::Address;
 use crate::read::{Cancel, ShardReader};
 use crate::{Cluster, Error};
 use cairn_stdx::planted;
-use cairn_types::{Duration, VolumeId};
+use cairn_types::{Duration, Reserve, VolumeId};
 use cairn_wire::mds::MdsRequest;
 use cairn_wire::mds::stripes::{StripeReply, StripeRequest};
 use futures::StreamExt;
@@ -37,7 +37,7 @@ pub(super) async fn run(cluster: &Cluster, job: u64, data: VolumeId, progress: &
         let used = reader.geometry.used(group, sealed.blocks);
         progress.total.set(progress.total.get() + shards.len() as u64 * blocks::bytes(&used));
         let repaired = async {
-            let mut outputs = ShardOutput::open_all(cluster, (data, group), &shards).await?;
+            let mut outputs = ShardOutput::open_all(cluster, (data, group), &shards, Reserve::None).await?;
             for ((position, _), output) in shards.iter().zip(&mut outputs) {
                 let position = if planted!("repair_decodes_first_shard") { 0 } else { usize::from(*position) };
                 copy(cluster, &reader, (group, position), used.clone(), output, progress).await?;

@@ -5,22 +5,20 @@
 use super::Progress;
 use super::output::Output;
 use super::packer::Packer;
+use super::space::{Demand, FreeSpace};
 use crate::blocks::{self, BlockSet, Blocks, Footprint, PIECE, Stored, WHITEOUT_BLOCK, WINDOW, WhiteoutPage};
 use crate::geometry::{IndexPage, PAGE_SPAN};
 use crate::read::{Cancel, FrozenLayer};
 use crate::{Cluster, Error};
 use cairn_env::Buf;
 use cairn_stdx::planted;
-use cairn_types::{BLOCK_SIZE, BLOCK_SIZE_U64, InodeId, Redundancy, VolumeId, format_size};
+use cairn_types::{BLOCK_SIZE, BLOCK_SIZE_U64, Reserve};
 use cairn_wire::layer_header::{LayerHeader, StripeHeader};
 use cairn_wire::mds::layers::{Chain, LayerInfo};
-use cairn_wire::mds::stripes::{SealedForm, SealedInfo, StripeReply, StripeRequest};
-use cairn_wire::mds::{CsState, MdsError, MdsReply, MdsRequest};
+use cairn_wire::mds::stripes::{SealedForm, StripeReply, StripeRequest};
+use cairn_wire::mds::{MdsError, MdsRequest};
 use futures::{StreamExt, TryStreamExt};
 use std::collections::BTreeSet;
-
-/// Chunk servers take no new chunks beyond this by default.
-const FILL_PERCENT_MAX: u64 = 95;
 
 /// Adjacent layers, newest first.
 pub(super) struct Sources(Vec<FrozenLayer>);
@@ -161,22 +159,22 @@ impl Draft {
 pub(super) async fn run(
     cluster: &Cluster,
     job: u64,
-    chain: &Chain,
+    (chain, form): (&Chain, Option<SealedForm>),
     infos: &[LayerInfo],
     progress: &Progress,
 ) -> Result<(), Error> {
     let (marker, parent) = (chain.marker.ok_or(Error::Stale)?, infos[infos.len() - 1].parent);
     let sources = Sources::new(cluster, infos, chain.chunk_size);
-    let size = sources.weigh().await?.iter().map(|weight| weight.live).sum();
-    progress.begin(size);
+    let weights = sources.weigh().await?;
+    progress.begin(weights.iter().map(|weight| weight.live).sum());
+    check_space(cluster, (infos, &weights), form).await?;
     let named = infos.iter().map(|info| (info.layer, info.data, info.epoch)).collect();
     let (data, form) = match cluster.stripe_call(StripeRequest::DraftBegin { job, sources: named }).await? {
         StripeReply::Draft(data, form) => (data, form),
         other => return Err(Error::unexpected_stripe(other)),
     };
-    check_space(cluster, data, form, size).await?;
     let mut draft = Draft {
-        output: Output::open_data(cluster, data).await?,
+        output: Output::open_data(cluster, data, Reserve::Move).await?,
         chunk_blocks: chain.chunk_size / BLOCK_SIZE_U64,
         chunks: BTreeSet::new(),
         packer: form.map(|form| Packer::new(cluster, data, form, chain.chunk_size)),
@@ -189,29 +187,18 @@ pub(super) async fn run(
     cluster.call(MdsRequest::Stripe(StripeRequest::DraftCommit { data, blocks })).await.map(drop)
 }
 
-/// Refuses a draft of `size` bytes that cannot fit. It would fill the cluster, and make the writes of users fail.
-async fn check_space(cluster: &Cluster, data: VolumeId, form: Option<SealedForm>, size: u64) -> Result<(), Error> {
-    let needed = match form {
-        Some(form) => SealedInfo { form, blocks: size / BLOCK_SIZE_U64, groups: 0 }.raw_size(),
-        None => match cluster.call(MdsRequest::AttributesGet { inode: InodeId(data.0) }).await? {
-            MdsReply::Pairs(pairs) => {
-                let replicas = pairs.iter().find(|(key, _)| key == "replicas").and_then(|(_, it)| it.parse().ok());
-                size.saturating_mul(replicas.map_or(1, Redundancy::replicas).into())
-            }
-            other => return Err(Error::unexpected(&other)),
-        },
-    };
-    let stat = match cluster.call(MdsRequest::Stat).await? {
-        MdsReply::Stat(stat) => stat,
-        other => return Err(Error::unexpected(&other)),
-    };
-    let active = stat.cs.iter().filter(|cs| cs.state == CsState::Active);
-    let free: u64 = active.map(|cs| (cs.stats.capacity / 100 * FILL_PERCENT_MAX).saturating_sub(cs.stats.used)).sum();
-    if needed > free {
-        let (needed, free) = (format_size(needed), format_size(free));
-        return Err(MdsError::NoSpace(format!("the new layer needs {needed}, and the cluster has {free} free")).into());
+/// Refuses to rewrite these layers if the draft cannot fit. The layers of another volume are not freed by it.
+pub(super) async fn check_space(
+    cluster: &Cluster,
+    (infos, weights): (&[LayerInfo], &[Weight]),
+    form: Option<SealedForm>,
+) -> Result<(), Error> {
+    let mut freed = 0;
+    for (info, weight) in infos.iter().zip(weights).filter(|(info, _)| info.volume == infos[0].volume) {
+        freed += Demand::of(cluster, info.data, info.sealed.map(|it| it.form), weight.stored).await?.raw_size;
     }
-    Ok(())
+    let demand = Demand::of(cluster, infos[0].data, form, weights.iter().map(|weight| weight.live).sum()).await?;
+    FreeSpace::read(cluster).await?.require(demand, freed)
 }
 
 /// Copies one window. A layer without a parent needs neither markers nor whiteouts.

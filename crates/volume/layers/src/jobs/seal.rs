@@ -27,7 +27,7 @@ pub(super) async fn run(
     progress: &Progress,
 ) -> Result<(), Error> {
     let (mut backoff, mut must_freeze) = (Backoff::up_to(Duration::from_secs(1)), effort >= SealEffort::Head);
-    let mut conflict = Error::Stale;
+    let (mut conflict, mut unfrozen) = (Error::Stale, None);
     for _ in 0..ROUNDS_MAX {
         let plan = match cluster.seal_plan(volume).await {
             Err(error) if error.is_not_found() => return Ok(()),
@@ -40,14 +40,22 @@ pub(super) async fn run(
         }
         let round = async {
             if must_freeze && plan.form.is_some() {
-                freeze_head(cluster, volume).await?;
+                match freeze_head(cluster, volume, plan.form).await {
+                    Err(error) if error.lacks_space() => unfrozen = Some(error),
+                    outcome => outcome?,
+                }
                 must_freeze = false;
                 return Ok(false);
             }
+            // A run that finds no space must not hold up one that would free some.
+            let mut shortage = None;
             for run in &plan.runs {
-                seal_run(cluster, job, run, (plan.form, effort), progress).await?;
+                match seal_run(cluster, job, run, (plan.form, effort), progress).await {
+                    Err(error) if error.lacks_space() => shortage = Some(error),
+                    outcome => outcome?,
+                }
             }
-            Ok::<_, Error>(true)
+            shortage.or(unfrozen.take()).map_or(Ok(true), Err)
         };
         match round.await {
             Ok(true) => return Ok(()),
@@ -62,13 +70,17 @@ pub(super) async fn run(
     Err(conflict)
 }
 
-async fn freeze_head(cluster: &Cluster, volume: VolumeId) -> Result<(), Error> {
+async fn freeze_head(cluster: &Cluster, volume: VolumeId, form: Option<SealedForm>) -> Result<(), Error> {
     let chain = cluster.chain(ChainOf::Volume(volume)).await?;
     if chain.layers.get(1).is_some_and(|below| below.state == LayerState::Closing) {
         cluster.settle(volume).await?;
         return Err(Error::Stale);
     }
     if super::touched(cluster, &chain).await? > 0 {
+        // After the cut, overwriting its blocks needs space. So it is made only if they can be sealed.
+        let head = &chain.layers[..1];
+        rewrite::check_space(cluster, (head, &Sources::new(cluster, head, chain.chunk_size).weigh().await?), form)
+            .await?;
         cluster.cut(vec![(volume, None)]).await?;
     }
     Ok(())
@@ -100,10 +112,10 @@ async fn seal_run(
     if count == 0 {
         return Ok(());
     }
-    let outcome = rewrite::run(cluster, job, &chain, &layers[..count], progress).await;
+    let outcome = rewrite::run(cluster, job, (&chain, form), &layers[..count], progress).await;
     if matches!(outcome, Err(Error::Mds(MdsError::NoSpace(_)))) && form.is_some() && (1..count).contains(&unfit) {
         // Sealing without the merge needs less space, and frees some. The job still reports that it could not merge.
-        Box::pin(rewrite::run(cluster, job, &chain, &layers[..unfit], progress)).await?;
+        Box::pin(rewrite::run(cluster, job, (&chain, form), &layers[..unfit], progress)).await?;
     }
     outcome
 }

@@ -8,7 +8,7 @@ use cairn_env::Buf;
 use cairn_env::block::{BlockError, BlockOp, BlockReply, BlockResult};
 use cairn_stdx::checksum::crc32c;
 use cairn_stdx::planted;
-use cairn_types::{BLOCK_SIZE, BLOCK_SIZE_U64, Duration, InodeId, VolumeId};
+use cairn_types::{BLOCK_SIZE, BLOCK_SIZE_U64, Duration, InodeId, Reserve, VolumeId};
 use cairn_wire::mds::encryption::KeyId;
 use cairn_wire::mds::small_files::{Pointer, SmallFileReply, SmallFileRequest, StorageClass, Written};
 use cairn_wire::mds::{LeaseMode, MdsError, MdsRequest};
@@ -77,7 +77,7 @@ pub struct Placed {
     _pack: Rc<HeldPack>,
 }
 
-struct HeldPack(Box<dyn Lease>);
+struct HeldPack(Box<dyn Lease>, Reserve);
 
 impl Drop for HeldPack {
     fn drop(&mut self) {
@@ -87,7 +87,7 @@ impl Drop for HeldPack {
 
 impl HeldPack {
     async fn run(&self, op: BlockOp) -> BlockResult {
-        callback(|done| self.0.submit(op, done)).await.unwrap_or(Err(BlockError::Closed))
+        callback(|done| self.0.submit_reserved(op, self.1, done)).await.unwrap_or(Err(BlockError::Closed))
     }
 }
 
@@ -106,13 +106,18 @@ type Request = (NewRecord, oneshot::Sender<Result<Placed, BlockError>>);
 /// See the module. Its packs are given back when it is dropped.
 pub struct PackWriter {
     cluster: Cluster,
+    reserve: Reserve,
     classes: RefCell<BTreeMap<u64, mpsc::UnboundedSender<Request>>>,
 }
 
 impl PackWriter {
     /// A writer without packs.
     pub fn new(cluster: &Cluster) -> Self {
-        Self { cluster: cluster.clone(), classes: RefCell::default() }
+        Self::with_reserve(cluster, Reserve::None)
+    }
+
+    pub(crate) fn with_reserve(cluster: &Cluster, reserve: Reserve) -> Self {
+        Self { cluster: cluster.clone(), reserve, classes: RefCell::default() }
     }
 
     /// Queues a record at once. The caller bounds how many it has waiting.
@@ -124,7 +129,7 @@ impl PackWriter {
         let (sender, placed) = oneshot::channel();
         let start = || {
             let (requests, received) = mpsc::unbounded();
-            self.cluster.backend().spawn(Box::pin(serve(self.cluster.clone(), class, received)));
+            self.cluster.backend().spawn(Box::pin(serve(self.cluster.clone(), class, self.reserve, received)));
             requests
         };
         // A request that is not taken drops its sender.
@@ -133,7 +138,12 @@ impl PackWriter {
     }
 }
 
-async fn serve(cluster: Cluster, class: StorageClass, mut requests: mpsc::UnboundedReceiver<Request>) {
+async fn serve(
+    cluster: Cluster,
+    class: StorageClass,
+    reserve: Reserve,
+    mut requests: mpsc::UnboundedReceiver<Request>,
+) {
     let (mut open, mut waiting, mut failures): (Option<OpenPack>, VecDeque<Request>, _) = (None, VecDeque::new(), 0);
     loop {
         if waiting.is_empty() {
@@ -151,7 +161,7 @@ async fn serve(cluster: Cluster, class: StorageClass, mut requests: mpsc::Unboun
         waiting.extend(std::iter::from_fn(|| requests.next().now_or_never().flatten()));
         let outcome = match open.take().filter(|pack| !pack.held.0.is_fenced()) {
             Some(pack) => cluster.within(STALL_TIME, pack.append(&mut waiting)).await.unwrap_or(Ok(None)),
-            None => OpenPack::take(&cluster, class).await.map(Some),
+            None => OpenPack::take(&cluster, class, reserve).await.map(Some),
         };
         match outcome {
             Ok(pack) => (open, failures) = (pack, if waiting.is_empty() { 0 } else { failures }),
@@ -165,7 +175,7 @@ async fn serve(cluster: Cluster, class: StorageClass, mut requests: mpsc::Unboun
 }
 
 impl OpenPack {
-    async fn take(cluster: &Cluster, class: StorageClass) -> Result<Self, BlockError> {
+    async fn take(cluster: &Cluster, class: StorageClass, reserve: Reserve) -> Result<Self, BlockError> {
         let pick = |reply| match reply {
             SmallFileReply::Pack { pack, epoch, end, size } => Ok((pack, epoch, end, size)),
             other => Err(other.into()),
@@ -178,10 +188,13 @@ impl OpenPack {
         if matches!(lease, Err(OpenError::Mds(MdsError::StaleEpoch { .. } | MdsError::NotFound(_)))) {
             return Err(BlockError::Fenced);
         }
-        let held = Rc::new(HeldPack(lease.map_err(|error| {
-            cluster.backend().call(MdsRequest::LeaseRelease { leases: vec![(id, epoch)] }, Box::new(|_| ()));
-            Error::from(error)
-        })?));
+        let held = Rc::new(HeldPack(
+            lease.map_err(|error| {
+                cluster.backend().call(MdsRequest::LeaseRelease { leases: vec![(id, epoch)] }, Box::new(|_| ()));
+                Error::from(error)
+            })?,
+            reserve,
+        ));
         // Under any later lease, another writer may have moved the end.
         if held.0.epoch().0 != epoch.0 + 1 {
             return Err(BlockError::Fenced);

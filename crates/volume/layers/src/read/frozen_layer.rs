@@ -187,7 +187,7 @@ impl FrozenLayer {
     }
 
     /// An upper bound of the blocks in the data volume.
-    pub(super) async fn mapped(&self, blocks: Blocks) -> Result<BlockSet, Error> {
+    pub(crate) async fn mapped(&self, blocks: Blocks) -> Result<BlockSet, Error> {
         let (mut index, end) = (blocks.start / self.chunk_blocks, blocks.end.div_ceil(self.chunk_blocks));
         let mut parts = Vec::new();
         while index < end {

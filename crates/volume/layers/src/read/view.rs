@@ -89,6 +89,15 @@ impl View {
         }
     }
 
+    /// True when these blocks of one granule are known to read as zeros where the head lacks them.
+    pub(crate) async fn shows_nothing_below(&self, blocks: Blocks) -> Result<bool, Error> {
+        let look = async {
+            let is_hidden = self.open[0].whiteouts(blocks.start).await?.runs(blocks.clone()).all(|(is_set, _)| is_set);
+            Ok(is_hidden || (self.open.len() == 1 && self.frozen.allocated(blocks).await?.is_empty()))
+        };
+        look.await.or_else(|error: Error| if error.is_damaged() { Ok(false) } else { Err(error) })
+    }
+
     /// An upper bound of the blocks within one window that are not zeros.
     pub(crate) async fn allocated(&self, blocks: Blocks) -> Result<BlockSet, Error> {
         let mut allocated = self.frozen.allocated(blocks.clone()).await?;

@@ -37,7 +37,7 @@ impl Shared {
             shared.leave_gate();
             done(result);
         };
-        view.open[0].lease.submit(op, Box::new(done));
+        view.open[0].lease.submit_reserved(op, self.reserve.get(), Box::new(done));
     }
 
     /// An operation that passed the gate has ended.

@@ -12,6 +12,7 @@ mod limits;
 mod opening;
 mod ops;
 mod place;
+mod reclaim;
 mod upkeep;
 
 pub use continuity::Intent;
@@ -21,7 +22,7 @@ pub(crate) use opening::OpenVolumes;
 use crate::read::{Cancel, View};
 use crate::{Cluster, Error};
 use cairn_env::block::{BlockDevice, BlockDone, BlockError, BlockOp, BlockReply};
-use cairn_types::Epoch;
+use cairn_types::{Epoch, Reserve};
 use cairn_wire::mds::LeaseMode;
 use cairn_wire::mds::layers::ChainOf;
 use futures::channel::mpsc;
@@ -63,6 +64,9 @@ pub(crate) struct Shared {
     opens: Cell<usize>,
     /// A `close` waits for the round of upkeep to end.
     is_closing: Cell<bool>,
+    /// What writes may use of the reserve.
+    reserve: Cell<Reserve>,
+    reclaim: reclaim::Reclaim,
 }
 
 impl Shared {
@@ -143,6 +147,11 @@ impl Volume {
     /// [`Error::Block`].
     pub async fn run(&self, op: BlockOp) -> Result<BlockReply, Error> {
         Ok(crate::cluster::callback(|done| self.submit(op, done)).await??)
+    }
+
+    /// Lets all writes from now on use the reserve of full chunk servers, or not.
+    pub fn set_reserve(&self, reserve: Reserve) {
+        self.0.shared.reserve.set(reserve);
     }
 
     /// The data volume of the head and the epoch of its lease; none for a snapshot.

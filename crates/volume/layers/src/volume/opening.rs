@@ -105,6 +105,8 @@ impl Cluster {
             lost_writes: Cell::new(false),
             opens: Cell::new(0),
             is_closing: Cell::new(false),
+            reserve: Cell::default(),
+            reclaim: Default::default(),
         });
         match mode {
             Some(mode) => shared.acquire(mode).await?,

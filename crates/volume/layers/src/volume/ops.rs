@@ -4,11 +4,12 @@ use super::Shared;
 use crate::Error;
 use crate::blocks::{self, Blocks, HEADER_BLOCK, Stored, WINDOW};
 use crate::cluster::Backoff;
+use crate::open_layer::WriteMode;
 use crate::read::View;
 use cairn_env::block::{BlockDone, BlockError, BlockOp, BlockReply, Extent};
 use cairn_env::{Buf, BufMut};
 use cairn_stdx::{FixedMap, RangeLocks};
-use cairn_types::{BLOCK_SIZE, BLOCK_SIZE_U64, Duration};
+use cairn_types::{BLOCK_SIZE, BLOCK_SIZE_U64, Duration, Reserve};
 use std::ops::Range;
 use std::rc::Rc;
 
@@ -79,6 +80,11 @@ impl Shared {
         let shared = Rc::clone(self);
         self.cluster.backend().spawn(Box::pin(async move {
             let result = shared.run_until_settled(&op).await;
+            let is_zeroing =
+                matches!(op, BlockOp::Discard { .. } | BlockOp::WriteZeroes { .. } | BlockOp::ZeroRest { .. });
+            if is_zeroing || result.as_ref().is_err_and(Error::lacks_space) {
+                shared.want_reclaim();
+            }
             let mut ready = Vec::new();
             ticket.into_iter().for_each(|ticket| shared.locks.borrow_mut().locks.release(ticket, &mut ready));
             for ticket in ready {
@@ -116,14 +122,15 @@ impl Shared {
     async fn run(&self, view: &View, op: &BlockOp) -> Result<BlockReply, Error> {
         let (offset, len) = offset_and_len(op);
         let bytes = offset..offset + len;
+        let mode = |fua: &bool| WriteMode { fua: *fua, reserve: self.reserve.get() };
         // All but aligned reads and writes are boxed, to keep the task of these small.
         match op {
             BlockOp::Read { .. } => return Ok(BlockReply::Data(clip(self.read(view, cover(&bytes)).await?, &bytes))),
             BlockOp::Extents { .. } => return Box::pin(extents(view, bytes)).await,
             BlockOp::Write { data, fua, .. } if (offset | len).is_multiple_of(BLOCK_SIZE_U64) => {
-                self.write(view, offset / BLOCK_SIZE_U64, data.clone(), *fua).await?;
+                self.write(view, offset / BLOCK_SIZE_U64, data.clone(), mode(fua)).await?;
             }
-            BlockOp::Write { data, fua, .. } => Box::pin(self.write_unaligned(view, offset, data, *fua)).await?,
+            BlockOp::Write { data, fua, .. } => Box::pin(self.write_unaligned(view, offset, data, mode(fua))).await?,
             BlockOp::CompareAndWrite { compare, data, fua, .. } => {
                 let mut held = blocks::concat(&Box::pin(self.read(view, cover(&bytes))).await?);
                 let within = &mut held[(offset % BLOCK_SIZE_U64) as usize..][..data.len()];
@@ -131,7 +138,7 @@ impl Shared {
                     return Err(BlockError::Miscompare { offset: at as u64 }.into());
                 }
                 within.copy_from_slice(data);
-                self.write(view, offset / BLOCK_SIZE_U64, held.freeze(), *fua).await?;
+                self.write(view, offset / BLOCK_SIZE_U64, held.freeze(), mode(fua)).await?;
             }
             BlockOp::Discard { .. } => Box::pin(self.zero(view, bytes, false, true)).await?,
             BlockOp::WriteZeroes { fua, .. } => Box::pin(self.zero(view, bytes, *fua, false)).await?,
@@ -159,7 +166,7 @@ impl Shared {
         Ok(data)
     }
 
-    async fn write(&self, view: &View, first: u64, data: Buf, fua: bool) -> Result<(), Error> {
+    async fn write(&self, view: &View, first: u64, data: Buf, mode: WriteMode) -> Result<(), Error> {
         let data = self.encrypt(first, data);
         let is_marker = |block: &[u8]| blocks::classify(block, view.marker.as_ref()) == Stored::Zeroed;
         if data.chunks_exact(BLOCK_SIZE).any(is_marker) {
@@ -167,10 +174,10 @@ impl Shared {
                 "the data contain this volume's own zero marker, which cannot be stored".to_owned(),
             ));
         }
-        view.open[0].write(first, data, fua).await
+        view.open[0].write(first, data, mode).await
     }
 
-    async fn write_unaligned(&self, view: &View, offset: u64, data: &[u8], fua: bool) -> Result<(), Error> {
+    async fn write_unaligned(&self, view: &View, offset: u64, data: &[u8], mode: WriteMode) -> Result<(), Error> {
         let end = offset + data.len() as u64;
         let blocks = cover(&(offset..end));
         let mut whole = BufMut::recycled(blocks::bytes(&blocks) as usize);
@@ -185,19 +192,26 @@ impl Shared {
             whole[(block - blocks.start) as usize * BLOCK_SIZE..][..BLOCK_SIZE].copy_from_slice(&old[0]);
         }
         whole[(offset % BLOCK_SIZE_U64) as usize..][..data.len()].copy_from_slice(data);
-        self.write(view, blocks.start, whole.freeze(), fua).await
+        self.write(view, blocks.start, whole.freeze(), mode).await
     }
 
     async fn zero(&self, view: &View, bytes: Range<u64>, fua: bool, is_discard: bool) -> Result<(), Error> {
+        let mode = WriteMode { fua, reserve: Reserve::Erase };
         let start = bytes.start.next_multiple_of(BLOCK_SIZE_U64).min(bytes.end);
         let end = (bytes.end / BLOCK_SIZE_U64 * BLOCK_SIZE_U64).max(start);
         for edge in [bytes.start..start, end..bytes.end].into_iter().filter(|edge| !edge.is_empty()) {
-            self.write_unaligned(view, edge.start, &[0; BLOCK_SIZE][..(edge.end - edge.start) as usize], fua).await?;
+            self.write_unaligned(view, edge.start, &[0; BLOCK_SIZE][..(edge.end - edge.start) as usize], mode).await?;
         }
-        if start < end {
-            view.open[0]
-                .zero_within(cover(&(start..end)), self.size.get().div_ceil(BLOCK_SIZE_U64), fua, is_discard)
-                .await?;
+        let (head, mut rest) = (&view.open[0], start / BLOCK_SIZE_U64..end / BLOCK_SIZE_U64);
+        // A marker would take the space that the discard is to free.
+        for edge in blocks::granules(&rest).1.filter(|_| is_discard && head.has_parent()) {
+            if view.shows_nothing_below(edge.clone()).await? {
+                head.unmap(edge.clone(), fua, is_discard).await?;
+                rest = if edge.start == rest.start { edge.end..rest.end } else { rest.start..edge.start };
+            }
+        }
+        if !rest.is_empty() {
+            head.zero_within(rest, self.size.get().div_ceil(BLOCK_SIZE_U64), mode, is_discard).await?;
         }
         Ok(())
     }

@@ -65,7 +65,8 @@ impl Shared {
                 // A mount gives the lease back by itself, and must know that it did.
                 ([_], Some(cut), _) if self.file.get().is_none() => self.step_aside(cut).await?,
                 ([head], None, Some(marker)) if is_writer && chain.layers[0].state == LayerState::Head => {
-                    return head.write_header(LayerHeader::of(&chain.layers[0], marker)).await;
+                    head.write_header(LayerHeader::of(&chain.layers[0], marker)).await?;
+                    return self.reclaim(&chain).await;
                 }
                 _ => return Ok(()),
             }

@@ -10,7 +10,7 @@ use cairn_env::Buf;
 use cairn_env::block::{BlockError, BlockOp, BlockReply, BlockResult};
 use cairn_env_real::runtime;
 use cairn_export::packs::NewRecord;
-use cairn_types::{ClientId, Duration};
+use cairn_types::{ClientId, Duration, Reserve};
 use cairn_wire::mds::small_files::{
     self, Description, PACKED_SIZE_MAX, SmallFileReply, SmallFileRequest, StorageClass,
 };
@@ -79,6 +79,11 @@ impl Content {
 
     /// Makes the file plain. Its pointer goes only when its own volume has the content durably (P1).
     pub(super) async fn unpack(&self) -> Result<(), BlockError> {
+        self.unpack_with(Reserve::Overwrite).await
+    }
+
+    /// The same. Content that is in a pack may use this much of the reserve.
+    pub(super) async fn unpack_with(&self, reserve: Reserve) -> Result<(), BlockError> {
         if self.is_plain() {
             return Ok(());
         }
@@ -95,7 +100,11 @@ impl Content {
             }
         }
         if !data.is_empty() {
-            run(&*volume, BlockOp::Write { offset: 0, data, fua: is_packed || self.is_flushed.get() }).await?;
+            volume.set_reserve(if is_packed { reserve } else { Reserve::None });
+            let written =
+                run(&*volume, BlockOp::Write { offset: 0, data, fua: is_packed || self.is_flushed.get() }).await;
+            volume.set_reserve(Reserve::None);
+            written?;
         }
         if is_packed {
             // The lease that is checked there may be a later one.
@@ -148,8 +157,9 @@ impl Content {
         }
         let waits = !self.shared.options.fail_on_no_space && set.size.is_none();
         let mut retries = if waits { SPACE_RETRIES_MAX } else { 0 };
+        let reserve = if set.size.is_some_and(|new| new < size) { Reserve::Erase } else { Reserve::Overwrite };
         loop {
-            match self.unpack().await {
+            match self.unpack_with(reserve).await {
                 Ok(()) => return self.commit(set, None).await,
                 Err(BlockError::NoSpace) if retries == 0 => {
                     return Err(MdsError::NoSpace(format!("for the data of {}", self.inode)));

@@ -4,6 +4,7 @@ use super::{Content, Form};
 use crate::backend::{CloseDone, Overwrites, Volume};
 use cairn_env::Buf;
 use cairn_env::block::{BlockDone, BlockError, BlockOp, BlockReply, Extent};
+use cairn_types::Reserve;
 use cairn_wire::mds::LeaseMode;
 use cairn_wire::mds::small_files::PACKED_SIZE_MAX;
 use std::rc::Rc;
@@ -73,6 +74,7 @@ impl Content {
         match op {
             BlockOp::Read { .. } => self.load().await.map(drop),
             _ if is_buffered && self.class().await.is_some() => Ok(()),
+            BlockOp::Discard { .. } | BlockOp::ZeroRest { .. } => self.unpack_with(Reserve::Erase).await,
             _ => self.unpack().await,
         }
     }

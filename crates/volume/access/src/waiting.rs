@@ -1,0 +1,65 @@
+//! Waits for space in place of a user who cannot be told that the cluster is full.
+//!
+//! The write fails and is repeated. It holds nothing meanwhile, so discards, snapshots and merges go on.
+
+use cairn_env::block::{BlockDevice, BlockDone, BlockError, BlockOp};
+use cairn_env_real::clock::monotonic;
+use cairn_env_real::runtime;
+use cairn_types::{Duration, Instant};
+use std::cell::Cell;
+use std::rc::Rc;
+
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+const LOG_EVERY: Duration = Duration::from_secs(60);
+
+/// Starts an operation, and repeats it for as long as the cluster has no space for it.
+pub fn submit_waiting(device: &Rc<dyn BlockDevice>, op: BlockOp, done: BlockDone) {
+    // A compare-and-write that was made in part would fail the second time.
+    if matches!(op, BlockOp::Read { .. } | BlockOp::Extents { .. } | BlockOp::Flush | BlockOp::CompareAndWrite { .. }) {
+        return device.submit(op, done);
+    }
+    let (weak, again) = (Rc::downgrade(device), op.clone());
+    let finish = move |result| match result {
+        Err(BlockError::NoSpace) => {
+            log_wait();
+            runtime::spawn(async move {
+                runtime::sleep(RETRY_PAUSE).await;
+                match weak.upgrade() {
+                    Some(device) => submit_waiting(&device, again, done),
+                    None => done(Err(BlockError::Closed)),
+                }
+            });
+        }
+        result => done(result),
+    };
+    device.submit(op, Box::new(finish));
+}
+
+fn log_wait() {
+    thread_local!(static LOGGED_AT: Cell<Option<Instant>> = const { Cell::new(None) });
+    if LOGGED_AT.get().is_none_or(|at| runtime::since(at) >= LOG_EVERY) {
+        LOGGED_AT.set(Some(monotonic()));
+        tracing::warn!("writes are waiting for free space in the cluster; `cairn explain` says what helps");
+    }
+}
+
+/// A device whose operations are those of [`submit_waiting`].
+pub fn waiting_for_space(device: Rc<dyn BlockDevice>) -> Rc<dyn BlockDevice> {
+    Rc::new(Waiting(device))
+}
+
+struct Waiting(Rc<dyn BlockDevice>);
+
+impl BlockDevice for Waiting {
+    fn size(&self) -> u64 {
+        self.0.size()
+    }
+
+    fn read_only(&self) -> bool {
+        self.0.read_only()
+    }
+
+    fn submit(&self, op: BlockOp, done: BlockDone) {
+        submit_waiting(&self.0, op, done);
+    }
+}

@@ -1,0 +1,154 @@
+//! What holds the space of a cluster.
+//!
+//! The metadata servers know only chunks, which are thin. So the chunk servers are asked about each volume, the largest
+//! first, for as long as the caller has time. What no volume holds belongs to files.
+
+use crate::placement::{Layout, Placement};
+use crate::{Local, Result, cluster, trash, volumes};
+use cairn_layers::admin::Held;
+use cairn_types::{Duration, InodeId, VolumeId, format_size};
+use cairn_wire::mds::VolumeInfo;
+use cairn_wire::mds::layers::LayerInfo;
+use futures::StreamExt;
+use serde::Serialize;
+use std::cell::RefCell;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use utoipa::ToSchema;
+
+/// How long a status report may count.
+pub const BRIEF: Duration = Duration::from_secs(1);
+/// How long a user who has asked for the count waits.
+pub const THOROUGH: Duration = Duration::from_secs(20);
+const VOLUMES_IN_FLIGHT_MAX: usize = 8;
+const LARGEST_MAX: usize = 20;
+
+/// A kind of data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum SpaceKind {
+    /// What block volumes read now.
+    Volumes,
+    /// What only their snapshots read, and deleted snapshots that are not merged yet.
+    Snapshots,
+    /// Volumes in the trash, with their snapshots.
+    Trash,
+    /// Files, and the overhead of the chunk servers.
+    Files,
+    /// The S3 store.
+    Buckets,
+}
+
+impl SpaceKind {
+    /// Its name, as in JSON.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Volumes => "volumes",
+            Self::Snapshots => "snapshots",
+            Self::Trash => "trash",
+            Self::Files => "files",
+            Self::Buckets => "buckets",
+        }
+    }
+}
+
+/// Space that is held by one kind of data, or by one volume.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
+pub struct SpaceHolder {
+    /// The kind of data.
+    pub kind: SpaceKind,
+    /// The volume; null for the sum of a kind.
+    pub volume: Option<String>,
+    /// Bytes on the chunk servers, with replicas and parity.
+    pub raw_bytes: u64,
+}
+
+/// What holds the space of the cluster.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+pub struct SpaceReport {
+    /// Bytes that all chunk servers can store.
+    pub capacity_bytes: u64,
+    /// Bytes that they store.
+    pub used_bytes: u64,
+    /// The sum of each kind of data.
+    pub kinds: Vec<SpaceHolder>,
+    /// The 20 largest volumes, snapshots of a volume, and volumes in the trash.
+    pub largest: Vec<SpaceHolder>,
+    /// True when some volumes could not be counted in time, and their figures come from their numbers of chunks.
+    pub is_estimate: bool,
+    /// Set when the cluster lacks the space to repair the loss of a failure domain.
+    pub repair_warning: Option<String>,
+}
+
+impl SpaceReport {
+    /// The kinds that hold any space, the largest first, as in `volumes 1.2 TiB, snapshots 300 GiB`.
+    pub fn summary(&self) -> String {
+        let mut kinds: Vec<&SpaceHolder> = self.kinds.iter().filter(|it| it.raw_bytes > 0).collect();
+        kinds.sort_by_key(|it| Reverse(it.raw_bytes));
+        let parts: Vec<String> =
+            kinds.iter().map(|it| format!("{} {}", it.kind.name(), format_size(it.raw_bytes))).collect();
+        parts.join(", ") + if self.is_estimate { " (estimated)" } else { "" }
+    }
+}
+
+/// Why the cluster could not repair the loss of one failure domain, if so.
+pub async fn repair_warning(client: &cairn_client::LocalClient) -> Result<Option<String>> {
+    let (layout, root) = futures::try_join!(Layout::fetch(client), Placement::of_inode(client, InodeId::ROOT))?;
+    Ok(layout.lacks_rebuild_space(root))
+}
+
+/// Counts for at most `limit`.
+pub async fn report(local: &Local, limit: Duration) -> Result<SpaceReport> {
+    let (stat, mut all) = (cluster::stat(&local.client).await?, local.cluster.volumes().await?);
+    all.sort_by_key(|info| Reverse(info.chunks.saturating_mul(info.chunk_size)));
+    let (existing, claimed) =
+        (all.iter().map(|info| info.volume).collect::<BTreeSet<_>>(), RefCell::new(BTreeSet::new()));
+    // The layers of a deleted origin count for one of its clones.
+    let claims = |layer: &LayerInfo| !existing.contains(&layer.volume) && claimed.borrow_mut().insert(layer.data);
+    let counted = RefCell::new(BTreeMap::new());
+    let count = futures::stream::iter(&all).for_each_concurrent(VOLUMES_IN_FLIGHT_MAX, async |info| {
+        let held = local.cluster.held(info, claims).await;
+        counted.borrow_mut().extend(held.ok().map(|held| (info.volume, held)));
+    });
+    local.cluster.within(limit, count).await;
+    let report = sum_up(&all, counted.take(), stat.used);
+    Ok(SpaceReport { capacity_bytes: stat.capacity, repair_warning: repair_warning(&local.client).await?, ..report })
+}
+
+fn sum_up(all: &[VolumeInfo], counted: BTreeMap<VolumeId, Held>, used: u64) -> SpaceReport {
+    let at_most = |info: &VolumeInfo| {
+        u128::from(info.chunks) * u128::from(info.chunk_size) * u128::from(info.redundancy.replicas())
+    };
+    let rest = used.saturating_sub(counted.values().map(|held| held.current + held.past).sum());
+    let uncounted: u128 = all.iter().filter(|info| !counted.contains_key(&info.volume)).map(at_most).sum();
+    let estimate =
+        |info| Held { current: (at_most(info) * uncounted.min(rest.into()) / uncounted.max(1)) as u64, past: 0 };
+    let mut largest = Vec::new();
+    for info in all {
+        let Held { current, past } = counted.get(&info.volume).copied().unwrap_or_else(|| estimate(info));
+        let holder = |kind, raw_bytes| SpaceHolder { kind, volume: Some(info.name.clone()), raw_bytes };
+        match () {
+            () if volumes::is_of_s3(&info.name) => largest.push(holder(SpaceKind::Buckets, current + past)),
+            () if trash::contains(info) => largest.push(holder(SpaceKind::Trash, current + past)),
+            () => largest.extend([holder(SpaceKind::Volumes, current), holder(SpaceKind::Snapshots, past)]),
+        }
+    }
+    let in_volumes: u64 = largest.iter().map(|it| it.raw_bytes).sum();
+    let sum = |kind| match kind {
+        SpaceKind::Files => used.saturating_sub(in_volumes),
+        _ => largest.iter().filter(|it| it.kind == kind).map(|it| it.raw_bytes).sum(),
+    };
+    let kinds = [SpaceKind::Volumes, SpaceKind::Snapshots, SpaceKind::Trash, SpaceKind::Files, SpaceKind::Buckets];
+    let kinds = kinds.map(|kind| SpaceHolder { kind, volume: None, raw_bytes: sum(kind) }).into();
+    largest.retain(|it| it.raw_bytes > 0 && it.kind != SpaceKind::Buckets);
+    largest.sort_by_key(|it| Reverse(it.raw_bytes));
+    largest.truncate(LARGEST_MAX);
+    SpaceReport {
+        capacity_bytes: 0,
+        used_bytes: used,
+        kinds,
+        largest,
+        is_estimate: uncounted > 0,
+        repair_warning: None,
+    }
+}
