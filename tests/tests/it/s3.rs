@@ -4,6 +4,7 @@ mod access;
 mod encoding;
 mod encryption;
 mod failover;
+mod full;
 mod http;
 mod management;
 mod objects;

@@ -20,7 +20,7 @@ const COMMON: [(&str, &str); 10] = [
 ];
 /// The other commands. A test fails for one that is missing here.
 const HEADINGS: [(&str, &str); 8] = [
-    ("Data", "template policy directory file damage key job kv usage"),
+    ("Data", "template policy directory file damage key job kv space usage"),
     ("Protocols", "iscsi nvme nbd vhost nfs s3 csi"),
     ("Monitoring", "alert silence event metrics client preflight make-report"),
     ("Cluster", "cluster config service ha upgrade metadata license discover"),

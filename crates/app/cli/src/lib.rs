@@ -159,6 +159,8 @@ pub enum Verb {
     /// Manages the keys of encryption at rest.
     #[command(subcommand)]
     Key(verbs::key::KeyCommand),
+    /// Shows what holds the space: volumes, snapshots, the trash, files and buckets.
+    Space,
     /// Lists the volumes, files and objects that have lost data, and gets back what is left.
     #[command(subcommand)]
     Damage(verbs::damage::DamageCommand),
@@ -305,6 +307,7 @@ fn dispatch(cli: &Cli) -> anyhow::Result<i32> {
         Verb::Volume(verb) => verbs::volume::run(&context, verb)?,
         Verb::Snapshot(verb) => verbs::snapshot::run(&context, verb)?,
         Verb::Template(verb) => verbs::template::run(&context, verb)?,
+        Verb::Space => verbs::space::run(&context)?,
         Verb::Damage(command) => verbs::damage::run(&context, command)?,
         Verb::SalvageCs(args) => verbs::damage::salvage(&context, args)?,
         Verb::Key(command) => verbs::key::run(&context, command)?,

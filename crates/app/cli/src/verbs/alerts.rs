@@ -6,6 +6,8 @@ use super::placement::{self, Layout, Placement};
 use crate::context::unexpected;
 use crate::units::format_seconds;
 use anyhow::Result;
+use cairn_admin::Local;
+use cairn_admin::space::{self, SpaceReport};
 use cairn_alerts::{Timeline, newest_events};
 use cairn_client::LocalClient;
 use cairn_types::{InodeId, MdsId};
@@ -18,6 +20,8 @@ const EVENTS_OTHERWISE: u64 = 256;
 /// Volumes whose placement is checked, and how many of them are named.
 const VOLUMES_CHECKED_MAX: u32 = 1000;
 const VOLUMES_NAMED_MAX: usize = 3;
+/// From this fill on, `stat` says what holds the space.
+const FILLING_PERCENT: u64 = 80;
 
 /// What `stat` needs besides the summary.
 #[derive(Default)]
@@ -29,6 +33,10 @@ pub struct Details {
     missing_agent: Option<String>,
     /// The capacity quota.
     pub quota: Option<u64>,
+    /// Set when the cluster lacks the space to repair the loss of a failure domain.
+    repair_warning: Option<String>,
+    /// What holds the space. It is counted only when space is short.
+    pub space: Option<SpaceReport>,
 }
 
 impl Details {
@@ -48,11 +56,17 @@ impl Details {
             offline_after_ns: Some(placement::value::<u64>(&config, "mds.wd.offline_tout")? * SECOND_NS),
             now_ns: cairn_env_real::clock::wall_ns(),
         };
+        let (layout, root) = futures::try_join!(Layout::fetch(client), Placement::of_inode(client, InodeId::ROOT))?;
+        let local = Local { client: client.clone(), cluster: cairn_export::attach(client) };
+        let repair_warning = layout.lacks_rebuild_space(root);
+        let is_short = repair_warning.is_some() || stat.used > stat.capacity / 100 * FILLING_PERCENT;
         Ok(Self {
             timeline,
             quota: cairn_admin::license::quota(&config),
-            shortfalls: if has_chunk_servers(stat) { shortfalls(client).await? } else { Vec::new() },
-            missing_agent: super::job::missing_agent(&cairn_export::attach(client), stat).await?,
+            shortfalls: if has_chunk_servers(stat) { shortfalls(client, &layout, root).await? } else { Vec::new() },
+            missing_agent: super::job::missing_agent(&local.cluster, stat).await?,
+            repair_warning,
+            space: if is_short { Some(space::report(&local, space::BRIEF).await?) } else { None },
         })
     }
 
@@ -94,7 +108,7 @@ impl Details {
         }
         lines.extend(stat.cs.iter().filter(|cs| is_down(cs)).map(|cs| self.cs_line(stat, cs)));
         lines.extend(down_mds(stat).map(|mds| self.mds_line(mds)));
-        lines.extend(self.shortfalls.iter().chain(&self.missing_agent).cloned());
+        lines.extend(self.shortfalls.iter().chain(&self.missing_agent).chain(&self.repair_warning).cloned());
         lines
     }
 
@@ -150,9 +164,8 @@ fn chunks(count: u64) -> String {
 }
 
 /// Checks the root directory, whose attributes new files and volumes inherit, and the block volumes.
-async fn shortfalls(client: &LocalClient) -> Result<Vec<String>> {
-    let layout = Layout::fetch(client).await?;
-    let root = layout.shortfall(Placement::of_inode(client, InodeId::ROOT).await?);
+async fn shortfalls(client: &LocalClient, layout: &Layout, root: Placement) -> Result<Vec<String>> {
+    let root = layout.shortfall(root);
     let request = MdsRequest::VolumeList { after: String::new(), limit: VOLUMES_CHECKED_MAX };
     let volumes = match client.call(request).await? {
         MdsReply::Volumes { volumes, .. } => volumes,

@@ -46,6 +46,7 @@ pub mod removal;
 pub mod s3;
 pub mod sim;
 pub mod snapshot;
+pub mod space;
 mod stat;
 pub mod template;
 pub mod upgrade;

@@ -77,6 +77,7 @@ fn print_summary(Status { stat, figures, allocatable, drives, .. }: &Status, det
     if let Some(line) = full_line(stat) {
         println!("{line}");
     }
+    details.space.iter().for_each(|space| println!("Held by {}; see `cairn space`", space.summary()));
     scrub_line(&figures.disks).iter().for_each(|line| println!("{line}"));
     println!("{}", cairn_admin::license::License::new(stat, details.quota).summary());
     println!("Files and directories: {}, volumes: {}", stat.inodes, stat.volumes);
@@ -245,6 +246,7 @@ fn stat_json(Status { stat, figures, allocatable, .. }: &Status, details: &Detai
         "mds": mds, "cs": stat.cs.iter().map(with_times).collect::<Vec<_>>(), "clients": clients,
     });
     let disks = figures.all_disks();
+    value["space"] = json!(details.space);
     value["allocatable"] = json!(allocatable.map(|it| it.free));
     value["allocatable_capacity"] = json!(allocatable.map(|it| it.capacity));
     value["replicas"] = json!(allocatable.map(|it| it.redundancy.to_string()));

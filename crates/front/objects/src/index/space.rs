@@ -63,3 +63,62 @@ impl Index {
         Ok(is_due)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::index::Device;
+    use crate::index::tests::Memory;
+    use crate::lock;
+    use cairn_env::block::{BlockError, BlockOp, BlockReply};
+    use std::sync::Mutex;
+
+    /// While it is full, only writes with the reserve succeed.
+    #[derive(Default)]
+    struct Filling {
+        memory: Mutex<Memory>,
+        is_full: AtomicBool,
+        reserve: Mutex<Reserve>,
+    }
+
+    impl Device for Filling {
+        fn run(&self, ops: Vec<BlockOp>) -> Result<Vec<BlockReply>, BlockError> {
+            let writes = ops.iter().any(|op| matches!(op, BlockOp::Write { .. }));
+            match writes && self.is_full.load(Ordering::Relaxed) && *lock(&self.reserve) == Reserve::None {
+                true => Err(BlockError::NoSpace),
+                false => self.memory.run(ops),
+            }
+        }
+
+        fn set_reserve(&self, reserve: Reserve) {
+            *lock(&self.reserve) = reserve;
+        }
+    }
+
+    #[test]
+    fn a_full_index_opens_deletes_and_shrinks_and_takes_nothing_new() {
+        let device = Arc::new(Filling::default());
+        let key = |number: u16| [&b"k"[..], &number.to_be_bytes()].concat();
+        let size = |index: &Index| redb::StorageBackend::len(&index.file).unwrap();
+        let mut index = Index::open(device.clone()).unwrap();
+        (0..1000).for_each(|number| index.put(key(number), &"x".repeat(15_000)));
+        index.commit().unwrap();
+        let before = size(&index);
+        device.is_full.store(true, Ordering::Relaxed);
+        drop(index);
+
+        let mut index = Index::open(device.clone()).unwrap();
+        assert_eq!(index.require_space(), Err(Error::NoSpace));
+        for number in 1..1000 {
+            index.delete(key(number));
+            index.commit().and_then(|()| index.keep_up()).unwrap();
+        }
+        index.with_reserve(Index::checkpoint).unwrap();
+        assert!(size(&index) < before / 4, "{} of {before} bytes are left", size(&index));
+        assert_eq!(index.first::<String>(b"k", usize::MAX).unwrap(), [(key(0), "x".repeat(15_000))]);
+
+        device.is_full.store(false, Ordering::Relaxed);
+        index.space.found_full_at = None;
+        assert_eq!(index.require_space(), Ok(()));
+    }
+}

@@ -11,6 +11,7 @@ use cairn_wire::mds::*;
 use std::collections::{BTreeMap, BTreeSet};
 
 mod damaged;
+mod full;
 mod lost;
 
 #[derive(Clone, Copy, Debug)]

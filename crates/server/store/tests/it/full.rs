@@ -266,3 +266,29 @@ fn trims_of_data_make_room_when_trims_of_holes_are_refused() {
     world.call(unmap(12, 512, 1, stamp + 1)).unwrap();
     assert!(world.doctor(true).is_healthy());
 }
+
+#[test]
+fn each_purpose_finds_space_in_the_reserve_after_the_earlier_ones_have_taken_theirs() {
+    let mut world = World::new(32 << 20, 6, options());
+    for chunk in 1..=13 {
+        world.create(chunk, VOLUME, 1024).unwrap();
+    }
+    let (mut stamp, mut block) = (0, 0);
+    fill(&mut world, &mut stamp);
+    for reserve in Reserve::ALL {
+        let first = block;
+        let refusal = loop {
+            match world.call(StoreRequest::Reserved(reserve, Box::new(write(13, block, 1, stamp, true)))) {
+                Ok(_) => block += 1,
+                Err(error) => break error,
+            }
+        };
+        assert_eq!(refusal, StoreError::NoSpace);
+        let expected = if reserve == Reserve::None { 0..20 } else { 120..130 };
+        assert!(expected.contains(&(block - first)), "{reserve:?} got {} blocks", block - first);
+    }
+    // With all of the reserve gone, the working space is still there.
+    world.call(write(2, 0, 256, stamp + 1, true)).unwrap();
+    world.call(StoreRequest::Checkpoint).unwrap();
+    assert!(world.doctor(true).is_healthy());
+}

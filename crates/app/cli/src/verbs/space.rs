@@ -1,0 +1,35 @@
+//! `cairn space`: what holds the space of the cluster.
+
+use crate::context::Context;
+use crate::quote::escape;
+use crate::table::print_table;
+use anyhow::Result;
+use cairn_admin::space::{self, SpaceHolder};
+use cairn_types::format_size;
+
+/// Runs the verb.
+pub fn run(context: &Context) -> Result<()> {
+    let report = context.with_local(async |local| Ok(space::report(local, space::THOROUGH).await?))?;
+    if context.json() {
+        println!("{}", serde_json::to_string_pretty(&report)?);
+        return Ok(());
+    }
+    let (used, capacity) = (format_size(report.used_bytes), format_size(report.capacity_bytes));
+    println!("{used} of {capacity} are used, with replicas and parity");
+    report.repair_warning.iter().for_each(|warning| println!("[WARN] {}", escape(warning)));
+    let cells = |it: &SpaceHolder| [it.kind.name().to_owned(), format_size(it.raw_bytes).to_string()];
+    println!();
+    print_table(["KIND", "RAW"], report.kinds.iter().map(cells));
+    if !report.largest.is_empty() {
+        let row = |it: &SpaceHolder| {
+            let [kind, raw] = cells(it);
+            [it.volume.clone().unwrap_or_default(), kind, raw]
+        };
+        println!();
+        print_table(["VOLUME", "KIND", "RAW"], report.largest.iter().map(row));
+    }
+    if report.is_estimate {
+        eprintln!("warning: some volumes could not be counted, and their figures are estimates");
+    }
+    Ok(())
+}
