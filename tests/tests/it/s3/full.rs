@@ -18,7 +18,10 @@ fn fill(s3: &S3, round: &str, size: usize) -> Vec<String> {
         let path = format!("/full/{round}-{size}-{}", paths.len());
         // A gateway may close the connection before it has read a body that it refuses.
         match s3.attempt("PUT", &path, &pattern(size as u64, size)) {
-            Some(_) => (refusals, _) = (0, paths.push(path)),
+            Some(_) => {
+                paths.push(path);
+                refusals = 0;
+            }
             None => refusals += 1,
         }
     }

@@ -144,8 +144,8 @@ impl Alerts {
     }
 
     async fn name_holders(&self, alerts: &mut [Alert]) {
-        let mut concerned = alerts.iter_mut().filter(|alert| SPACE_RULES.contains(&alert.rule.as_str())).peekable();
-        if concerned.peek().is_none() {
+        let is_concerned = |alert: &Alert| SPACE_RULES.contains(&alert.rule.as_str());
+        if !alerts.iter().any(is_concerned) {
             return;
         }
         let count = async |local: Local| Ok::<_, Error>(space::report(&local, space::BRIEF).await?);
@@ -153,7 +153,7 @@ impl Alerts {
             Ok(report) => format!(" The space is held by {}.", report.summary()),
             Err(error) => format!(" What holds the space could not be counted: {error}."),
         };
-        concerned.for_each(|alert| alert.explanation.cause += &sentence);
+        alerts.iter_mut().filter(|alert| is_concerned(alert)).for_each(|alert| alert.explanation.cause += &sentence);
     }
 
     /// Every condition that holds now, and the raised alerts that a single view cannot show.
