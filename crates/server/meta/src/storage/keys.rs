@@ -93,7 +93,7 @@ pub const RECEIVE: u8 = b'p';
 pub const JOB: u8 = b'j';
 /// Job that moves replicas: job.
 pub const MOVE: u8 = b'>';
-/// Unfinished job: zero, job; one that moves replicas: one, job.
+/// Unfinished job: zero, job; one that moves replicas: one, job; the turn of one that waits for space: two, job.
 pub const UNFINISHED_JOB: u8 = b'q';
 /// Template: name.
 pub const TEMPLATE: u8 = b'm';
