@@ -247,7 +247,7 @@ fn an_export_confines_its_clients_and_changes_while_they_are_mounted() {
     add(&["relative"]).must_fail("a relative path", 2, "not an absolute path");
     add(&[&format!("{}/f", site.path)]).must_fail("a file", 2, "not a directory");
     add(&[&site.path, "--network", "10.0.0.0/40"]).must_fail("a bad network", 2, "10.0.0.0/40");
-    add(&[&site.path, "--network", "::ffff:10.0.0.1"]).must_fail("IPv4 as IPv6", 2, "such as 10.0.0.0/24");
+    add(&[&site.path, "--network", "::ffff:10.0.0.1/129"]).must_fail("too long a prefix", 2, "such as 10.0.0.0/24");
     site.cluster.cairn(&["nfs", "export", "remove", &site.path]).must_fail("no export", 1, "does not exist");
 }
 

@@ -148,7 +148,7 @@ fn start_and_serve(
         targets.push(nfs::start(layout, context, children, fresh)?);
     }
     targets.extend(peer);
-    let mounted = start_front_ends(layout, children, mount)?;
+    let mounted = start_front_ends(layout, context, children, mount)?;
     layout.write_environment(&nbd_uri(layout), mounted, api.as_ref().map(|api| api.url.as_str()), &targets)?;
     if api.is_some() && !args.no_s3 {
         targets.extend(s3::start(layout, context, children)?);
@@ -177,8 +177,15 @@ fn can_open_fuse() -> bool {
     false
 }
 
+fn is_demo_locked(context: &Context) -> bool {
+    let is_locked = context.with_cluster(async |_, cluster| {
+        Ok(cairn_admin::locks::is_locked(cluster, cluster.volume(DEMO_VOLUME).await?.volume).await?)
+    });
+    is_locked.unwrap_or(false)
+}
+
 /// Starts agent, NBD server and mount; true when the namespace is mounted.
-fn start_front_ends(layout: &Layout, children: &mut Children<'_>, mount: bool) -> Result<bool> {
+fn start_front_ends(layout: &Layout, context: &Context, children: &mut Children<'_>, mount: bool) -> Result<bool> {
     let listen = format!("127.0.0.1:{}", layout.state.nbd_port);
     let socket = layout.nbd_socket().display().to_string();
     let mut words = vec!["nbd", "serve", DEMO_VOLUME, "--listen", &listen];
@@ -191,7 +198,7 @@ fn start_front_ends(layout: &Layout, children: &mut Children<'_>, mount: bool) -
     children.start_front_end("nbd", &nbd_uri(layout), &words)?;
     match children.wait_for_port("nbd", &listen) {
         // After a failover the volume is a replica here, and only a running cluster can take it back.
-        Err(error) if format!("{error:#}").contains("is locked") => {
+        Err(error) if is_demo_locked(context) => {
             eprintln!("note: continuing without the NBD server: {error:#}");
         }
         started => started?,

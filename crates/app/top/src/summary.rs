@@ -30,11 +30,7 @@ pub fn allocatable(space: &Allocatable) -> String {
 /// Erasure coding; nothing when no layer is sealed.
 pub fn stripes(counts: &StripeCounts) -> Option<String> {
     let StripeCounts { groups, degraded, unreadable, data_size, raw_size } = *counts;
-    let verdict = match (unreadable, degraded) {
-        (0, 0) => "OK",
-        (0, _) => "WARN",
-        _ => "ERR",
-    };
+    let verdict = verdict_of(unreadable, degraded);
     let (data, raw) = (format_size(data_size), format_size(raw_size));
     (groups > 0).then(|| {
         format!(
@@ -108,6 +104,20 @@ fn tiers(stat: &ClusterStat) -> String {
     format!("Tiers: {}", (0..=3).filter_map(tier).collect::<Vec<_>>().join(", "))
 }
 
+/// `ERR` when some things are unusable, `WARN` when some are degraded, and otherwise `OK`.
+fn verdict_of(unusable: u64, degraded: u64) -> &'static str {
+    match (unusable, degraded) {
+        (0, 0) => "OK",
+        (0, _) => "WARN",
+        _ => "ERR",
+    }
+}
+
+fn chunks_verdict(stat: &ClusterStat) -> &'static str {
+    let c = &stat.chunks;
+    verdict_of(c.offline + c.blocked, c.urgent + c.degraded + c.standby)
+}
+
 fn chunks(stat: &ClusterStat) -> String {
     let c = &stat.chunks;
     let states = [
@@ -120,11 +130,7 @@ fn chunks(stat: &ClusterStat) -> String {
         ("overcommitted", c.overcommitted),
         ("healthy", c.healthy),
     ];
-    let verdict = match (c.offline + c.blocked, c.urgent + c.degraded + c.standby) {
-        (0, 0) => "OK",
-        (0, _) => "WARN",
-        _ => "ERR",
-    };
+    let verdict = chunks_verdict(stat);
     let states: Vec<_> =
         states.iter().filter(|(_, count)| *count > 0).map(|(name, n)| format!(", {n} {name}")).collect();
     format!("Chunks: [{verdict}] {} total{}", c.total, states.concat())
@@ -155,11 +161,9 @@ pub(crate) fn lines(status: &Status, verbose: bool) -> Vec<String> {
     lines.push(metadata_servers(stat, figures) + &replication.unwrap_or_default());
     lines.extend([chunk_servers(stat), io(figures)]);
     lines.extend(status.quota.map(|quota| cairn_admin::license::License::new(stat, Some(quota)).summary()));
-    let chunks = chunks(stat);
-    if verbose || !chunks.contains("[OK]") {
-        lines.push(chunks);
-    }
-    lines.extend(allocatable.and_then(|it| stripes(&it.stripes)).filter(|line| verbose || !line.contains("[OK]")));
+    lines.extend((verbose || chunks_verdict(stat) != "OK").then(|| chunks(stat)));
+    let counts = allocatable.map(|it| it.stripes).filter(|it| verbose || it.unreadable + it.degraded > 0);
+    lines.extend(counts.as_ref().and_then(stripes));
     if verbose {
         let replicas: u64 = stat.cs.iter().filter(|cs| cs.state != CsState::Dropped).map(|cs| cs.stats.chunks).sum();
         let (inodes, total) = (stat.inodes, stat.chunks.total);

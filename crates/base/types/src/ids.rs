@@ -84,7 +84,7 @@ macro_rules! hex_id {
 
         impl fmt::Display for $name {
             fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
+                f.write_str(&crate::hex::encode(&self.0))
             }
         }
 
@@ -99,15 +99,7 @@ macro_rules! hex_id {
 
             fn from_str(text: &str) -> Result<Self, Self::Err> {
                 let text = text.trim();
-                if text.len() != 32 || !text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
-                    return Err(ParseHexIdError { text: text.to_owned() });
-                }
-                let mut bytes = [0u8; 16];
-                for (i, byte) in bytes.iter_mut().enumerate() {
-                    *byte = u8::from_str_radix(&text[2 * i..2 * i + 2], 16)
-                        .map_err(|_| ParseHexIdError { text: text.to_owned() })?;
-                }
-                Ok(Self(bytes))
+                crate::hex::decode_array(text).map(Self).ok_or_else(|| ParseHexIdError { text: text.to_owned() })
             }
         }
     };

@@ -39,6 +39,8 @@ impl Level {
     pub const QUOTAS: Self = Self(4);
     /// Slow and flapping chunk servers are put on probation.
     pub const PROBATION: Self = Self(5);
+    /// The events and refusals that programs act on have fields beside their text.
+    pub const FACTS: Self = Self(5);
     /// Replicas are mended in place, lost ranges are recorded, and a store that dropped its log's end is no witness.
     pub const DAMAGE: Self = Self(5);
     /// The leader honors names that a kernel has cached, and a deferred unlink spares a file that has changed.

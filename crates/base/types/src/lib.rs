@@ -3,8 +3,11 @@
 //! Start at [`ids`] for who is who, [`redundancy`] for `replicas=N[:M]`, [`units`] for blocks, sizes and time.
 
 mod global_id;
+pub mod hex;
 pub mod ids;
 pub mod level;
+pub mod name;
+mod network;
 pub mod redundancy;
 pub mod text;
 pub mod units;
@@ -12,5 +15,7 @@ pub mod units;
 pub use global_id::GlobalId;
 pub use ids::*;
 pub use level::Level;
+pub use name::NameRule;
+pub use network::Network;
 pub use redundancy::{FailureDomain, Redundancy, RedundancyError};
 pub use units::{BLOCK_SIZE, BLOCK_SIZE_U64, CHUNK_SIZE_DEFAULT, Duration, Instant, format_size, parse_size};

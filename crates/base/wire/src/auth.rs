@@ -7,7 +7,7 @@
 //! link. The key is Argon2id of the cluster password salted with the cluster name. What this protects and what it does
 //! not: `docs/design/security.md`.
 
-use cairn_types::{ClusterId, Level, NodeId};
+use cairn_types::{ClusterId, Level, NameRule, NodeId, hex};
 use hmac::{Hmac, KeyInit, Mac};
 use serde::{Deserialize, Serialize};
 use sha2::Sha256;
@@ -57,8 +57,7 @@ pub enum PasswordError {
 
 /// True when `name` may name a cluster (R0044).
 pub fn is_cluster_name(name: &str) -> bool {
-    (1..=CLUSTER_NAME_MAX).contains(&name.len())
-        && name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-' || b == b'_')
+    NameRule::new(CLUSTER_NAME_MAX, "-_").with_any_start().allows(name)
 }
 
 impl ClusterKey {
@@ -83,20 +82,12 @@ impl ClusterKey {
 
     /// The key as hexadecimal text, for the key file (mode 0600).
     pub fn to_hex(&self) -> String {
-        self.0.iter().map(|byte| format!("{byte:02x}")).collect()
+        hex::encode(&self.0)
     }
 
     /// Reads what [`ClusterKey::to_hex`] wrote.
     pub fn from_hex(text: &str) -> Option<Self> {
-        let text = text.trim();
-        if text.len() != 64 || !text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
-            return None;
-        }
-        let mut key = [0u8; 32];
-        for (i, byte) in key.iter_mut().enumerate() {
-            *byte = u8::from_str_radix(&text[2 * i..2 * i + 2], 16).ok()?;
-        }
-        Some(Self(key, None))
+        hex::decode_array(text.trim()).map(|key| Self(key, None))
     }
 
     /// A key of these bytes.

@@ -13,12 +13,14 @@ pub mod auth;
 pub mod cs;
 pub mod data;
 mod describe;
+pub mod envelope;
 pub mod flow;
 pub mod frame;
 pub mod hex;
 pub mod layer_header;
 pub mod mds;
 pub mod process;
+pub mod prose_fallback;
 
 pub use describe::describe;
 pub use frame::{Frame, FrameError, FrameHeader, FrameKind, FrameReader};

@@ -12,18 +12,22 @@ pub mod catalog;
 pub mod damage;
 pub mod encryption;
 mod error;
+pub mod facts;
 pub mod file_layers;
 pub mod jobs;
 pub mod layers;
 pub mod locality;
+pub mod parameters;
 pub mod quotas;
 pub mod replicas;
 mod reply;
 mod request;
+pub mod safeguards;
 pub mod services;
 pub mod small_files;
 pub mod stripes;
 mod types;
+pub mod volume_keys;
 
 pub use error::MdsError;
 pub use reply::MdsReply;
@@ -32,6 +36,8 @@ pub use types::*;
 
 /// Longest name of a directory entry, in bytes (as POSIX `NAME_MAX`).
 pub const NAME_MAX: usize = 255;
+/// Largest size of a file or volume: the client's address space.
+pub const SIZE_MAX: u64 = 1 << 62;
 /// Longest target of a symbolic link, in bytes.
 pub const SYMLINK_MAX: usize = 4095;
 /// Most entries in one answer to a listing call; the caller asks on.

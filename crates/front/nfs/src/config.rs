@@ -3,8 +3,9 @@
 //! Operations fail with `MdsError::Invalid`, `NotFound` or `Exists` inside [`Error::Cluster`], or as
 //! [`cairn_service::Store`] does.
 
-use crate::export::{ExportRecord, Network};
+use crate::export::ExportRecord;
 use cairn_service::{Batch, Error, Handle, Stored};
+use cairn_types::Network;
 use cairn_wire::mds::{InodeKind, MdsError, MdsReply, MdsRequest};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;

@@ -1,11 +1,11 @@
 //! The stored form of an export, its clients and its file handles. Format: `docs/formats/shared-files.md`.
 
 use cairn_service::Record;
-use cairn_types::InodeId;
+use cairn_types::{InodeId, Network};
 use hmac::{Hmac, KeyInit, Mac};
 use serde::{Deserialize, Serialize};
 use sha2::Sha256;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 
 const HANDLE_VERSION: u8 = 1;
 /// Version, three zero bytes, export and inode.
@@ -27,46 +27,6 @@ pub(crate) struct ExportRecord {
 }
 
 impl Record for ExportRecord {}
-
-/// An address with a prefix length.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(try_from = "String", into = "String")]
-pub(crate) struct Network {
-    ip: IpAddr,
-    prefix: u32,
-}
-
-impl TryFrom<String> for Network {
-    type Error = String;
-
-    fn try_from(text: String) -> Result<Self, String> {
-        let parse = || {
-            let (ip, prefix) = text.split_once('/').map_or((text.as_str(), None), |(ip, prefix)| (ip, Some(prefix)));
-            // An IPv4-mapped address would match no client.
-            let ip = ip.parse::<IpAddr>().ok().filter(|ip| ip.to_canonical() == *ip)?;
-            let bits = if ip.is_ipv4() { 32 } else { 128 };
-            let prefix: u32 = prefix.map_or(Some(bits), |prefix| prefix.parse().ok())?;
-            (prefix <= bits).then_some(Self { ip, prefix })
-        };
-        parse().ok_or_else(|| format!("{text:?} is not an address or a network, such as 10.0.0.0/24"))
-    }
-}
-
-impl From<Network> for String {
-    fn from(network: Network) -> Self {
-        format!("{}/{}", network.ip, network.prefix)
-    }
-}
-
-impl Network {
-    fn contains(self, ip: IpAddr) -> bool {
-        match (self.ip, ip) {
-            (IpAddr::V4(own), IpAddr::V4(ip)) => (own.to_bits() ^ ip.to_bits()).leading_zeros() >= self.prefix,
-            (IpAddr::V6(own), IpAddr::V6(ip)) => (own.to_bits() ^ ip.to_bits()).leading_zeros() >= self.prefix,
-            _ => false,
-        }
-    }
-}
 
 /// The export that a file handle claims to belong to.
 pub(crate) fn export_of(handle: &[u8]) -> Option<u64> {
@@ -145,8 +105,11 @@ mod tests {
         ] {
             assert_eq!(record().admits(client.parse().unwrap()), expected, "{client}");
         }
-        for text in ["", "host", "10.0.0.0/33", "10.0.0.0/", "*", "::ffff:10.0.0.1"] {
+        for text in ["", "host", "10.0.0.0/33", "10.0.0.0/", "*", "::ffff:10.0.0.1/129"] {
             assert!(Network::try_from(text.to_owned()).is_err(), "{text}");
         }
+        // Release 0.3.0 cannot read an export with a mapped address.
+        let mapped = Network::try_from("::ffff:10.0.0.1".to_owned()).unwrap();
+        assert_eq!(serde_json::to_string(&mapped).unwrap(), r#""10.0.0.1/32""#);
     }
 }

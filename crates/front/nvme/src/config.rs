@@ -12,6 +12,7 @@ use cairn_admin::sectors;
 use cairn_nvme_proto::limits::NAMESPACE_ID_MAX;
 use cairn_nvme_proto::{DISCOVERY_NQN, check_nqn};
 use cairn_service::{Batch, Error, Handle, Local, Store, Stored};
+use cairn_types::NameRule;
 use cairn_wire::mds::{MdsError, VolumeInfo};
 use record::NamespaceRecord;
 use serde::{Deserialize, Serialize};
@@ -148,9 +149,7 @@ pub(crate) fn is_not_found(error: &Error) -> bool {
 }
 
 fn check_name(name: &str) -> Result<(), Error> {
-    let is_plain = name.starts_with(|c: char| c.is_ascii_alphanumeric())
-        && name.len() <= NAME_SIZE_MAX
-        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
+    let is_plain = NameRule::new(NAME_SIZE_MAX, "-_.").allows(name);
     let checked = match name {
         DISCOVERY_NQN => Err("it is reserved for discovery"),
         _ if name.starts_with("nqn.") => check_nqn(name),

@@ -5,6 +5,7 @@ use crate::catalog::{BUCKETS, Bucket, Catalog, KEYS, Key, KeyOwner, Quota, USERS
 use crate::model::{Grant, Grantee, Permission, Usage, Versioning};
 use crate::{NewKey, Scheme, node, now_ms, random_u64};
 use cairn_service::{Batch, Error};
+use cairn_types::name::{NameRule, is_plain};
 use cairn_wire::mds::{MdsError, MdsReply, MdsRequest};
 use serde::Serialize;
 use std::sync::Arc;
@@ -178,12 +179,12 @@ fn credentials(user: &User, key: &Key) -> Credentials {
 }
 
 fn check_user(name: &str, email: Option<&str>) -> Result<(), MdsError> {
-    let is_plain = |text: &str| text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"+=.@_-".contains(&byte));
-    if !(1..=64).contains(&name.len()) || !is_plain(name) || !name.starts_with(|c: char| c.is_ascii_alphanumeric()) {
+    const PUNCTUATION: &str = "+=.@_-";
+    if !NameRule::new(64, PUNCTUATION).allows(name) {
         let rule = "a user name has 1 to 64 letters, digits and `+=.@_-`, and starts with a letter or digit";
         return Err(MdsError::Invalid(rule.into()));
     }
-    if email.is_some_and(|email| email.len() > 254 || !email.contains('@') || !is_plain(email)) {
+    if email.is_some_and(|email| email.len() > 254 || !email.contains('@') || !is_plain(email, PUNCTUATION)) {
         return Err(MdsError::Invalid("the email address is malformed".into()));
     }
     Ok(())

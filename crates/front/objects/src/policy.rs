@@ -2,10 +2,10 @@
 //! is ever skipped.
 
 use crate::catalog::User;
+use cairn_types::Network;
 use serde::Deserialize;
 use serde_json::Value;
 use std::collections::BTreeMap;
-use std::net::IpAddr;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
@@ -182,20 +182,8 @@ impl Waived {
     }
 }
 
-fn network(text: &str) -> Option<(IpAddr, u32)> {
-    let (addr, bits) = text.split_once('/').map_or((text, None), |(addr, bits)| (addr, Some(bits)));
-    let addr: IpAddr = addr.parse().ok()?;
-    let width: u32 = if addr.is_ipv4() { 32 } else { 128 };
-    Some((addr, width.checked_sub(bits.map_or(Some(width), |bits| bits.parse().ok())?)?))
-}
-
 fn is_in_network(wanted: &str, found: &str) -> bool {
-    let (difference, host_bits) = match (network(wanted), found.parse()) {
-        (Some((IpAddr::V4(a), bits)), Ok(IpAddr::V4(b))) => (u128::from(a.to_bits() ^ b.to_bits()), bits),
-        (Some((IpAddr::V6(a), bits)), Ok(IpAddr::V6(b))) => (a.to_bits() ^ b.to_bits(), bits),
-        _ => return false,
-    };
-    u128::checked_shr(difference, host_bits).unwrap_or(0) == 0
+    Network::parse(wanted).zip(found.parse().ok()).is_some_and(|(network, ip)| network.contains(ip))
 }
 
 fn order(wanted: &str, found: &str) -> Option<std::cmp::Ordering> {
@@ -230,9 +218,9 @@ fn is_in_bucket(resource: &str, bucket: &str) -> bool {
 
 /// Whether a condition admits only certain users or networks. The widest networks are those that Amazon accepts.
 fn restricts(name: &str, key: &str, values: &OneOrMany<Value>) -> bool {
-    let is_narrow = |(addr, host_bits): (IpAddr, u32)| host_bits <= if addr.is_ipv4() { 24 } else { 96 };
+    let is_narrow = |network: Network| network.host_bits() <= if network.ip().is_ipv4() { 24 } else { 96 };
     values.iter().map(text_of).all(|value| match (name, key.to_ascii_lowercase().as_str()) {
-        ("IpAddress", "aws:sourceip") => network(&value).is_some_and(is_narrow),
+        ("IpAddress", "aws:sourceip") => Network::parse(&value).is_some_and(is_narrow),
         ("StringEquals" | "StringLike", "aws:userid" | "aws:username") => !value.contains(['*', '?', '$']),
         _ => false,
     })
@@ -315,7 +303,7 @@ impl Statement {
                 if name.starts_with("Date") && values.iter().any(|value| seconds(&text_of(value)).is_none()) {
                     return Err(format!("`{key}` is not compared with a valid date"));
                 }
-                if name.contains("IpAddress") && values.iter().any(|value| network(&text_of(value)).is_none()) {
+                if name.contains("IpAddress") && values.iter().any(|value| Network::parse(&text_of(value)).is_none()) {
                     return Err(format!("`{key}` is not compared with a valid network"));
                 }
             }

@@ -3,6 +3,7 @@
 use crate::call::header;
 use crate::error::Result;
 use cairn_objects::model::{Algorithm, Checksum, Part};
+pub use cairn_types::hex::encode as hex;
 use crc_fast::CrcAlgorithm;
 use hyper::HeaderMap;
 use s3s::crypto::{Checksum as _, Md5, Sha1, Sha256};
@@ -75,10 +76,6 @@ pub fn refuse_unknown(headers: &HeaderMap) -> Result {
 pub fn text(checksum: &Checksum, parts: u32) -> String {
     let text = base64_simd::STANDARD.encode_to_string(&checksum.digest);
     if checksum.is_composite && parts > 0 { format!("{text}-{parts}") } else { text }
-}
-
-pub fn hex(bytes: &[u8]) -> String {
-    hex_simd::encode_to_string(bytes, hex_simd::AsciiCase::Lower)
 }
 
 /// The CRC of an algorithm, and its size in bytes.

@@ -1,6 +1,7 @@
 //! The `key=value` text of login and text PDUs (RFC 7143, section 6.1).
 
-use std::fmt::{Display, Write as _};
+pub(crate) use cairn_types::hex::encode as hex;
+use std::fmt::Display;
 use std::io::Write as _;
 
 const KEY_SIZE_MAX: usize = 63;
@@ -65,13 +66,6 @@ pub(crate) fn binary(text: &str) -> Option<Vec<u8>> {
         }
     }
     (!bytes.is_empty()).then_some(bytes)
-}
-
-pub(crate) fn hex(bytes: &[u8]) -> String {
-    bytes.iter().fold(String::new(), |mut text, byte| {
-        let _ = write!(text, "{byte:02x}");
-        text
-    })
 }
 
 #[cfg(test)]

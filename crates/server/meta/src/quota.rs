@@ -4,9 +4,7 @@ use crate::state::Meta;
 use crate::storage::kv::Kv;
 use cairn_types::{ClientId, format_size};
 use cairn_wire::mds::jobs::{AGENT_PURPOSE, BRIDGE_PURPOSE};
-
-/// The parameter that holds the quota, in bytes on all chunk servers. Zero means none.
-pub const QUOTA: &str = "gen.capacity_quota";
+pub use cairn_wire::mds::parameters::CAPACITY_QUOTA as QUOTA;
 
 impl<K: Kv> Meta<K> {
     /// The quota and the bytes that are left of it.

@@ -36,14 +36,13 @@ use cairn_types::{
 };
 use cairn_wire::layer_header::LayerHeader;
 use cairn_wire::mds::layers::LAYER_HEADER_OFFSET;
+pub use cairn_wire::mds::parameters::RECOVERY_HOLD as HOLD;
 use cairn_wire::mds::{ChunkCounts, CsStats, InodeKind, Location, MdsInfo, Replica, ReplicaRole, Severity};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-/// The parameter that keeps every copy where it is until the operator has looked at the report.
-pub const HOLD: &str = "mds.recovery.hold";
 /// How far ids, epochs and indexes go beyond the highest one found: more than was handed out unseen.
 const CHUNK_MARGIN: u64 = 1 << 32;
 const INODE_MARGIN: u64 = 1 << 24;

@@ -66,6 +66,7 @@ impl<K: Kv> Meta<K> {
                 reply(ServiceReply::Entries { entries: entry.into_iter().collect(), end: true })
             }
             ServiceRequest::List { prefix, after, limit } => reply(self.service_list(prefix, after, *limit)),
+            ServiceRequest::EventFacts { after } => reply(self.event_facts(*after)),
             _ => Err(MdsError::Invalid("the metadata state does not answer this request".into())),
         }
     }

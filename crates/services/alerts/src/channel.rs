@@ -3,6 +3,7 @@
 use crate::records::Delivery;
 use crate::{Error, Severity};
 use cairn_admin::outbound::{certificates, is_loopback};
+use cairn_types::name::{NameRule, is_plain};
 use lettre::message::Mailbox;
 use serde::{Deserialize, Serialize};
 use ureq::http::Uri;
@@ -157,14 +158,12 @@ fn require(condition: bool, message: &str) -> Result<(), Error> {
 }
 
 pub(crate) fn check_name(name: &str) -> Result<(), Error> {
-    let is_valid = name.len() <= NAME_SIZE_MAX
-        && name.starts_with(|c: char| c.is_ascii_alphanumeric())
-        && name.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c));
+    let is_valid = NameRule::new(NAME_SIZE_MAX, "-_.").allows(name);
     require(is_valid, "a channel name has 1 to 63 of a-z A-Z 0-9 - _ . and starts with a letter or a digit")
 }
 
 pub(crate) fn is_host_name(text: &str) -> bool {
-    !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c))
+    !text.is_empty() && is_plain(text, "-_.")
 }
 
 impl Channel {

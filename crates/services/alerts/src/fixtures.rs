@@ -45,7 +45,11 @@ pub fn view() -> View {
     };
     View {
         stat,
-        timeline: Timeline { now_ns: 1_000_000_000_000, events: Vec::new(), offline_after_ns: Some(300_000_000_000) },
+        timeline: Timeline {
+            now_ns: 1_000_000_000_000,
+            offline_after_ns: Some(300_000_000_000),
+            ..Timeline::default()
+        },
         jobs: Vec::new(),
         level: Level::CURRENT,
         leader_level: Level::CURRENT,

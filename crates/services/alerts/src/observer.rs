@@ -104,7 +104,8 @@ impl Observer {
 
     async fn read(&mut self, local: &Local) -> Result<View, Error> {
         let client = &local.client;
-        let (mut events, mut jobs) = self.view.take().map(|old| (old.timeline.events, old.jobs)).unwrap_or_default();
+        let (Timeline { mut events, mut facts, .. }, mut jobs) =
+            self.view.take().map(|old| (old.timeline, old.jobs)).unwrap_or_default();
         let stat = cairn_admin::cluster::stat(client).await?;
         let any_down =
             !stat.mds_silent.is_empty() || stat.cs.iter().any(|cs| !cs.state.serves() && cs.state != CsState::Dropped);
@@ -113,8 +114,11 @@ impl Observer {
             None => newest_events(client, if any_down { EVENTS_WHILE_DOWN } else { EVENTS_OTHERWISE }).await?,
         };
         self.last_event = newer.last().map(|event| event.number).or(self.last_event);
-        events.extend(newer.into_iter().filter(|event| CODES.contains(&event.code.as_str())));
+        let newer = Vec::from_iter(newer.into_iter().filter(|event| CODES.contains(&event.code.as_str())));
+        facts.extend(cairn_admin::events::facts(client, &newer).await?);
+        events.extend(newer);
         events.drain(..events.len().saturating_sub(EVENTS_WHILE_DOWN as usize));
+        let facts = facts.split_off(&events.first().map_or(0, |event| event.number));
         if !std::mem::replace(&mut self.has_current_jobs, true) {
             jobs = local.cluster.jobs(false).await?;
         }
@@ -130,7 +134,7 @@ impl Observer {
         let offline_after_ns = number("mds.wd.offline_tout").map(|seconds| seconds * SECOND_NS);
         Ok(View {
             shortfalls: self.shortfalls(client).await?,
-            timeline: Timeline { now_ns: cairn_env_real::clock::wall_ns(), events, offline_after_ns },
+            timeline: Timeline { now_ns: cairn_env_real::clock::wall_ns(), events, facts, offline_after_ns },
             recovery_hold: number("mds.recovery.hold") == Some(1),
             losses: match cairn_admin::health::is_flawless(&stat) {
                 true => Vec::new(),

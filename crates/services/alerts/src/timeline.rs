@@ -1,7 +1,10 @@
 //! When things happened, according to the event log, which survives a change of the metadata leader.
 
-use cairn_types::MdsId;
+use cairn_types::{CsId, MdsId};
+use cairn_wire::mds::facts::EventFact;
 use cairn_wire::mds::{ClusterEvent, CsInfo, CsState, Severity};
+use cairn_wire::prose_fallback;
+use std::collections::BTreeMap;
 
 pub(crate) const SECOND_NS: u64 = 1_000_000_000;
 /// Event MDS-3001 repeats once a minute while allocations fail, so an older one is over.
@@ -10,7 +13,6 @@ const ALLOCATION_FAILURE_NS: u64 = 75 * SECOND_NS;
 const FLAPPING_NS: u64 = 600 * SECOND_NS;
 /// A server is reported as flapping after this many state changes.
 const FLAPPING_CHANGES: usize = 6;
-const CS_STATE_CODES: &[&str] = &["MDS-4010", "MON-4013"];
 
 /// The newest events of a cluster.
 #[derive(Clone, Debug, Default)]
@@ -19,6 +21,8 @@ pub struct Timeline {
     pub now_ns: u64,
     /// The newest events, oldest first.
     pub events: Vec<ClusterEvent>,
+    /// Their stored facts, by the number of the event.
+    pub facts: BTreeMap<u64, EventFact>,
     /// `mds.wd.offline_tout`; `None` when the cluster did not answer.
     pub offline_after_ns: Option<u64>,
 }
@@ -28,11 +32,11 @@ impl Timeline {
     /// rate-limited.
     pub fn down_since_ns(&self, cs: &CsInfo) -> Option<u64> {
         let is_down = matches!(cs.state, CsState::Inactive | CsState::Offline | CsState::Failed);
-        let states = self.events_about(cs.cs, CS_STATE_CODES).filter(|_| is_down);
-        states.fold(None, |since, event| match event.severity {
+        let changes = self.state_changes(cs.cs).filter(|_| is_down);
+        changes.fold(None, |since, StateChange { event, state, is_flapping }| match event.severity {
             Severity::Info => None,
-            _ if reports_flapping(event) => None,
-            _ if event.text.contains(" is offline;") => {
+            _ if is_flapping => None,
+            _ if state == CsState::Offline => {
                 since.or(self.offline_after_ns.map(|after| event.wall_ns.saturating_sub(after)))
             }
             _ => Some(event.wall_ns),
@@ -48,7 +52,8 @@ impl Timeline {
 
     /// When a metadata server that is down was last reported as stopped or stale.
     pub fn mds_down_since_ns(&self, mds: MdsId) -> Option<u64> {
-        let last = self.events_about(mds, &["JRN-1033", "JRN-1035", "MON-1039"]).last();
+        let counts = |event: &ClusterEvent| ["JRN-1033", "JRN-1035", "MON-1039"].contains(&event.code.as_str());
+        let last = self.events.iter().rfind(|it| counts(it) && self.fact(it) == Some(EventFact::MdsLag { mds }));
         last.filter(|event| event.severity != Severity::Info).map(|event| event.wall_ns)
     }
 
@@ -60,37 +65,52 @@ impl Timeline {
 
     /// True when an operator stopped the chunk server.
     pub(crate) fn was_stopped(&self, cs: &CsInfo) -> bool {
-        let states = self.events_about(cs.cs, CS_STATE_CODES).filter(|event| !event.text.contains(" is offline;"));
-        states.last().is_some_and(|event| event.code == "MON-4013")
+        let changes = self.state_changes(cs.cs).filter(|change| change.state != CsState::Offline);
+        changes.last().is_some_and(|change| change.is_stop())
     }
 
     /// True when a process of the server was rejected since it last became active.
-    pub(crate) fn was_rejected(&self, cs: &CsInfo) -> bool {
-        let events = self.events_about(cs.cs, &["MDS-4004", "MDS-4010"]);
-        let last = events.filter(|event| event.code == "MDS-4004" || event.text.ends_with(" is active")).last();
-        last.is_some_and(|event| event.code == "MDS-4004")
+    pub(crate) fn was_rejected(&self, server: &CsInfo) -> bool {
+        let verdict = |event: &ClusterEvent| match self.fact(event)? {
+            EventFact::CsRejected { cs } if cs == server.cs => Some(true),
+            EventFact::CsState { cs, state: CsState::Active, .. } if cs == server.cs => Some(false),
+            _ => None,
+        };
+        self.events.iter().rev().find_map(verdict).unwrap_or(false)
     }
 
     pub(crate) fn is_flapping(&self, cs: &CsInfo) -> bool {
-        let states: Vec<&ClusterEvent> = self.events_about(cs.cs, CS_STATE_CODES).collect();
-        let Some(report) = states.iter().rposition(|event| reports_flapping(event)) else { return false };
+        let changes: Vec<StateChange<'_>> = self.state_changes(cs.cs).collect();
+        let Some(report) = changes.iter().rposition(|change| change.is_flapping) else { return false };
         // The metadata servers also count orderly stops, which do not make a server unreliable.
-        let mut counted = states[..=report].iter().rev().take(FLAPPING_CHANGES);
-        self.now_ns.saturating_sub(states[report].wall_ns) < FLAPPING_NS
-            && counted.all(|event| event.code != "MON-4013")
+        let mut counted = changes[..=report].iter().rev().take(FLAPPING_CHANGES);
+        self.now_ns.saturating_sub(changes[report].event.wall_ns) < FLAPPING_NS
+            && counted.all(|change| !change.is_stop())
     }
 
-    fn events_about(
-        &self,
-        server: impl std::fmt::Display,
-        codes: &'static [&str],
-    ) -> impl Iterator<Item = &ClusterEvent> {
-        let subject = format!("{server} ");
-        self.events.iter().filter(move |event| codes.contains(&event.code.as_str()) && event.text.starts_with(&subject))
+    fn fact(&self, event: &ClusterEvent) -> Option<EventFact> {
+        self.facts.get(&event.number).copied().or_else(|| prose_fallback::event_fact(event))
+    }
+
+    fn state_changes(&self, server: CsId) -> impl Iterator<Item = StateChange<'_>> {
+        self.events.iter().filter_map(move |event| match self.fact(event)? {
+            EventFact::CsState { cs, state, is_flapping } if cs == server => {
+                Some(StateChange { event, state, is_flapping })
+            }
+            _ => None,
+        })
     }
 }
 
-fn reports_flapping(event: &ClusterEvent) -> bool {
-    // The second form is that of release 0.1.0.
-    event.text.contains("it is flapping") || event.text.contains("it comes and goes")
+/// An event about the state of a chunk server, with its fields.
+struct StateChange<'a> {
+    event: &'a ClusterEvent,
+    state: CsState,
+    is_flapping: bool,
+}
+
+impl StateChange<'_> {
+    fn is_stop(&self) -> bool {
+        self.event.code == "MON-4013"
+    }
 }

@@ -74,7 +74,7 @@ impl BackupPolicy {
     }
 
     fn check(&self) -> Result<()> {
-        self.schedule().check().map_err(|why| Error::Invalid(why.replace("snapshots", "backups")))?;
+        self.schedule().check_for("backups").map_err(Error::Invalid)?;
         if !self.all && self.tags.is_empty() && self.templates.is_empty() {
             return Err(Error::Invalid("the policy applies to no volume; give tags, templates or all".to_owned()));
         }

@@ -105,9 +105,7 @@ impl BackupTarget {
             return invalid("the endpoint takes no credentials and no query; give the keys separately");
         }
         let mut words = path.split('/').filter(|word| !word.is_empty());
-        let is_allowed = |word: &str| {
-            !matches!(word, "." | "..") && word.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c))
-        };
+        let is_allowed = |word: &str| !matches!(word, "." | "..") && cairn_types::name::is_plain(word, "._-");
         let Some(bucket) = words.next().filter(|bucket| is_allowed(bucket) && words.clone().all(is_allowed)) else {
             return invalid("the URL must name a bucket; it and the prefix have only ASCII letters, digits and `._-/`");
         };

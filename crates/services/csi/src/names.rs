@@ -1,6 +1,7 @@
 //! Names, ids and tags. They are stored on both sides, so they must not change: `docs/formats/csi.md`.
 
 use crate::{Error, Result};
+use cairn_types::{NameRule, hex};
 use cairn_wire::mds::catalog::TAG_SIZE_MAX;
 use sha2::{Digest, Sha256};
 
@@ -56,14 +57,13 @@ pub(crate) fn digest(parts: &[&str]) -> String {
         hasher.update((part.len() as u64).to_le_bytes());
         hasher.update(part.as_bytes());
     }
-    hex_simd::encode_to_string(&hasher.finalize()[..16], hex_simd::AsciiCase::Lower)
+    hex::encode(&hasher.finalize()[..16])
 }
 
 /// The name in Cairn of a volume or a snapshot. CSI allows almost any text, so unusual names become a digest.
 pub(crate) fn in_cairn(name: &str) -> String {
-    let is_plain = name.len() <= PLAIN_SIZE_MAX
+    let is_plain = NameRule::new(PLAIN_SIZE_MAX, "-_").allows(name)
         && name.starts_with(|c: char| c.is_ascii_alphabetic())
-        && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '-' || c == '_')
         && !name.starts_with("csi-")
         && !is_automatic(name);
     if is_plain { name.to_owned() } else { format!("csi-{}", digest(&[name])) }

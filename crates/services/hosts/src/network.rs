@@ -1,8 +1,8 @@
 //! The addresses of this host, and changes of addresses.
 
 use crate::{Error, Result};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
-use std::str::FromStr;
+pub use cairn_types::Network;
+use std::net::{IpAddr, SocketAddr, UdpSocket};
 
 /// True when this host has an address, or it is the wildcard.
 pub fn is_own(ip: IpAddr) -> bool {
@@ -29,65 +29,15 @@ pub fn lacking(ip: impl std::fmt::Display) -> String {
     format!("this host does not have the address {ip} (it has {own})")
 }
 
-/// An address, or a network such as `10.0.0.0/24`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Network {
-    ip: IpAddr,
-    /// The bits that tell its hosts apart.
-    host_bits: u32,
-}
-
-fn bits(ip: IpAddr) -> u128 {
-    match ip {
-        IpAddr::V4(ip) => ip.to_bits().into(),
-        IpAddr::V6(ip) => ip.to_bits(),
-    }
-}
-
-impl Network {
-    /// The address, if it is only one.
-    pub fn single(self) -> Option<IpAddr> {
-        (self.host_bits == 0).then_some(self.ip)
-    }
-
-    /// True when it includes an address.
-    pub fn contains(self, ip: IpAddr) -> bool {
-        ip.is_ipv4() == self.ip.is_ipv4() && (bits(ip) ^ bits(self.ip)) & !self.host_mask() == 0
-    }
-
-    fn host_mask(self) -> u128 {
-        1u128.checked_shl(self.host_bits).map_or(u128::MAX, |bit| bit - 1)
-    }
-
-    /// The address in this network with the host part of `ip`.
-    fn place(self, ip: IpAddr) -> IpAddr {
-        let all = bits(self.ip) & !self.host_mask() | bits(ip) & self.host_mask();
-        if self.ip.is_ipv4() { Ipv4Addr::from_bits(all as u32).into() } else { Ipv6Addr::from_bits(all).into() }
-    }
-}
-
-impl From<IpAddr> for Network {
-    fn from(ip: IpAddr) -> Self {
-        Self { ip, host_bits: 0 }
-    }
-}
-
-impl FromStr for Network {
-    type Err = Error;
-
-    fn from_str(text: &str) -> Result<Self> {
-        let (ip, length) = text.trim().split_once('/').map_or((text.trim(), None), |(ip, it)| (ip, Some(it)));
-        let read = || {
-            let ip: IpAddr = ip.strip_prefix('[').and_then(|it| it.strip_suffix(']')).unwrap_or(ip).parse().ok()?;
-            let all: u32 = if ip.is_ipv4() { 32 } else { 128 };
-            Some(Self { ip, host_bits: all.checked_sub(length.map_or(Ok(all), str::parse).ok()?)? })
-        };
-        read().ok_or_else(|| {
-            Error::Invalid(format!(
-                "`{text}` is neither an IP address without a port nor a network such as 10.0.0.0/24"
-            ))
-        })
-    }
+/// Reads an address or a network as an operator types it. An IPv6 address may be in brackets.
+pub fn parse(text: &str) -> Result<Network> {
+    let bare = match text.trim().strip_prefix('[').and_then(|rest| rest.split_once(']')) {
+        Some((ip, prefix)) if prefix.is_empty() || prefix.starts_with('/') => format!("{ip}{prefix}"),
+        _ => text.trim().to_owned(),
+    };
+    Network::parse(&bare).ok_or_else(|| {
+        Error::Invalid(format!("`{text}` is neither an IP address without a port nor a network such as 10.0.0.0/24"))
+    })
 }
 
 /// Old addresses or networks, and the new ones. Applying them twice changes nothing more.
@@ -103,14 +53,14 @@ impl Moves {
             let Some((old, new)) = word.split_once('=') else {
                 return invalid("give either one new address, or OLD=NEW for each address that changes");
             };
-            let (old, new): (Network, Network) = (old.parse()?, new.parse()?);
-            if old.host_bits != new.host_bits {
+            let (old, new) = (parse(old)?, parse(new)?);
+            if old.host_bits() != new.host_bits() {
                 return invalid("the two networks differ in size");
             }
             if new.single().is_some_and(|ip| ip.is_unspecified() || ip.is_multicast()) {
                 return invalid("other hosts cannot connect to that address");
             }
-            let overlap = |a: Network, b: Network| a.contains(b.ip) || b.contains(a.ip);
+            let overlap = |a: Network, b: Network| a.contains(b.ip()) || b.contains(a.ip());
             if moves.iter().any(|(from, to)| overlap(*from, old) || overlap(*to, new)) {
                 return invalid("one of its addresses is named twice");
             }
@@ -130,7 +80,7 @@ impl Moves {
     /// The new address, if this one moves.
     pub fn of(&self, addr: SocketAddr) -> Option<SocketAddr> {
         let (_, new) = self.0.iter().find(|(old, _)| old.contains(addr.ip()))?;
-        Some(SocketAddr::new(new.place(addr.ip()), addr.port()))
+        Some(SocketAddr::new(new.with_host_of(addr.ip()), addr.port()))
     }
 
     /// A text with the new address in place of each old one, with or without a port.

@@ -3,9 +3,10 @@
 pub(crate) mod runner;
 
 use crate::inventory::{Host, Inventory};
-use crate::network::Network;
+use crate::network;
 use crate::{Error, Result};
 use cairn_service::{Batch, Local, Record, Store};
+use cairn_types::NameRule;
 use cairn_wire::mds::Severity;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -103,11 +104,8 @@ impl Options {
     /// The agent checks them again, because they become the arguments of a process.
     fn check(&self, kind: Kind) -> Result<()> {
         let invalid = |text: String| Err(Error::Invalid(text));
-        self.listen.as_deref().map(str::parse::<Network>).transpose()?;
-        let is_word = |text: &str, others: &str| {
-            (1..=TEXT_SIZE_MAX).contains(&text.len())
-                && text.chars().all(|c| c.is_ascii_alphanumeric() || others.contains(c))
-        };
+        self.listen.as_deref().map(network::parse).transpose()?;
+        let is_word = |text: &str, others| NameRule::new(TEXT_SIZE_MAX, others).with_any_start().allows(text);
         let mut paths = self.tls_cert.iter().chain(&self.tls_key);
         if let Some(path) = paths.find(|path| !path.starts_with('/') || !is_word(path, "/._-+@")) {
             return invalid(format!("`{path}` is not an absolute path of letters, digits and `/._-+@`"));
@@ -286,7 +284,7 @@ pub async fn add(local: &Local, kind: Kind, hosts: &[String], options: &Options)
     options.check(kind)?;
     let inventory = Inventory::read(local).await?;
     let hosts = choose(&inventory, hosts)?;
-    let single = options.listen.as_ref().and_then(|text| text.parse::<Network>().ok()?.single());
+    let single = options.listen.as_ref().and_then(|text| network::parse(text).ok()?.single());
     if let Some(ip) = single.filter(|ip| hosts.len() > 1 && !ip.is_unspecified() && !ip.is_loopback()) {
         return Err(Error::Invalid(format!("only one host can listen on {ip}; give its network, such as {ip}/24")));
     }

@@ -11,6 +11,7 @@ use cairn_bridge::manager::{
 use cairn_env_real::clock::{monotonic, wall_ns};
 use cairn_mgmt::http::server::Tls;
 use cairn_mirror::{SILENCE, Verdict, Witness};
+use cairn_types::NameRule;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -62,11 +63,7 @@ fn age(since: u64) -> Duration {
 }
 
 fn check_name(what: &str, name: &str) -> Result<()> {
-    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-@".contains(c);
-    if name.is_empty() || name.len() > 48 || !name.chars().all(is_allowed) {
-        return Err(Error::Invalid(format!("the name of a {what} has 1 to 48 ASCII letters, digits and `._-@`")));
-    }
-    Ok(())
+    NameRule::new(48, "._-@").with_any_start().check(what, name).map_err(Error::Invalid)
 }
 
 impl State {

@@ -6,6 +6,7 @@ use cairn_admin::locks::Mark;
 use cairn_admin::settings::{has_tags, split_tag};
 use cairn_admin::{Error, Result};
 use cairn_service::{Batch, Record, Store};
+use cairn_types::NameRule;
 use cairn_wire::mds::catalog::VolumeDetails;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -115,17 +116,7 @@ pub fn peer_name_key(name: &str) -> String {
 
 /// Refuses a name that could not be part of a key or of the name of a snapshot. `what` is the kind of thing.
 pub fn check_name(what: &str, name: &str) -> Result<(), String> {
-    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
-    if name.len() > NAME_SIZE_MAX
-        || !name.starts_with(|c: char| c.is_ascii_alphanumeric())
-        || !name.chars().all(is_allowed)
-    {
-        return Err(format!(
-            "the name of a {what} has 1 to {NAME_SIZE_MAX} ASCII letters, digits and `._-`, and starts with a letter \
-             or digit"
-        ));
-    }
-    Ok(())
+    NameRule::new(NAME_SIZE_MAX, "._-").check(what, name)
 }
 
 impl Policy {
@@ -154,11 +145,16 @@ impl Policy {
 
     /// Says why it cannot work, if so.
     pub fn check(&self) -> Result<(), String> {
+        self.check_for("snapshots")
+    }
+
+    /// As [`Policy::check`], for a schedule of other things. `kept` names them, as in `backups`.
+    pub fn check_for(&self, kept: &str) -> Result<(), String> {
         check_name("policy", &self.name)?;
         Calendar::parse(self.at.as_deref(), self.time_zone.as_deref())?;
         let mut retentions = [&self.keep].into_iter().chain(self.copy.as_ref().map(|copy| &copy.keep));
         if retentions.any(|keep| !(1..=KEPT_MAX).contains(&keep.total())) {
-            return Err(format!("a policy keeps 1 to {KEPT_MAX} snapshots in each place"));
+            return Err(format!("a policy keeps 1 to {KEPT_MAX} {kept} in each place"));
         }
         let is_regular = |every: u64| DAY_SECONDS.is_multiple_of(every) || every.is_multiple_of(DAY_SECONDS);
         match self.every_seconds {
@@ -167,7 +163,7 @@ impl Policy {
                 return Err("with a time of day, the interval must divide a day or be a number of days".into());
             }
             None if self.keep.finest().is_none() => {
-                return Err("a policy that keeps only the last snapshots needs an interval".into());
+                return Err(format!("a policy that keeps only the last {kept} needs an interval"));
             }
             _ => {}
         }

@@ -3,7 +3,7 @@
 use crate::nodes::records::Renames;
 use crate::{Error, Result};
 use cairn_client::LocalClient;
-use cairn_types::HostId;
+use cairn_types::{HostId, Level};
 use cairn_wire::mds::stripes::StripeCounts;
 use cairn_wire::mds::{
     ClusterHealth, ClusterStat, CsInfo, CsState, MdsCondition, MdsInfo, MdsLag, MdsReply, MdsRequest, SessionInfo,
@@ -191,6 +191,14 @@ pub async fn topology(client: &LocalClient) -> Result<(Vec<MdsInfo>, Vec<CsInfo>
             Ok((mds, cs))
         }
         (other, _) => Err(Error::unexpected(&other?)),
+    }
+}
+
+/// Asks for the level of the cluster.
+pub async fn level(client: &LocalClient) -> Result<Level> {
+    match client.call(MdsRequest::Levels).await? {
+        MdsReply::Levels { cluster, .. } => Ok(cluster),
+        other => Err(Error::unexpected(&other)),
     }
 }
 

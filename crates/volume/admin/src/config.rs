@@ -2,7 +2,7 @@
 
 use crate::{Error, Result};
 use cairn_client::LocalClient;
-use cairn_meta::config::PARAMETERS;
+use cairn_wire::mds::parameters::{self, PARAMETERS};
 use cairn_wire::mds::{MdsReply, MdsRequest};
 use serde::Serialize;
 use utoipa::ToSchema;
@@ -27,18 +27,6 @@ pub struct Parameter {
     pub unit: &'static str,
 }
 
-/// The unit that the description of a parameter names.
-fn unit_of(parameter: &cairn_meta::config::Parameter) -> &'static str {
-    match parameter.doc {
-        _ if (parameter.min, parameter.max) == (0, 1) => "switch",
-        doc if doc.starts_with("Seconds ") => "seconds",
-        doc if doc.starts_with("Bytes ") => "bytes",
-        doc if doc.starts_with("Percentage ") || doc.contains("in percentage points") => "percent",
-        doc if doc.starts_with("First TCP port ") => "port",
-        _ => "count",
-    }
-}
-
 /// The names and values of all parameters, including those that only a later release knows.
 pub async fn values(client: &LocalClient) -> Result<Vec<(String, String)>> {
     pairs(client, MdsRequest::ConfigList).await
@@ -48,8 +36,8 @@ pub async fn values(client: &LocalClient) -> Result<Vec<(String, String)>> {
 pub async fn list(client: &LocalClient) -> Result<Vec<Parameter>> {
     let describe = |(key, value): (String, String)| {
         let known = PARAMETERS.iter().find(|known| known.key == key)?;
-        let cairn_meta::config::Parameter { key, default, min, max, doc } = *known;
-        Some(Parameter { key, value: value.parse().ok()?, default, min, max, description: doc, unit: unit_of(known) })
+        let parameters::Parameter { key, default, min, max, unit, doc, .. } = *known;
+        Some(Parameter { key, value: value.parse().ok()?, default, min, max, description: doc, unit: unit.name() })
     };
     Ok(values(client).await?.into_iter().filter_map(describe).collect())
 }
@@ -77,9 +65,9 @@ mod tests {
 
     #[test]
     fn only_a_number_of_things_has_no_unit() {
-        for parameter in PARAMETERS.iter().filter(|it| unit_of(it) == "count") {
+        for parameter in PARAMETERS.iter().filter(|it| it.unit == parameters::Unit::Count) {
             let is_count = ["Number of ", "Replicas ", "Chunks "].iter().any(|start| parameter.doc.starts_with(start));
-            assert!(is_count, "`unit_of` does not know the unit of {}", parameter.key);
+            assert!(is_count, "{} lacks its unit", parameter.key);
         }
     }
 }

@@ -2,6 +2,7 @@
 
 use cairn_types::ClientId;
 use cairn_wire::mds::{MdsError, MdsReply};
+use serde::{Deserialize, Serialize};
 
 /// The result of an operation.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
@@ -38,6 +39,26 @@ pub enum Error {
     /// The operation failed after a part of it had taken effect.
     #[error("{0}")]
     Partial(#[source] Box<Error>),
+    /// A failover or a failback of a whole virtual machine would leave some of its volumes behind.
+    // Peers recognize this wording; see `cairn_wire::prose_fallback`.
+    #[error("{}; replicate that too, or agree to leave it", .0.finding())]
+    WouldSplit(Split),
+}
+
+/// What a switch would leave behind.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Split {
+    /// Starts the message if another cluster has refused, as in `cluster b: `.
+    pub origin: String,
+    /// The names of the volumes. The last entry may count others.
+    pub volumes: Vec<String>,
+}
+
+impl Split {
+    /// The sentence that names the volumes.
+    pub fn finding(&self) -> String {
+        format!("{}a part of the virtual machine would stay behind: {}", self.origin, self.volumes.join(", "))
+    }
 }
 
 impl Error {

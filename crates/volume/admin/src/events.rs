@@ -2,8 +2,13 @@
 
 use crate::{Error, Result};
 use cairn_client::LocalClient;
+use cairn_types::Level;
+use cairn_wire::mds::facts::EventFact;
+use cairn_wire::mds::services::{ServiceReply, ServiceRequest};
 use cairn_wire::mds::{ClusterEvent, MdsReply, MdsRequest, Severity};
+use cairn_wire::prose_fallback;
 use serde::Serialize;
+use std::collections::BTreeMap;
 use utoipa::ToSchema;
 
 /// Audit event: a user made a change.
@@ -41,7 +46,7 @@ pub struct Event {
 
 impl From<ClusterEvent> for Event {
     fn from(event: ClusterEvent) -> Self {
-        let user = event.text.split(' ').next().filter(|_| is_audit(&event)).map(str::to_owned);
+        let user = is_audit(&event).then(|| prose_fallback::audit_user(&event.text).to_owned());
         let ClusterEvent { number, wall_ns, severity, code, text } = event;
         let sys = code.split('-').next().unwrap_or_default().to_owned();
         Self { number, wall_ns, sys, severity: severity_word(severity), code, text, user }
@@ -68,6 +73,26 @@ pub async fn after(client: &LocalClient, after: u64, limit: u32) -> Result<Vec<C
         MdsReply::Events(events) => Ok(events),
         other => Err(Error::unexpected(&other)),
     }
+}
+
+/// The stored facts of these events, which are in the order of their numbers. Those from below [`Level::FACTS`] have
+/// none.
+pub async fn facts(client: &LocalClient, events: &[ClusterEvent]) -> Result<BTreeMap<u64, EventFact>> {
+    let mut all = BTreeMap::new();
+    let Some((first, last)) = events.first().zip(events.last()) else { return Ok(all) };
+    if crate::cluster::level(client).await? < Level::FACTS {
+        return Ok(all);
+    }
+    let mut after = first.number.saturating_sub(1);
+    while after < last.number {
+        let (facts, end) = match client.call(MdsRequest::Service(ServiceRequest::EventFacts { after })).await? {
+            MdsReply::Service(ServiceReply::EventFacts { facts, end }) => (facts, end),
+            other => return Err(Error::unexpected(&other)),
+        };
+        after = facts.last().filter(|_| !end).map_or(last.number, |(number, _)| *number);
+        all.extend(facts.into_iter().filter(|(number, _)| *number <= last.number));
+    }
+    Ok(all)
 }
 
 /// The number of the newest event, found by bisection.

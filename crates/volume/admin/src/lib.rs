@@ -50,4 +50,4 @@ pub mod usage;
 pub mod volumes;
 
 pub use cairn_service::Local;
-pub use error::{Error, Result};
+pub use error::{Error, Result, Split};

@@ -4,7 +4,7 @@ use cairn_types::ClusterId;
 use cairn_wire::mds::ClusterStat;
 use serde::Serialize;
 
-pub use cairn_meta::quota::QUOTA;
+pub use cairn_wire::mds::parameters::CAPACITY_QUOTA as QUOTA;
 
 /// The capabilities of a cluster.
 #[derive(Clone, Debug, Serialize)]

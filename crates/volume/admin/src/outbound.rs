@@ -17,6 +17,16 @@ pub fn is_loopback(host: &str) -> bool {
     host == "localhost" || host.trim_matches(['[', ']']).parse::<std::net::IpAddr>().is_ok_and(|ip| ip.is_loopback())
 }
 
+/// True when a request failed because no trusted authority has signed the server's certificate.
+pub fn is_unknown_issuer(error: &ureq::Error) -> bool {
+    let cause = match error {
+        ureq::Error::Rustls(error) => Some(error),
+        ureq::Error::Io(error) => error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()),
+        _ => None,
+    };
+    matches!(cause, Some(rustls::Error::InvalidCertificate(rustls::CertificateError::UnknownIssuer)))
+}
+
 /// The settings of a client for `host`, which follows no redirects. It trusts `roots`, or else the public authorities.
 pub fn config(host: &str, roots: Option<&[Certificate<'static>]>) -> ConfigBuilder<AgentScope> {
     let tls = TlsConfig::builder()

@@ -11,7 +11,7 @@ use std::io::ErrorKind;
 use utoipa::ToSchema;
 
 /// The highest limit. It is that of the size of a file.
-pub const LIMIT_MAX: u64 = cairn_meta::SIZE_MAX;
+pub const LIMIT_MAX: u64 = cairn_wire::mds::SIZE_MAX;
 
 /// The quota of a directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]

@@ -2,8 +2,8 @@
 
 use crate::{Error, Result, cluster, config};
 use cairn_client::LocalClient;
-use cairn_meta::recover::HOLD;
 use cairn_types::{CsId, HostId, InodeId, VolumeId};
+use cairn_wire::mds::parameters::RECOVERY_HOLD as HOLD;
 use cairn_wire::mds::small_files::{PACK_BIT, SmallFileReply, SmallFileRequest, is_pack};
 use cairn_wire::mds::{CsInfo, CsState, InodeKind, LostChunks, MdsError, MdsReply, MdsRequest};
 use serde::Serialize;

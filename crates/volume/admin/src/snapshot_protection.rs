@@ -6,10 +6,10 @@ use crate::snapshots::Snapshot;
 use crate::trash::TRASH_RETENTION;
 use crate::{Error, Local, Result, config, table, volumes};
 use cairn_export::Cluster;
-use cairn_meta::safeguards::{PROTECTIONS, protected_text, protection_key, purge_key};
 use cairn_service::{Batch, Handle};
 use cairn_types::{LayerId, VolumeId};
 use cairn_wire::mds::layers::SnapshotInfo;
+use cairn_wire::mds::safeguards::{PROTECTIONS, protected_text, protection_key, purge_key};
 use cairn_wire::mds::{MdsError, Severity, VolumeInfo};
 use std::collections::BTreeSet;
 

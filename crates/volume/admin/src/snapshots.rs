@@ -80,15 +80,8 @@ pub async fn create(cluster: &Cluster, scope: &Scope, volumes: &[String], name: 
         ids.push(info.volume);
         names.push(info.name);
     }
-    let by_name = |error: cairn_export::Error| {
-        let text = error.to_string();
-        let meant = ids.iter().position(|id| text.contains(&format!("{id} ")));
-        match meant {
-            Some(index) => volumes::with_name(error, &names[index]),
-            None => error,
-        }
-    };
-    Ok(cluster.create_snapshots(&ids, name).await.map_err(by_name)?)
+    let name_of = |volume| ids.iter().position(|id| *id == volume).map(|index| names[index].as_str());
+    Ok(cluster.create_snapshots(&ids, name).await.map_err(|error| volumes::with_name(error, name_of))?)
 }
 
 /// Renames a snapshot. The new name may be written as `VOLUME@NAME`.

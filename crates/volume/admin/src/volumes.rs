@@ -9,12 +9,12 @@ use crate::{Error, Local, Result, clients, inheritance, keys, sectors, snapshot_
 use cairn_client::{LocalClient, OpenError};
 use cairn_env::block::{BlockDevice, BlockOp};
 use cairn_export::Cluster;
-use cairn_meta::safeguards::{TRASH_PREFIX, in_trash_text};
 use cairn_service::{Batch, Handle};
 use cairn_types::{BLOCK_SIZE_U64, ClusterId, GlobalId, InodeId, VolumeId, format_size};
 use cairn_wire::mds::catalog::{CatalogRequest, Settings, VolumeChange, VolumeDetails, VolumeSource};
 use cairn_wire::mds::encryption::{Encryption, KEY_TAG};
 use cairn_wire::mds::layers::{ChainOf, SnapshotInfo};
+use cairn_wire::mds::safeguards::{TRASH_PREFIX, in_trash_text};
 use cairn_wire::mds::{MdsError, MdsReply, MdsRequest, VolumeInfo, VolumeOptions};
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -537,10 +537,14 @@ pub async fn check_receive(local: &Local, name: &str) -> Result<bool> {
 }
 
 /// Puts the name of a volume in the place of the id with which a refusal of the metadata servers speaks of it.
-pub(crate) fn with_name(error: cairn_export::Error, name: &str) -> cairn_export::Error {
+pub(crate) fn with_name<'a>(
+    error: cairn_export::Error,
+    name_of: impl Fn(VolumeId) -> Option<&'a str>,
+) -> cairn_export::Error {
     let cairn_export::Error::Mds(MdsError::Refused(text)) = &error else { return error };
-    let Some((before, id)) = text.split_once("vol#") else { return error };
-    MdsError::Refused(format!("{before}volume {name}{}", id.trim_start_matches(|c: char| c.is_ascii_digit()))).into()
+    let Some((before, volume, after)) = cairn_wire::prose_fallback::volume_in(text) else { return error };
+    let Some(name) = name_of(volume) else { return error };
+    MdsError::Refused(format!("{before}volume {name}{after}")).into()
 }
 
 /// Passes an outcome on. A refusal because the volume is in use says by whom.
@@ -552,6 +556,6 @@ pub async fn name_holder<T>(client: &LocalClient, volume: &str, outcome: Result<
             let text = format!("volume {volume} is in use: it is held by {who}; nothing was changed. {way_out}");
             Err(Error::InUse { holder, text })
         }
-        other => Ok(other.map_err(|error| with_name(error, volume))?),
+        other => Ok(other.map_err(|error| with_name(error, |_| Some(volume)))?),
     }
 }

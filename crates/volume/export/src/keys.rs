@@ -7,11 +7,11 @@ use crate::Error;
 pub use cairn_cipher::MasterKey;
 use cairn_cipher::WRAPPED_SIZE;
 use cairn_client::LocalClient;
-use cairn_wire::hex;
 use cairn_wire::mds::catalog::VolumeSource;
 use cairn_wire::mds::encryption::{Encryption, KeyId};
 use cairn_wire::mds::services::{ServiceReply, ServiceRequest};
 use cairn_wire::mds::{MdsError, MdsReply, MdsRequest};
+use cairn_wire::{envelope, hex};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::io;
@@ -210,16 +210,9 @@ impl SecretSource {
 
 /// Reads a record of the services' table, which `cairn-service` does for the crates above this one.
 fn parse_record<T: DeserializeOwned>(key: &str, reply: MdsReply) -> Result<Option<T>, Error> {
-    #[derive(Deserialize)]
-    struct Envelope<T> {
-        version: u32,
-        data: T,
-    }
     let unreadable = || Error::Failed(format!("the record `{key}` cannot be read by this release"));
     let MdsReply::Service(ServiceReply::Entries { entries, .. }) = reply else { return Err(unreadable()) };
-    let Some(entry) = entries.first() else { return Ok(None) };
-    let envelope = serde_json::from_slice::<Envelope<T>>(&entry.value).ok().filter(|it| it.version == 1);
-    Ok(Some(envelope.ok_or_else(unreadable)?.data))
+    entries.first().map(|entry| envelope::decode(&entry.value, 1).map_err(|_| unreadable())).transpose()
 }
 
 fn get(key: &str) -> MdsRequest {

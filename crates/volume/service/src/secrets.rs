@@ -79,9 +79,7 @@ pub(crate) async fn unwrap(handle: &Handle, entries: &mut [Entry]) -> Result<(),
 
 impl Wrapped {
     fn parts(&self) -> Option<(KeyId, Vec<u8>)> {
-        let byte = |at: usize| hex::decode_array(self.wrapped.get(at..at + 2)?).map(|[byte]| byte);
-        let sealed = (0..self.wrapped.len()).step_by(2).map(byte).collect();
-        KeyId::parse(&self.key).zip(sealed).filter(|_| self.version == VERSION)
+        KeyId::parse(&self.key).zip(hex::decode(&self.wrapped)).filter(|_| self.version == VERSION)
     }
 }
 

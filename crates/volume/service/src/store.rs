@@ -2,10 +2,11 @@
 
 use crate::{Error, Handle, secrets};
 use cairn_types::ClientId;
+use cairn_wire::envelope;
 use cairn_wire::mds::services::{Entry, NewEvent, ServiceReply, ServiceRequest, Transaction, Write};
 use cairn_wire::mds::{LIST_MAX, MdsReply, Severity};
+use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
 use std::pin::Pin;
 
 /// How often [`Store::update`] starts over after a conflict.
@@ -18,12 +19,6 @@ type Pending<'a, T> = Pin<Box<dyn Future<Output = Result<T, Error>> + Send + 'a>
 pub trait Record: Serialize + DeserializeOwned {
     /// The version that is written. Records of this and all earlier versions must deserialize.
     const VERSION: u32 = 1;
-}
-
-#[derive(Serialize, Deserialize)]
-struct Envelope<T> {
-    version: u32,
-    data: T,
 }
 
 /// A record as it was read.
@@ -41,9 +36,9 @@ pub struct Stored<T> {
 
 #[inline(never)] // A crate then reuses the instances of its dependencies, and does not compile them again.
 fn decode<T: Record>(Entry { key, value, revision, owner }: Entry) -> Result<Stored<T>, Error> {
-    match unwrap(&value, T::VERSION).and_then(|data| T::deserialize(data).map_err(|error| error.to_string())) {
+    match envelope::decode(&value, T::VERSION) {
         Ok(value) => Ok(Stored { key, value, revision, owner }),
-        Err(reason) => Err(Error::Record { key, reason }),
+        Err(error) => Err(Error::Record { key, reason: error.to_string() }),
     }
 }
 
@@ -54,15 +49,6 @@ fn decode_all<T: Record>(entries: Vec<Entry>) -> Result<Vec<Stored<T>>, Error> {
         records.push(decode(entry)?);
     }
     Ok(records)
-}
-
-/// The data in an envelope, unless its version is above `version_max`.
-fn unwrap(value: &[u8], version_max: u32) -> Result<serde_json::Value, String> {
-    let envelope: Envelope<serde_json::Value> = serde_json::from_slice(value).map_err(|error| error.to_string())?;
-    if envelope.version > version_max {
-        return Err(format!("a later release wrote it in version {}", envelope.version));
-    }
-    Ok(envelope.data)
 }
 
 /// Writes and events that take effect together, and only if all conditions hold.
@@ -93,7 +79,7 @@ impl Batch {
     }
 
     fn write<T: Record>(mut self, key: String, data: &T, ephemeral: bool) -> Self {
-        let value = serde_json::to_vec(&Envelope { version: T::VERSION, data }).expect("a record is JSON");
+        let value = envelope::encode(T::VERSION, data);
         self.0.writes.push(Write::Put { key, value, ephemeral });
         self
     }
@@ -246,6 +232,7 @@ impl Store {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use serde::Deserialize;
 
     #[derive(Debug, PartialEq, Serialize, Deserialize)]
     struct Note {

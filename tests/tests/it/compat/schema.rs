@@ -21,12 +21,14 @@ const NOT_POSTCARD: &[&str] = &[
     "Instant",
     "Io",
     "MetricInfo",
+    "Network",
     "PortRecord",
     "Problem",
     "RecoveredVolume",
     "Report",
     "Scope",
     "StoredReservations",
+    "Versioned",
 ];
 
 /// Files of such crates whose types are all stored or sent as JSON.
@@ -97,6 +99,7 @@ fn trace_all(schema: &mut Schema) {
         cairn_wire::mds::catalog::CatalogReply,
         cairn_wire::mds::catalog::CatalogRequest,
         cairn_wire::mds::catalog::VolumeSource,
+        cairn_wire::mds::facts::EventFact,
         cairn_wire::mds::file_layers::CloneBasis,
         cairn_wire::mds::file_layers::FileLayerRequest,
         cairn_wire::mds::jobs::JobKind,

@@ -3,8 +3,9 @@
 use cairn_client::LocalClient;
 use cairn_metrics::{Report, gauge};
 use cairn_types::CsId;
+use cairn_wire::mds::facts::EventFact;
 use cairn_wire::mds::services::{ServiceReply, ServiceRequest};
-use cairn_wire::mds::{ClusterStat, LIST_MAX, MdsReply, MdsRequest};
+use cairn_wire::mds::{ClusterStat, CsState, MdsReply, MdsRequest};
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -60,14 +61,15 @@ impl Observer {
 
     async fn marked_down(&mut self) -> BTreeSet<CsId> {
         let mut servers = BTreeSet::new();
-        while let Some(MdsReply::Events(events)) =
-            self.call(MdsRequest::Events { after: self.last_event, limit: LIST_MAX as u32 }).await
-            && let Some(last) = events.last()
+        while let Some(MdsReply::Service(ServiceReply::EventFacts { facts, .. })) =
+            self.call(MdsRequest::Service(ServiceRequest::EventFacts { after: self.last_event })).await
+            && let Some((last, _)) = facts.last()
         {
-            self.last_event = last.number;
-            let down = events.iter().filter(|event| event.code == "MDS-4010" && event.text.contains("unreachable"));
-            let id = |text: &str| text.split(['#', ' ']).find_map(|word| word.parse().ok()).map(CsId);
-            servers.extend(down.filter_map(|event| id(&event.text)));
+            self.last_event = *last;
+            servers.extend(facts.iter().filter_map(|(_, fact)| match fact {
+                EventFact::CsState { cs, state: CsState::Inactive | CsState::Offline, .. } => Some(*cs),
+                _ => None,
+            }));
         }
         servers
     }

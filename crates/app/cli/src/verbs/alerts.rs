@@ -43,8 +43,10 @@ impl Details {
     async fn try_fetch(client: &LocalClient, stat: &ClusterStat) -> Result<Self> {
         let config = placement::pairs(client, MdsRequest::ConfigList).await?;
         let any_down = stat.cs.iter().any(is_down) || down_mds(stat).next().is_some();
+        let events = newest_events(client, if any_down { EVENTS_WHILE_DOWN } else { EVENTS_OTHERWISE }).await?;
         let timeline = Timeline {
-            events: newest_events(client, if any_down { EVENTS_WHILE_DOWN } else { EVENTS_OTHERWISE }).await?,
+            facts: cairn_admin::events::facts(client, &events).await?,
+            events,
             offline_after_ns: Some(placement::value::<u64>(&config, "mds.wd.offline_tout")? * SECOND_NS),
             now_ns: cairn_env_real::clock::wall_ns(),
         };
@@ -186,7 +188,8 @@ mod tests {
             text: text.to_string(),
         };
         let (events, offline_after_ns) = (events.iter().map(event).collect(), Some(300 * SECOND_NS));
-        Details { timeline: Timeline { now_ns: 1000 * SECOND_NS, events, offline_after_ns }, ..Details::default() }
+        let timeline = Timeline { now_ns: 1000 * SECOND_NS, events, offline_after_ns, ..Timeline::default() };
+        Details { timeline, ..Details::default() }
     }
 
     fn server(state: CsState) -> CsInfo {

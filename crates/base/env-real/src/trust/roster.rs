@@ -1,6 +1,7 @@
 //! The roster: the hosts of a cluster by their keys, and the rules for everyone else. Format:
 //! `docs/formats/security.md`.
 
+use cairn_wire::envelope;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -65,16 +66,10 @@ pub struct Roster {
     pub retired: BTreeSet<String>,
 }
 
-#[derive(Serialize, Deserialize)]
-struct Envelope<T> {
-    version: u32,
-    data: T,
-}
-
 impl Roster {
     /// The bytes of its record, and of its copy on a host.
     pub fn encode(&self) -> Vec<u8> {
-        serde_json::to_vec(&Envelope { version: VERSION, data: self }).expect("a roster is JSON")
+        envelope::encode(VERSION, self)
     }
 
     /// The inverse of [`Roster::encode`].
@@ -82,10 +77,7 @@ impl Roster {
     /// # Errors
     /// For damaged bytes, and for those of a later release.
     pub fn decode(bytes: &[u8]) -> io::Result<Self> {
-        match serde_json::from_slice(bytes)? {
-            Envelope { version: VERSION, data } => Ok(data),
-            Envelope { version, .. } => Err(io::Error::other(format!("it has the unknown version {version}"))),
-        }
+        envelope::decode(bytes, VERSION).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
     }
 
     /// True for a host that has joined and was not expelled.

@@ -2,6 +2,7 @@
 //! Design: `docs/design/services.md`.
 
 use super::Severity;
+use super::facts::EventFact;
 use cairn_types::{ClientId, VolumeId};
 use serde::{Deserialize, Serialize};
 
@@ -153,6 +154,9 @@ pub enum ServiceRequest {
     /// As [`Self::Changes`], but only changes that pass the filter end the wait and are returned. Of
     /// [`cairn_types::Level::FEED_FILTERS`].
     Watch { after: u64, filter: Filter },
+    /// The facts of the events with numbers above `after`; answered by [`ServiceReply::EventFacts`]. Of
+    /// [`cairn_types::Level::FACTS`].
+    EventFacts { after: u64 },
 }
 
 /// Replies to [`ServiceRequest`]. New variants go at the end.
@@ -170,6 +174,8 @@ pub enum ServiceReply {
     Changes { position: u64, changes: Vec<(u64, Change)>, missed: bool },
     /// Reports, oldest first, and the cursor for the next request; `end` when none follow.
     Reports { reports: Vec<Report>, cursor: u64, end: bool },
+    /// Facts with the numbers of their events, oldest first; `end` when none follow.
+    EventFacts { facts: Vec<(u64, EventFact)>, end: bool },
 }
 
 impl ServiceRequest {

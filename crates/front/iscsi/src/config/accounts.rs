@@ -4,6 +4,7 @@ use super::records::{Account, Mutual, Secret};
 use super::{Configuration, change, exists, invalid, not_found, refused};
 use cairn_iscsi_proto::limits::NAME_SIZE_MAX;
 use cairn_service::{Error, Handle};
+use cairn_types::NameRule;
 use serde::{Deserialize, Serialize};
 use std::ops::RangeInclusive;
 use utoipa::ToSchema;
@@ -39,8 +40,7 @@ pub struct AccountChange {
 fn check(account: &Account) -> Result<(), Error> {
     let mutual = account.mutual.iter().map(|mutual| (&mutual.user, &mutual.secret));
     for (user, secret) in mutual.chain([(&account.user, &account.secret)]) {
-        let is_plain = user.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_:@+".contains(&byte));
-        if !is_plain || !(1..=NAME_SIZE_MAX).contains(&user.len()) {
+        if !NameRule::new(NAME_SIZE_MAX, ".-_:@+").with_any_start().allows(user) {
             return Err(invalid(format!(
                 "{user:?} is not a CHAP user: use 1 to {NAME_SIZE_MAX} of a-z A-Z 0-9 .-_:@+"
             )));

@@ -6,7 +6,7 @@ use crate::server::{Allowed, is_iscsi_name};
 use cairn_admin::volumes::check_not_internal;
 use cairn_admin::{inheritance, sectors};
 use cairn_service::{Error, Handle, Local};
-use cairn_types::{BLOCK_SIZE_U64, VolumeId, format_size};
+use cairn_types::{BLOCK_SIZE_U64, NameRule, VolumeId, format_size};
 use cairn_wire::mds::catalog::VolumeChange;
 use cairn_wire::mds::layers::ChainOf;
 use cairn_wire::mds::{MdsRequest, VolumeInfo};
@@ -197,8 +197,8 @@ pub(super) async fn find_volume(handle: &Handle, name: String) -> Result<VolumeI
 /// Checks the names of a new target and returns its IQN.
 async fn iqn_of(handle: &Handle, name: &str, iqn: Option<&str>) -> Result<String, Error> {
     // Windows refuses a target whose name has an underscore.
-    let is_plain = name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'.'));
-    if !is_plain || name.len() > NAME_SIZE_MAX || !name.starts_with(char::is_alphanumeric) || is_iscsi_name(name) {
+    let is_plain = NameRule::new(NAME_SIZE_MAX, "-.").allows(name) && !name.contains(char::is_uppercase);
+    if !is_plain || is_iscsi_name(name) {
         return Err(invalid(format!(
             "{name:?} is not a target name: use 1 to {NAME_SIZE_MAX} of a-z 0-9 - . and begin with a letter or digit, \
              but not with iqn., eui. or naa."

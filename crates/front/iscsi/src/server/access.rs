@@ -2,6 +2,7 @@
 
 use cairn_iscsi_proto::limits::NAME_SIZE_MAX;
 use cairn_iscsi_proto::{Account, LoginError};
+use cairn_types::Network;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -13,26 +14,15 @@ use std::str::FromStr;
 pub enum Allowed {
     /// An initiator's iSCSI name, in lower case.
     Name(String),
-    /// The addresses that share a prefix of this many bits with an address.
-    Network(IpAddr, u8),
-}
-
-/// The bits of an address, aligned to the left, and their number.
-fn bits(address: IpAddr) -> (u128, u8) {
-    match address {
-        IpAddr::V4(address) => (u128::from(address.to_bits()) << 96, 32),
-        IpAddr::V6(address) => (address.to_bits(), 128),
-    }
+    /// An address or a network.
+    Network(Network),
 }
 
 impl Allowed {
     fn matches(&self, initiator: &str, peer: IpAddr) -> bool {
         match self {
             Self::Name(name) => name == initiator,
-            Self::Network(network, prefix) => {
-                let ((network, size), (peer, peer_size)) = (bits(*network), bits(peer));
-                size == peer_size && (network ^ peer).leading_zeros() >= u32::from(*prefix)
-            }
+            Self::Network(network) => network.contains(peer),
         }
     }
 }
@@ -52,14 +42,9 @@ impl FromStr for Allowed {
         if is_iscsi_name(&name) {
             return Ok(Self::Name(name));
         }
-        let network = || {
-            let (address, prefix) = text.split_once('/').map_or((text, None), |(it, prefix)| (it, Some(prefix)));
-            let address = address.parse::<IpAddr>().ok()?.to_canonical();
-            let size = bits(address).1;
-            let prefix = prefix.map_or(Some(size), |prefix| prefix.parse().ok())?;
-            (prefix <= size).then_some(Self::Network(address, prefix))
-        };
-        network().ok_or_else(|| format!("{text:?} is neither an initiator name (iqn.…) nor an IP address or network"))
+        Network::parse(text)
+            .map(Self::Network)
+            .ok_or_else(|| format!("{text:?} is neither an initiator name (iqn.…) nor an IP address or network"))
     }
 }
 
@@ -67,8 +52,8 @@ impl fmt::Display for Allowed {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Name(name) => f.write_str(name),
-            Self::Network(address, prefix) if *prefix == bits(*address).1 => write!(f, "{address}"),
-            Self::Network(address, prefix) => write!(f, "{address}/{prefix}"),
+            Self::Network(network) if network.host_bits() == 0 => write!(f, "{}", network.ip()),
+            Self::Network(network) => write!(f, "{network}"),
         }
     }
 }

@@ -51,7 +51,7 @@ impl Chain {
     }
 
     fn verify(&mut self, text: &str, signature: &str) -> Result {
-        let tag = hex_simd::decode_to_vec(signature).map_err(|_| mismatch())?;
+        let tag = cairn_types::hex::decode(signature).ok_or_else(mismatch)?;
         hmac::verify(&self.key, text.as_bytes(), &tag).map_err(|_| mismatch())?;
         signature.clone_into(&mut self.previous);
         Ok(())

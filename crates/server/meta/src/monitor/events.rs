@@ -4,7 +4,10 @@ use crate::command::MetaEffect;
 use crate::state::{Meta, decode_record};
 use crate::storage::keys;
 use crate::storage::kv::Kv;
-use cairn_wire::mds::services::Change;
+use crate::storage::versioned::decode_row;
+use cairn_types::Level;
+use cairn_wire::mds::facts::EventFact;
+use cairn_wire::mds::services::{Change, ServiceReply};
 use cairn_wire::mds::{ClusterEvent, LIST_MAX, MdsReply, Severity};
 
 impl<K: Kv> Meta<K> {
@@ -19,12 +22,32 @@ impl<K: Kv> Meta<K> {
             for _ in 0..2 {
                 if number - meta.globals.first_event >= meta.config("mds.events.kept") {
                     meta.delete(&keys::one(keys::EVENT, meta.globals.first_event));
+                    let fact = keys::one(keys::EVENT_FACT, meta.globals.first_event);
+                    if meta.row::<EventFact>(&fact).is_some() {
+                        meta.delete(&fact);
+                    }
                     meta.globals.first_event += 1;
                 }
             }
         });
         self.note(Change::Event(number));
         self.effect(MetaEffect::Event(event));
+    }
+
+    /// Adds an event that programs act on.
+    pub(crate) fn event_with_fact(&mut self, severity: Severity, code: &str, text: String, fact: EventFact) {
+        self.event(severity, code, text);
+        if self.level() >= Level::FACTS {
+            let key = keys::one(keys::EVENT_FACT, self.globals.last_event);
+            self.in_steps(|meta| meta.put_row(&key, &fact));
+        }
+    }
+
+    pub(crate) fn event_facts(&self, after: u64) -> ServiceReply {
+        let from = keys::one(keys::EVENT_FACT, after.saturating_add(1));
+        let rows = self.kv.scan(&from, &[keys::EVENT_FACT + 1], LIST_MAX);
+        let facts = rows.iter().map(|(key, value)| (keys::number(key, 1), decode_row(value))).collect();
+        ServiceReply::EventFacts { facts, end: rows.len() < LIST_MAX }
     }
 
     pub(crate) fn events(&self, after: u64, limit: u32) -> MdsReply {

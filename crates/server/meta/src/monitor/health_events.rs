@@ -161,8 +161,9 @@ impl<K: Kv> Meta<K> {
         }
     }
 
-    /// True when it is worth an event that a server is silent or back; how often it was not lately stands in the text.
-    pub(crate) fn may_tell_presence(&mut self, cs: CsId, text: &mut String) -> bool {
+    /// Counts that a server is unreachable or back. If that is worth an event, completes its text and returns whether
+    /// the server is flapping.
+    pub(crate) fn may_tell_presence(&mut self, cs: CsId, text: &mut String) -> Option<bool> {
         let (nth, unsaid) = self.count_sway(&keys::server(keys::HEALTH, cs));
         if unsaid > 0 {
             text.push_str(&format!("; {unsaid} earlier state changes were not logged"));
@@ -172,7 +173,7 @@ impl<K: Kv> Meta<K> {
                 "; it is flapping: check its network and its log; its state changes are not logged for ten minutes",
             );
         }
-        nth <= SWAYS_MAX
+        (nth <= SWAYS_MAX).then_some(nth == SWAYS_MAX)
     }
 
     /// Says what is wrong with one copy on a server. All its copies may fail for one reason, and then a few stand for

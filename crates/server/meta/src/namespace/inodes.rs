@@ -13,11 +13,10 @@ use crate::storage::kv::Kv;
 use crate::storage::record::Inode;
 use cairn_stdx::planted;
 use cairn_types::{ClientId, InodeId, VolumeId};
+pub use cairn_wire::mds::SIZE_MAX;
 use cairn_wire::mds::small_files::is_pack;
 use cairn_wire::mds::{InodeKind, LeaseMode, MdsError, MdsReply, NAME_MAX, Push, SetAttr, XATTR_VALUE_MAX};
 
-/// Largest size of a file or volume: the client's address space.
-pub const SIZE_MAX: u64 = 1 << 62;
 /// Most bytes of extended attributes of one inode, names and values.
 const XATTR_BYTES_MAX: u32 = 1 << 20;
 /// Most bytes of names of extended attributes (as Linux).

@@ -10,6 +10,7 @@ use crate::storage::keys;
 use crate::storage::kv::Kv;
 use cairn_stdx::planted;
 use cairn_types::CsId;
+use cairn_wire::mds::facts::EventFact;
 use cairn_wire::mds::{HeardLog, Lineage, MdsReply, Severity};
 use serde::{Deserialize, Serialize};
 
@@ -209,7 +210,7 @@ impl<K: Kv> Meta<K> {
         if let Some(known) = self.lineage(cs).filter(|known| !known.reported) {
             let known = Known { reported: true, ..known };
             self.put_record(&keys::server(keys::LINEAGE, cs), &known);
-            self.event(Severity::Error, "MDS-4004", reason.clone());
+            self.event_with_fact(Severity::Error, "MDS-4004", reason.clone(), EventFact::CsRejected { cs });
         }
         MdsReply::CsTurnedAway { reason }
     }

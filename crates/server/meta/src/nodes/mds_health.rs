@@ -11,6 +11,7 @@ use crate::storage::kv::Kv;
 use cairn_stdx::planted;
 use cairn_types::{MdsId, format_size};
 use cairn_wire::mds::catalog::CatalogRequest;
+use cairn_wire::mds::facts::EventFact;
 use cairn_wire::mds::file_layers::FileLayerRequest;
 use cairn_wire::mds::layers::LayerRequest;
 use cairn_wire::mds::quotas::QuotaRequest;
@@ -136,7 +137,7 @@ impl<K: Kv> Meta<K> {
                 }
                 MdsLag::None => (Severity::Info, "JRN-1035", format!("{who} has caught up")),
             };
-            self.event(severity, code, text);
+            self.event_with_fact(severity, code, text, EventFact::MdsLag { mds });
         }
         self.tell_of_room(lacked);
     }

@@ -10,6 +10,7 @@ use crate::storage::kv::Kv;
 use crate::storage::record::{Chunk, OrderKindRecord, Presence, Server, Standing};
 use cairn_stdx::planted;
 use cairn_types::{ChunkId, CsId, format_size};
+use cairn_wire::mds::facts::EventFact;
 use cairn_wire::mds::{
     ChunkReport, CsProfile, CsState, CsStats, Lineage, Location, MdsError, MdsReply, ORDERS_MAX, OrderDone, OrderKind,
     ReplicaRole, Severity,
@@ -441,9 +442,10 @@ impl<K: Kv> Meta<K> {
         };
         // Only these two can follow each other without end.
         let sways = matches!((was, is), (CsState::Active, CsState::Inactive) | (CsState::Inactive, CsState::Active));
-        if !sways || self.may_tell_presence(cs, &mut text) {
+        let told = if sways { self.may_tell_presence(cs, &mut text) } else { Some(false) };
+        if let Some(is_flapping) = told {
             let code = if is == CsState::Inactive && stopped { "MON-4013" } else { "MDS-4010" };
-            self.event(severity, code, text);
+            self.event_with_fact(severity, code, text, EventFact::CsState { cs, state: is, is_flapping });
         }
         self.sweep_start(cs);
     }

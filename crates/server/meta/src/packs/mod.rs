@@ -26,15 +26,13 @@ use crate::storage::keys;
 use crate::storage::kv::Kv;
 use crate::storage::versioned::DataRole;
 use cairn_types::{ClientId, InodeId, VolumeId};
+pub(crate) use cairn_wire::mds::parameters::PACK_SMALL_FILES as ENABLED;
 use cairn_wire::mds::small_files::{
     BATCH_MAX, PACK_BIT, Pointer, Question, RESERVED_INODES, SmallFileReply, SmallFileRequest, StepDone, StorageClass,
     Written, is_pack,
 };
 use cairn_wire::mds::{LeaseMode, MdsError, MdsReply};
 use serde::{Deserialize, Serialize};
-
-/// The parameter that lets clients pack new files.
-pub(crate) const ENABLED: &str = "gen.pack_small_files";
 
 /// The record of a pack.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

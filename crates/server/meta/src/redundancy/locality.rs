@@ -14,11 +14,10 @@ use crate::storage::record::{Chunk, ChunkState, Inode, Policy, SessionState, Sta
 use crate::storage::versioned::DataRole;
 use cairn_types::{ClientId, CsId, HostId, InodeId, VolumeId};
 use cairn_wire::mds::locality::{FOLLOW_MAX, Following, LEVEL};
+pub(crate) use cairn_wire::mds::parameters::LOCALITY as ENABLED;
 use cairn_wire::mds::{MdsError, MdsReply};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Parameter: whether placement prefers the home.
-pub(crate) const ENABLED: &str = "mds.alloc.locality";
 /// A wider `mds.rebalance.gap` does not raise the ceiling further.
 const GAP_PER_CENT_MAX: u64 = 20;
 

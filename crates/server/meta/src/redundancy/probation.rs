@@ -13,12 +13,10 @@ use crate::storage::record::{Chunk, Policy, Standing};
 use crate::storage::versioned::decode_row;
 use cairn_stdx::{limit, planted};
 use cairn_types::{ClientId, CsId, Epoch, Level, VolumeId};
+pub(crate) use cairn_wire::mds::parameters::PROBATION_MAX as TERM_MAX;
 use cairn_wire::mds::{CsFlags, MdsReply, ReplicaRole, Severity};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-
-/// The parameter with the longest term in seconds.
-pub(crate) const TERM_MAX: &str = "mds.wd.probation_max";
 
 /// One point, in the unit in which they are kept.
 const POINT: u64 = 256;

@@ -11,12 +11,8 @@ use crate::storage::keys;
 use crate::storage::kv::Kv;
 use crate::storage::record::{Balance, Chunk, ChunkState, Inode, Policy, Server, Standing};
 use cairn_types::{CsId, InodeId, VolumeId};
+pub(crate) use cairn_wire::mds::parameters::{REBALANCE_GAP as GAP, REBALANCE_MOVES as MOVES};
 use cairn_wire::mds::{CsStats, Replica, ReplicaRole, Severity};
-
-/// Parameter: the spread of fill at which moving begins, in per cent; it ends at half of it.
-pub(crate) const GAP: &str = "mds.rebalance.gap";
-/// Parameter: copies moved to one server at a time.
-pub(crate) const MOVES: &str = "mds.rebalance.moves_per_cs";
 
 /// Basis points in a whole.
 pub(crate) const WHOLE: u64 = 10_000;

@@ -13,6 +13,7 @@ use crate::redundancy::probation::Conduct;
 use crate::volume::exclusion::Exclusion;
 use cairn_types::{ChunkId, ChunkVersion, ClientId, LayerId, MdsId, VolumeId};
 use cairn_wire::mds::catalog::Settings;
+use cairn_wire::mds::facts::EventFact;
 use cairn_wire::mds::layers::Continuity;
 use cairn_wire::mds::small_files::Pointer;
 use cairn_wire::mds::stripes::StripeCounts;
@@ -98,6 +99,7 @@ records! {
     Quota,
     // The cursor of the first count of a quota.
     (QuotaId, Vec<u8>),
+    EventFact,
     Conduct,
     LostBlocks,
 }

@@ -8,6 +8,7 @@ use crate::storage::versioned::DataRole;
 use cairn_types::{ClientId, GlobalId, Level, VolumeId};
 use cairn_wire::mds::layers::{LayerState, readers_prefix};
 use cairn_wire::mds::services::{Entry, ServiceReply, ServiceRequest};
+use cairn_wire::mds::volume_keys::{alias_prefix, lock_key, mirror_key, unlock_key};
 use cairn_wire::mds::{LeaseMode, MdsError, MdsReply};
 
 /// Aliases of one global id that are looked at. All but one name deleted volumes.
@@ -24,11 +25,11 @@ impl<K: Kv> Meta<K> {
     /// Refuses a locked volume to all but the client that maintains it and agents that run a job. Only the latter get
     /// one in the trash.
     pub(crate) fn refuse_if_locked(&self, client: ClientId, volume: VolumeId) -> Result<(), MdsError> {
-        let get = |prefix: &str| self.service_entries(ServiceRequest::Get { key: format!("{prefix}/{}", volume.0) });
+        let get = |key: String| self.service_entries(ServiceRequest::Get { key });
         let runs_job = || self.unfinished_jobs().any(|job| job.info.owner == Some(client));
         crate::safeguards::refuse_if_trashed(self, volume).or_else(|error| runs_job().then_some(()).ok_or(error))?;
-        let lock = get("volume-lock");
-        if lock.is_empty() || get("volume-unlock").iter().any(|entry| entry.owner == Some(client)) || runs_job() {
+        let lock = get(lock_key(volume));
+        if lock.is_empty() || get(unlock_key(volume)).iter().any(|entry| entry.owner == Some(client)) || runs_job() {
             return Ok(());
         }
         if self.level() >= crate::safeguards::LEVEL && lock.iter().any(|entry| entry.owner.is_some()) {
@@ -43,7 +44,7 @@ impl<K: Kv> Meta<K> {
 
     /// True for a side of a mirror. It is locked so that nobody writes to one side only, but it takes snapshots.
     pub(crate) fn is_mirrored(&self, volume: VolumeId) -> bool {
-        !self.service_entries(ServiceRequest::Get { key: format!("volume-mirror/{}", volume.0) }).is_empty()
+        !self.service_entries(ServiceRequest::Get { key: mirror_key(volume) }).is_empty()
     }
 
     /// The volume whose head has this data volume.
@@ -86,7 +87,7 @@ impl<K: Kv> Meta<K> {
 
     /// The volume that came from another cluster with this global id.
     pub(crate) fn volume_by_alias(&self, text: &str) -> Option<MdsReply> {
-        let prefix = format!("volume-alias/{}/", GlobalId::parse(text)?);
+        let prefix = alias_prefix(&GlobalId::parse(text)?.to_string());
         let request = ServiceRequest::List { prefix: prefix.clone(), after: String::new(), limit: ALIASES_MAX };
         self.service_entries(request).iter().find_map(|entry| {
             let volume = VolumeId(entry.key.strip_prefix(&prefix)?.parse().ok()?);

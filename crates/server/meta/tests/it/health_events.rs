@@ -91,6 +91,27 @@ fn a_server_that_was_stopped_is_told_from_a_silent_one() {
 }
 
 #[test]
+fn each_change_of_a_server_has_the_fact_that_its_text_states() {
+    use cairn_wire::mds::services::{ServiceReply, ServiceRequest};
+    let mut world = World::new();
+    let cs = world.server(1, 1 << 40);
+    for _ in 0..10 {
+        silent(&mut world, cs, CsState::Inactive);
+        beat(&mut world, cs, CsStats::default(), None);
+    }
+    silent(&mut world, cs, CsState::Offline);
+    let reply = world.meta.query(&MdsRequest::Service(ServiceRequest::EventFacts { after: 0 }));
+    let Ok(MdsReply::Service(ServiceReply::EventFacts { facts, end: true })) = reply else { panic!("{reply:?}") };
+    let Ok(MdsReply::Events(events)) = world.meta.query(&MdsRequest::Events { after: 0, limit: 4096 }) else {
+        panic!()
+    };
+    let stated = events.iter().filter_map(|it| Some((it.number, cairn_wire::prose_fallback::event_fact(it)?)));
+    assert_eq!(facts, stated.collect::<Vec<_>>());
+    assert!(facts.iter().any(|(_, fact)| matches!(fact, facts::EventFact::CsState { is_flapping: true, .. })));
+    assert!(matches!(facts.last(), Some((_, facts::EventFact::CsState { state: CsState::Offline, .. }))));
+}
+
+#[test]
 fn what_a_disk_does_wrong_is_told_once_with_its_flag() {
     let mut world = World::new();
     let cs = world.server(1, 1 << 40);

@@ -32,7 +32,7 @@ impl Message {
         let change =
             |it: &Alert| json!([it.id, it.severity, it.since, (it.severity != Severity::Ok).then_some(it.changed)]);
         let identity = json!([self.cluster, self.channel, self.alerts.iter().map(change).collect::<Value>()]);
-        Sha256::digest(identity.to_string()).iter().take(16).map(|byte| format!("{byte:02x}")).collect()
+        cairn_types::hex::encode(&Sha256::digest(identity.to_string())[..16])
     }
 
     pub fn title(&self) -> String {

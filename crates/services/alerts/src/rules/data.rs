@@ -136,8 +136,7 @@ pub(super) fn suspended(view: &View) -> Vec<Condition> {
         format!("Too many servers are offline: {why}. An outage of this size is usually a network failure."),
         "No replica is rebuilt. I/O continues on chunks that have enough replicas.",
     );
-    let key =
-        if why.contains("max_offline_cs_hosts") { "mds.wd.max_offline_cs_hosts" } else { "mds.wd.max_offline_cs" };
+    let key = cairn_wire::prose_fallback::brake_parameter(why);
     let finding = bring_back(view, finding)
         .run(format!("cairn set-config {key}=NUMBER"), "If the servers are permanently lost, raise the limit");
     Condition::of_cluster("Automatic repair is suspended", finding)

@@ -69,7 +69,7 @@ impl S3 {
         let (head, body) = match response {
             // Its text would hold the signature.
             Err(ureq::Error::BadUri(_)) => return Err(Error::refused("the endpoint is not a valid URL")),
-            Err(error) if error.to_string().contains("UnknownIssuer") => {
+            Err(error) if outbound::is_unknown_issuer(&error) => {
                 return Err(self.unreachable(format!("{error}; give the certificate of its authority with --ca-file")));
             }
             response => response.map_err(|error| self.unreachable(error))?.into_parts(),

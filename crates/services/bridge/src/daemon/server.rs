@@ -10,7 +10,7 @@ use crate::site::unavailable;
 use cairn_admin::{Error, Result};
 use cairn_env_real::runtime::{Tasks, sleep, timeout};
 use cairn_service::Batch;
-use cairn_types::VolumeId;
+use cairn_types::{Level, VolumeId};
 use cairn_wire::mds::Severity;
 use serde::de::IgnoredAny;
 use std::rc::Rc;
@@ -79,7 +79,7 @@ impl Bridge {
             let outcome = match request {
                 Request::Ping => Ok(Reply::Done),
                 Request::Machines(stop) if is_home => Box::pin(self.machines.stop(stop)).await,
-                request if is_home => Box::pin(self.administer("this cluster", request)).await,
+                request if is_home => Box::pin(self.answer_home(request)).await,
                 request => Box::pin(self.answer(&fingerprint, request, &mut link)).await,
             };
             // An attachment may have ended in the middle of a frame.
@@ -92,6 +92,17 @@ impl Bridge {
                 let _ = timeout(LINGER, async { while link.reader.read::<IgnoredAny>(LIMITS).await.is_ok() {} }).await;
                 return Ok(());
             }
+        }
+    }
+
+    /// A refusal keeps its fields if every process of this cluster can read them.
+    async fn answer_home(&self, request: Request) -> Result<Reply> {
+        match self.administer("this cluster", request).await {
+            Err(Error::WouldSplit(split)) => match cairn_admin::cluster::level(&self.site.local.client).await {
+                Ok(level) if level >= Level::FACTS => Ok(Reply::Failed(Failure::WouldSplit(split))),
+                _ => Err(Error::WouldSplit(split)),
+            },
+            outcome => outcome,
         }
     }
 

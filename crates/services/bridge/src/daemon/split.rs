@@ -3,9 +3,9 @@
 use super::Bridge;
 use crate::mirror;
 use crate::peers::Peer;
-use crate::replication::{Switched, left_behind, outgoing, refuse_to_split};
+use crate::replication::{Switched, outgoing, refuse_to_split};
 use crate::tracked::{self, Role, Tracked};
-use cairn_admin::{Result, locks, volumes};
+use cairn_admin::{Error, Result, locks, volumes};
 use cairn_peer::recovery::Scope;
 use cairn_policy::GROUP_TAG;
 use cairn_types::VolumeId;
@@ -29,10 +29,11 @@ fn summarize(mut names: Vec<String>, may_name: bool) -> Vec<String> {
 
 /// Turns the refusal to split a group into a warning, unless the whole group was asked for.
 pub(super) fn tolerate(checked: Result<()>, scope: Scope) -> Result<Option<String>> {
-    let Err(error) = checked else { return Ok(None) };
-    match left_behind(&error) {
-        Some(left) if scope != Scope::Whole => Ok(Some(left.replacen("would stay", "stays", 1))),
-        _ => Err(error),
+    match checked {
+        Err(Error::WouldSplit(split)) if scope != Scope::Whole => {
+            Ok(Some(format!("a part of the virtual machine stays behind: {}", split.volumes.join(", "))))
+        }
+        other => other.map(|()| None),
     }
 }
 

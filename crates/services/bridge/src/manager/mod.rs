@@ -57,7 +57,7 @@ pub struct ManagerStatus {
 /// `HOST:PORT` for `HOST[:PORT]` or `https://HOST[:PORT]`.
 pub fn address(text: &str) -> Result<String> {
     let text = text.trim().trim_start_matches("https://").trim_end_matches('/');
-    if text.is_empty() || text.len() > 255 || !text.chars().all(|c| c.is_ascii_alphanumeric() || ".-_:[]".contains(c)) {
+    if !cairn_types::NameRule::new(255, ".-_:[]").with_any_start().allows(text) {
         return Err(Error::Invalid("the address of a manager is HOST or HOST:PORT".to_owned()));
     }
     Ok(match text.rsplit_once(':') {

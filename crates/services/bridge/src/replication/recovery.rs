@@ -4,7 +4,7 @@ use super::{Failback, Failover, LastTest, Switched, test_key};
 use crate::net::message::{Order, Reply, Request, expect_reply};
 use crate::site::{Site, optional};
 use crate::tracked::{self, Role, Tracked};
-use cairn_admin::{Error, Result, volumes};
+use cairn_admin::{Error, Result, Split, volumes};
 use cairn_env_real::clock::wall_ns;
 use cairn_service::Batch;
 use cairn_types::VolumeId;
@@ -13,9 +13,6 @@ use cairn_wire::mds::layers::SnapshotInfo;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use utoipa::ToSchema;
-
-/// Ends the refusal to split a group. It crosses links as text, and is recognized by this.
-const SPLIT_ADVICE: &str = "; replicate that too, or agree to leave it";
 
 /// A test of disaster recovery.
 #[derive(Clone, Debug, Default, Deserialize, ToSchema)]
@@ -181,12 +178,16 @@ pub(crate) fn refuse_to_split(left: &[String]) -> Result<()> {
     if left.is_empty() {
         return Ok(());
     }
-    Err(Error::Refused(format!("a part of the virtual machine would stay behind: {}{SPLIT_ADVICE}", left.join(", "))))
+    Err(Error::WouldSplit(Split { volumes: left.to_vec(), ..Split::default() }))
 }
 
 /// If a switch was refused because it would split a group, the sentence that names what would stay behind.
-pub fn left_behind(error: &impl std::fmt::Display) -> Option<String> {
-    error.to_string().strip_suffix(SPLIT_ADVICE).map(str::to_owned)
+pub fn left_behind(error: &impl AsRef<dyn std::error::Error>) -> Option<String> {
+    let mut causes = std::iter::successors(Some(error.as_ref()), |cause| cause.source());
+    causes.find_map(|cause| match cause.downcast_ref::<Error>()? {
+        Error::WouldSplit(split) => Some(split.finding()),
+        _ => None,
+    })
 }
 
 async fn order(site: &Site, order: Order) -> Result<Vec<Switched>> {

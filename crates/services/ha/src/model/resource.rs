@@ -1,5 +1,6 @@
 //! The definition of a resource, and the checks that make it safe to pass to other programs.
 
+use cairn_types::{NameRule, Network};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::net::IpAddr;
@@ -25,16 +26,13 @@ impl std::str::FromStr for Address {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let parse = || {
-            let (ip, prefix) = text.split_once('/')?;
-            let (ip, prefix): (IpAddr, u8) = (ip.parse().ok()?, prefix.parse().ok()?);
-            (1..=if ip.is_ipv4() { 32 } else { 128 }).contains(&prefix).then_some(Self { ip, prefix })
-        };
-        let address =
-            parse().ok_or_else(|| format!("{text:?} is not an address with a prefix, such as 10.0.0.9/24"))?;
+        let network = Network::parse(text).filter(|network| text.contains('/') && network.prefix() > 0);
+        let network =
+            network.ok_or_else(|| format!("{text:?} is not an address with a prefix, such as 10.0.0.9/24"))?;
+        let address = Self { ip: network.ip(), prefix: network.prefix() };
         let is_special = match address.ip {
             IpAddr::V4(ip) => ip.is_broadcast(),
-            IpAddr::V6(ip) => ip.is_unicast_link_local() || ip.to_ipv4_mapped().is_some(),
+            IpAddr::V6(ip) => ip.is_unicast_link_local(),
         };
         if is_special || address.ip.is_unspecified() || address.ip.is_multicast() || address.ip.is_loopback() {
             return Err(format!(
@@ -195,10 +193,7 @@ pub struct Resource {
 /// # Errors
 /// A message that calls the name `what`.
 pub fn check_name(what: &str, name: &str) -> Result<(), String> {
-    let is_valid = name.len() <= NAME_SIZE_MAX
-        && name.starts_with(|c: char| c.is_ascii_alphanumeric())
-        && name.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c));
-    if is_valid {
+    if NameRule::new(NAME_SIZE_MAX, "-_.").allows(name) {
         return Ok(());
     }
     let shown: String = name.chars().take(2 * NAME_SIZE_MAX).collect();

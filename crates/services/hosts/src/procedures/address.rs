@@ -4,7 +4,7 @@ use super::chunk_server::CsOptions;
 use super::plan::Plan;
 use super::{HostContext, answers, inventory, list, usage};
 use crate::inventory::Inventory;
-use crate::network::{self, Moves, Network};
+use crate::network::{self, Moves};
 use crate::poll;
 use crate::units::{self, Role, Unit, Units};
 use anyhow::{Context as _, Result, bail};
@@ -99,7 +99,7 @@ fn rewrite(path: &Path, moves: &Moves) -> Result<()> {
 
 /// The move that one new address stands for.
 fn own_move(context: &dyn HostContext, word: &str, servers: &[Server], is_pending: bool) -> Result<Moves> {
-    let new = word.parse::<Network>()?.single().filter(|ip| !ip.is_unspecified());
+    let new = network::parse(word)?.single().filter(|ip| !ip.is_unspecified());
     let new = new.ok_or_else(|| usage(format!("`{word}` is not the address of one host")))?;
     if !network::is_own(new) {
         bail!("{}; configure the network first, then repeat this command", network::lacking(new));

@@ -4,7 +4,7 @@
 //! to the administrator and is never touched.
 
 use super::{Kind, Options, Report, State, Wish};
-use crate::network::{self, Network};
+use crate::network;
 use crate::units::{Unit, Units};
 use crate::{Result, failed, write_file};
 use std::collections::BTreeMap;
@@ -163,7 +163,7 @@ impl Service<'_> {
         let ip = match &options.listen {
             None => self.address.ok_or_else(|| failed("this host has no route to the metadata servers"))?,
             Some(text) => {
-                let network: Network = text.parse()?;
+                let network = network::parse(text)?;
                 let within = || network::own_addresses().into_iter().find(|ip| network.contains(*ip));
                 let found = network.single().filter(|ip| network::is_own(*ip)).or_else(within);
                 found.ok_or_else(|| failed(network::lacking(text)))?

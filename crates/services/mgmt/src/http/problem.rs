@@ -198,6 +198,7 @@ impl From<cairn_admin::Error> for Problem {
             NotFound(detail) => Self::not_found(detail),
             Exists(detail) => Self::exists(detail),
             Refused(detail) => Self::refused(detail),
+            WouldSplit(_) => Self::refused(error.to_string()),
             Forbidden(detail) => Self::forbidden(detail),
             InUse { holder, .. } => Self::in_use(holder),
             Partial(error) => Self::from(*error).partial(),

@@ -13,11 +13,13 @@ pub mod sso;
 pub mod tokens;
 pub mod users;
 
+pub use cairn_types::hex::{decode as unhex, encode as hex};
 pub use caller::Caller;
 pub use password::PasswordHash;
 pub use scope::Scope;
 
 use crate::{Error, Result};
+use cairn_types::NameRule;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use utoipa::ToSchema;
@@ -59,32 +61,7 @@ impl std::str::FromStr for Role {
 
 /// Names appear in audit events, so they are single ASCII words that cannot pass for another name.
 pub(crate) fn check_name(what: &str, name: &str) -> Result<()> {
-    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-@".contains(c);
-    if name.len() > NAME_SIZE_MAX
-        || !name.starts_with(|c: char| c.is_ascii_alphanumeric())
-        || !name.chars().all(is_allowed)
-    {
-        return Err(Error::Invalid(format!(
-            "the name of a {what} has 1 to {NAME_SIZE_MAX} ASCII letters, digits and `._-@`, and starts with a letter or digit"
-        )));
-    }
-    Ok(())
-}
-
-/// Bytes as lower-case hexadecimal digits.
-pub fn hex(bytes: &[u8]) -> String {
-    bytes
-        .iter()
-        .flat_map(|byte| [byte >> 4, byte & 15])
-        .map(|digit| b"0123456789abcdef"[usize::from(digit)] as char)
-        .collect()
-}
-
-/// The inverse of [`hex`].
-pub fn unhex(text: &str) -> Option<Vec<u8>> {
-    let digit = |byte: u8| (byte as char).to_digit(16);
-    let byte = |pair: &[u8]| Some((digit(pair[0])? << 4 | digit(*pair.get(1)?)?) as u8);
-    text.as_bytes().chunks(2).map(byte).collect()
+    NameRule::new(NAME_SIZE_MAX, "._-@").check(what, name).map_err(Error::Invalid)
 }
 
 /// A random identifier of 16 hexadecimal digits.

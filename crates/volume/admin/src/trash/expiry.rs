@@ -5,11 +5,11 @@ use crate::locks::Mark;
 use crate::{Local, Result, config, volumes};
 use cairn_env_real::clock::wall_ns;
 use cairn_env_real::runtime;
-use cairn_meta::recover::HOLD;
-use cairn_meta::safeguards::{PROTECTIONS, purge_key};
 use cairn_service::{Batch, Handle, Stored};
 use cairn_types::VolumeId;
 use cairn_wire::mds::Severity;
+use cairn_wire::mds::parameters::RECOVERY_HOLD as HOLD;
+use cairn_wire::mds::safeguards::{PROTECTIONS, purge_key};
 use std::time::Duration;
 
 /// The wall clock may be set meanwhile, so no wait is longer.

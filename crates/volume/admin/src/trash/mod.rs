@@ -7,7 +7,7 @@ mod expiry;
 mod listing;
 mod purge;
 
-pub use cairn_meta::safeguards::{RETENTION_SECONDS_MAX, TRASH_DEFAULT, TRASH_RETENTION};
+pub use cairn_wire::mds::safeguards::{RETENTION_SECONDS_MAX, TRASH_DEFAULT, TRASH_RETENTION};
 pub use expiry::run_expiry;
 pub use listing::{Entry, TrashState, TrashedVolume, describe, find, list};
 pub use purge::purge;
@@ -15,10 +15,10 @@ pub use purge::purge;
 use crate::dependents::{self, Operation};
 use crate::{Error, Local, Result, config, locks, snapshot_protection, table, volumes};
 use cairn_env_real::clock::wall_ns;
-use cairn_meta::safeguards::{self, TRASH_PREFIX, purge_key, trash_name};
 use cairn_service::{Batch, Handle, Record, Store};
 use cairn_types::VolumeId;
 use cairn_wire::mds::layers::SnapshotInfo;
+use cairn_wire::mds::safeguards::{self, TRASH_PREFIX, purge_key, trash_name};
 use cairn_wire::mds::{MdsError, MdsRequest, Severity, VolumeInfo};
 use serde::{Deserialize, Serialize};
 

@@ -8,9 +8,9 @@ use crate::dependents::{self, Operation};
 use crate::locks::Mark;
 use crate::{Error, Local, Result, snapshot_protection, volumes};
 use cairn_env_real::clock::wall_ns;
-use cairn_meta::safeguards::purge_key;
 use cairn_service::{Batch, Store};
 use cairn_types::VolumeId;
+use cairn_wire::mds::safeguards::purge_key;
 use cairn_wire::mds::{Severity, VolumeInfo};
 
 /// A purge that has begun is left alone for so long. Then the expiry takes it over.

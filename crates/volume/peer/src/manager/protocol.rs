@@ -320,13 +320,8 @@ impl Connection {
 
     /// `mismatch` is the reason that is given if the manager has another key.
     pub async fn open(key: &Key, address: &str, fingerprint: &str, mismatch: &str) -> Result<Self> {
-        let link = Link::connect(key, "", fingerprint, &[address.to_owned()], IfBusy::Fail).await.map_err(|error| {
-            let text = error.to_string();
-            let why = text.split_once('(').map_or(text.as_str(), |(_, why)| why.strip_suffix(')').unwrap_or(why));
-            let why = why.replace("the bridge there belongs to another cluster", mismatch);
-            unavailable(format!("the multi-system manager is unreachable ({why})"))
-        })?;
-        Ok(Self::over(link))
+        let link = Link::dial(key, fingerprint, &[address.to_owned()], IfBusy::Fail, mismatch).await;
+        link.map(Self::over).map_err(|why| unavailable(format!("the multi-system manager is unreachable ({why})")))
     }
 
     /// Connects with a key of its own, as a user does.

@@ -141,12 +141,12 @@ pub struct Link {
     origin: String,
 }
 
-fn explain(error: &io::Error) -> String {
+fn explain(error: &io::Error, mismatch: &str) -> String {
     match error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
         Some(rustls::Error::AlertReceived(rustls::AlertDescription::NoApplicationProtocol)) => {
             format!("it runs another release, which does not speak the protocol of {RELEASE}")
         }
-        Some(rustls::Error::InvalidCertificate(_)) => "the bridge there belongs to another cluster".to_owned(),
+        Some(rustls::Error::InvalidCertificate(_)) => mismatch.to_owned(),
         _ => error.to_string(),
     }
 }
@@ -166,6 +166,21 @@ impl Link {
         addresses: &[String],
         if_busy: IfBusy,
     ) -> Result<Self> {
+        let mismatch = "the bridge there belongs to another cluster";
+        let link = Self::dial(key, fingerprint, addresses, if_busy, mismatch).await;
+        let link = link.map_err(|why| unavailable(format!("the bridge of cluster {name} is unreachable ({why})")))?;
+        let origin = if fingerprint == key.fingerprint() { String::new() } else { format!("cluster {name}: ") };
+        Ok(Self { origin, ..link })
+    }
+
+    /// The same, but it fails with only the reason. That is `mismatch` if the other side has another key.
+    pub(crate) async fn dial(
+        key: &Key,
+        fingerprint: &str,
+        addresses: &[String],
+        if_busy: IfBusy,
+        mismatch: &str,
+    ) -> Result<Self, String> {
         let (connector, begun) = (key.connector(fingerprint), monotonic());
         let attempt = async |address: &String| loop {
             let mut is_accepted = false;
@@ -175,18 +190,16 @@ impl Link {
                 connector.connect(ServerName::try_from("cairn").expect("a valid name"), socket).await
             };
             match timeout(CONNECT_TIME_MAX, connected).await {
-                Ok(connected) => return connected.map_err(|error| format!("{address}: {}", explain(&error))),
+                Ok(connected) => return connected.map_err(|error| format!("{address}: {}", explain(&error, mismatch))),
                 Err(_) if is_accepted && if_busy == IfBusy::Wait && since(begun) < BUSY_TIME_MAX => {}
                 Err(_) => return Err(format!("{address}: no answer within {} s", since(begun).as_secs())),
             }
         };
-        let unreachable = |why: String| unavailable(format!("the bridge of cluster {name} is unreachable ({why})"));
         if addresses.is_empty() {
-            return Err(unreachable("it has no address".to_owned()));
+            return Err("it has no address".to_owned());
         }
         let first = futures::future::select_ok(addresses.iter().map(|address| Box::pin(attempt(address)))).await;
-        let origin = if fingerprint == key.fingerprint() { String::new() } else { format!("cluster {name}: ") };
-        Ok(Self::new(Box::new(first.map_err(unreachable)?.0), origin))
+        Ok(Self::new(Box::new(first?.0), String::new()))
     }
 
     /// Completes the handshake, and returns the fingerprint of the key that the client has proven.

@@ -4,12 +4,13 @@ use crate::continuity::Baseline;
 use crate::recovery::{LastTest, Schedule, Scope, Succession, Switched};
 use crate::site::unavailable;
 use cairn_admin::access::Role;
-use cairn_admin::{Error, Result};
+use cairn_admin::{Error, Result, Split};
 use cairn_types::GlobalId;
 use cairn_wire::mds::MdsError;
 use cairn_wire::mds::catalog::Settings;
 use cairn_wire::mds::encryption::Encryption;
 use cairn_wire::mds::layers::SnapshotLabel;
+use cairn_wire::prose_fallback;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use utoipa::ToSchema;
@@ -313,6 +314,8 @@ pub enum Failure {
     Refused(String),
     Forbidden(String),
     Unavailable(String),
+    /// Only within a cluster at [`cairn_types::Level::FACTS`]. Everyone else gets its text as `Refused`.
+    WouldSplit(Split),
 }
 
 impl Failure {
@@ -341,9 +344,34 @@ impl Failure {
             Self::Invalid(text) => Error::Invalid(from(text)),
             Self::NotFound(text) => Error::NotFound(from(text)),
             Self::Exists(text) => Error::Exists(from(text)),
-            Self::Refused(text) => Error::Refused(from(text)),
+            Self::Refused(text) => {
+                let text = from(text);
+                match prose_fallback::split_machine(&text) {
+                    Some((origin, volumes)) => Error::WouldSplit(Split { origin: origin.to_owned(), volumes }),
+                    None => Error::Refused(text),
+                }
+            }
+            Self::WouldSplit(split) => Error::WouldSplit(Split { origin: from(split.origin), ..split }),
             Self::Forbidden(text) => Error::Forbidden(from(text)),
             Self::Unavailable(text) => unavailable(from(text)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_refusal_to_split_a_machine_arrives_with_its_fields_in_both_forms() {
+        let split = Split { origin: String::new(), volumes: vec!["swap".to_owned(), "2 other volumes".to_owned()] };
+        let for_peers = Failure::of(&Error::WouldSplit(split.clone()));
+        let text = "a part of the virtual machine would stay behind: swap, 2 other volumes; replicate that too, or \
+                    agree to leave it";
+        assert!(matches!(&for_peers, Failure::Refused(sent) if sent == text), "{for_peers:?}");
+        for failure in [for_peers, Failure::WouldSplit(split.clone())] {
+            let Error::WouldSplit(found) = failure.into_error("cluster b: ") else { panic!("it has no fields") };
+            assert_eq!(found, Split { origin: "cluster b: ".to_owned(), ..split.clone() });
         }
     }
 }

@@ -60,7 +60,7 @@ fn warn_about_closed_port(context: &dyn HostContext, cluster: ClusterId, addr: S
     };
     // What cannot be found out is no reason for a warning.
     for line in shut_out(context, cluster, addr, mds).unwrap_or_default() {
-        let has_no_route = addr.ip().is_loopback() || line.contains("Network is unreachable");
+        let has_no_route = addr.ip().is_loopback() || cairn_wire::prose_fallback::is_unroutable(&line);
         let advice = if has_no_route { "give -a an address that the other hosts have a route to" } else { advice };
         say!(context, "warning: {line}; {advice}, or clients and chunk servers there cannot use the new server");
     }

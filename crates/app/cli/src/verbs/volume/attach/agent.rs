@@ -38,7 +38,11 @@ async fn execute(context: Context, action: Action, volume: String) -> Result<Opt
     if output.status.success() {
         return Ok(serde_json::from_slice(&output.stdout).ok());
     }
-    let text = String::from_utf8_lossy(&output.stderr);
-    let reason = text.lines().rev().find_map(|line| line.strip_prefix("cairn: "));
-    Err(reason.map_or_else(|| output.status.to_string(), str::to_owned))
+    Err(failure_in(&output.stdout).unwrap_or_else(|| output.status.to_string()))
+}
+
+/// The message of the error that a command has printed as JSON.
+fn failure_in(stdout: &[u8]) -> Option<String> {
+    let outcome: serde_json::Value = serde_json::from_slice(stdout).ok()?;
+    outcome["error"]["message"].as_str().map(str::to_owned)
 }

@@ -1,0 +1,98 @@
+//! The one place that reads the text of Cairn's own events and refusals, for senders that give no fields.
+//! `docs/design/upgrades.md` lists those senders. Each function depends on a wording, which is therefore fixed.
+
+use crate::mds::facts::EventFact;
+use crate::mds::parameters::{MAX_OFFLINE_CS, MAX_OFFLINE_CS_HOSTS};
+use crate::mds::{ClusterEvent, CsState};
+use cairn_types::{CsId, MdsId, VolumeId};
+
+/// The fact of an event that was logged below [`cairn_types::Level::FACTS`].
+pub fn event_fact(event: &ClusterEvent) -> Option<EventFact> {
+    let (subject, rest) = event.text.split_once(' ')?;
+    let cs = || subject.strip_prefix("CS#")?.parse().ok().map(CsId);
+    match event.code.as_str() {
+        "MDS-4010" | "MON-4013" => {
+            // The second form is that of release 0.1.0.
+            let is_flapping = rest.contains("it is flapping") || rest.contains("it comes and goes");
+            Some(EventFact::CsState { cs: cs()?, state: cs_state(rest), is_flapping })
+        }
+        "MDS-4004" => Some(EventFact::CsRejected { cs: cs()? }),
+        "JRN-1032" | "JRN-1033" | "JRN-1034" | "JRN-1035" | "MON-1039" => {
+            Some(EventFact::MdsLag { mds: MdsId(subject.strip_prefix("MDS#")?.parse().ok()?) })
+        }
+        _ => None,
+    }
+}
+
+fn cs_state(text: &str) -> CsState {
+    let clause = text.split(';').next().unwrap_or(text);
+    let endings = [
+        (" is active", CsState::Active),
+        (" is offline", CsState::Offline),
+        (" is being drained", CsState::Draining),
+        (" failed", CsState::Failed),
+        (" was removed", CsState::Dropped),
+    ];
+    endings.into_iter().find(|(ending, _)| clause.ends_with(ending)).map_or(CsState::Inactive, |(_, state)| state)
+}
+
+/// In a bridge's refusal to split a virtual machine: what precedes it, and the volumes that would stay behind.
+pub fn split_machine(text: &str) -> Option<(&str, Vec<String>)> {
+    let finding = text.strip_suffix("; replicate that too, or agree to leave it")?;
+    let (origin, volumes) = finding.split_once("a part of the virtual machine would stay behind: ")?;
+    Some((origin, volumes.split(", ").map(str::to_owned).collect()))
+}
+
+/// The parameter whose limit has suspended repair, from [`crate::mds::ClusterStat::brake`].
+pub fn brake_parameter(brake: &str) -> &'static str {
+    if brake.contains("max_offline_cs_hosts") { MAX_OFFLINE_CS_HOSTS } else { MAX_OFFLINE_CS }
+}
+
+/// True when the failure in [`crate::mds::MdsReply::Probed`] is `ENETUNREACH`.
+pub fn is_unroutable(failure: &str) -> bool {
+    failure.contains("Network is unreachable")
+}
+
+/// The first volume that a refusal of the metadata servers names by its id, with the text before and after it.
+pub fn volume_in(refusal: &str) -> Option<(&str, VolumeId, &str)> {
+    let (before, rest) = refusal.split_once("vol#")?;
+    let (id, after) = rest.split_at(rest.find(|c: char| !c.is_ascii_digit()).unwrap_or(rest.len()));
+    Some((before, VolumeId(id.parse().ok()?), after))
+}
+
+/// The user with whom the text of an audit event starts.
+pub fn audit_user(text: &str) -> &str {
+    text.split_once(' ').map_or(text, |(user, _)| user)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::mds::Severity;
+
+    #[test]
+    fn the_events_of_level_4_yield_their_facts() {
+        let (cs, mds) = (CsId(1025), MdsId(2));
+        let state = |state, is_flapping| Some(EventFact::CsState { cs, state, is_flapping });
+        for (code, text, fact) in [
+            ("MDS-4010", "CS#1025 on a is active", state(CsState::Active, false)),
+            ("MDS-4010", "CS#1025 on a is active; it is flapping: check", state(CsState::Active, true)),
+            ("MDS-4010", "CS#1025 on a is unreachable and inactive", state(CsState::Inactive, false)),
+            ("MDS-4010", "CS#1025 on a has been unreachable and is offline; its", state(CsState::Offline, false)),
+            ("MON-4013", "CS#1025 on a was stopped", state(CsState::Inactive, false)),
+            ("MDS-4004", "CS#1025 is rejected and serves nothing", Some(EventFact::CsRejected { cs })),
+            ("MON-1039", "MDS#2 at 10.0.0.2:2510 was stopped", Some(EventFact::MdsLag { mds })),
+            ("API-1001", "CS#1025 on a is active", None),
+        ] {
+            let (code, text) = (code.to_owned(), text.to_owned());
+            let event = ClusterEvent { number: 1, wall_ns: 0, severity: Severity::Info, code, text };
+            assert_eq!(event_fact(&event), fact, "{}", event.text);
+        }
+    }
+
+    #[test]
+    fn a_refusal_is_divided_at_its_volume() {
+        assert_eq!(volume_in("so vol#17 is locked"), Some(("so ", VolumeId(17), " is locked")));
+        assert_eq!(volume_in("no volume"), None);
+    }
+}
