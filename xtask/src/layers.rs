@@ -15,6 +15,34 @@ const GROUPS: [&str; 8] = [
     "crates/app",
 ];
 
+/// The groups of the data path.
+const DATA_PATH: [&str; 2] = ["crates/volume", "crates/front"];
+/// The crates that their sources do not import, each with the places that may.
+const OFF_THE_DATA_PATH: [(&str, &[&str]); 2] = [
+    (
+        "cairn_admin",
+        // Operations of the commands and the API. No request of an initiator or an S3 client runs them.
+        &[
+            "crates/volume/admin",
+            "crates/front/iscsi/src/config/targets.rs",
+            "crates/front/objects/src/damage.rs",
+            "crates/front/objects/src/scheme.rs",
+        ],
+    ),
+    ("cairn_meta", &[]),
+];
+
+/// Gives a line for each crate that a source file must not import. Tests may import any.
+pub fn check_imports(path: &Path, text: &str) -> Vec<String> {
+    let is_in = |places: &[&str]| places.iter().any(|place| path.starts_with(place));
+    if !is_in(&DATA_PATH) || path.iter().any(|part| part == "tests") {
+        return Vec::new();
+    }
+    let found = OFF_THE_DATA_PATH.iter().filter(|(name, places)| text.contains(name) && !is_in(places));
+    let advice = "move what it needs to cairn-records or cairn-wire";
+    found.map(|(name, _)| format!("{}: imports {name} on the data path; {advice}", path.display())).collect()
+}
+
 /// Gives a line per breach.
 pub fn check(root: &Path) -> Vec<String> {
     let read = |path: PathBuf| Some((path.clone(), std::fs::read_to_string(root.join(path)).ok()?));
@@ -89,6 +117,14 @@ mod tests {
             assert_eq!(problems("crates/front/new", upward), [""; 0]);
         }
         assert_eq!(problems("crates/volume/new", "[dependencies]\ncairn-types = \"1\" # as cairn-nbd"), [""; 0]);
+    }
+
+    #[test]
+    fn the_data_path_imports_neither_admin_nor_meta() {
+        let count = |path: &str| check_imports(Path::new(path), "use cairn_admin::Error;\nuse cairn_meta::Meta;").len();
+        assert_eq!(count("crates/front/iscsi/src/server/connection.rs"), 2);
+        assert_eq!(count("crates/volume/admin/src/volumes.rs"), 1);
+        assert_eq!(count("crates/front/fuse/tests/it/world.rs") + count("crates/app/cli/src/lib.rs"), 0);
     }
 
     #[test]

@@ -13,6 +13,7 @@ pub fn check(root: &Path) -> Vec<String> {
     for path in crate::tracked(root, ".rs") {
         let Ok(text) = std::fs::read_to_string(root.join(&path)) else { continue };
         let name = path.display();
+        problems.extend(crate::layers::check_imports(&path, &text));
         let lines = text.lines().count();
         if lines > LINES_MAX {
             problems.push(format!("{name}: {lines} lines; split it (at most {LINES_MAX})"));

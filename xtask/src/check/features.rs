@@ -62,6 +62,7 @@ const FEATURES: &[(&str, &[&str])] = &[
     ("crates/volume/layers", &["simulator", "snapshots::commands", "snapshots::encoding", "snapshots::faults"]),
     ("crates/volume/mirror", &["clusters::mirrors", "pair"]),
     ("crates/volume/peer", &["clusters::moves", "clusters::peers"]),
+    ("crates/volume/records", &["clusters::dependents", "snapshots::trash"]),
     ("crates/volume/service", &["api::instances", "services"]),
     ("docs/guide", &["guide"]),
     ("integrations", &["compat::packaging", "compat::python_client", "integrations"]),

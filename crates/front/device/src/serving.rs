@@ -3,9 +3,9 @@
 use crate::Server;
 use crate::state::{Phase, Slot, State};
 use cairn_access::{Attachment, Baseline, OnLoss, Options, Site};
-use cairn_admin::Error;
 use cairn_client::{LocalClient, PATIENCE_MAX};
 use cairn_env::block::BlockDevice;
+use cairn_service::operation::Error;
 use cairn_service::{Batch, Local, Record, Store};
 use cairn_types::{ClientId, LayerId, VolumeId};
 use cairn_wire::mds::layers::ChainOf;

@@ -3,8 +3,8 @@
 use crate::serving::{ServeError, present, stop_requested, unpublish};
 use crate::state::{Phase, Slot, State};
 use cairn_access::Site;
-use cairn_admin::Error;
 use cairn_env::block::{BlockDevice, BlockDone, BlockOp};
+use cairn_service::operation::Error;
 use cairn_service::{Batch, Local, Record};
 use cairn_wire::mds::MdsError;
 use std::cell::{Cell, RefCell};

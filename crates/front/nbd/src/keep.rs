@@ -16,7 +16,7 @@ pub async fn keep(
     name: String,
     options: ExportOptions,
     mut volume: Attachment,
-) -> cairn_admin::Error {
+) -> cairn_service::operation::Error {
     loop {
         let ((sender, placed), lost) = (tokio::sync::oneshot::channel(), volume.clone());
         let (theirs, export) = (exports.clone(), name.clone());

@@ -5,22 +5,23 @@
 
 mod record;
 
-pub(crate) use record::SubsystemRecord;
+pub(crate) use cairn_records::nvme::{SUBSYSTEMS as PREFIX, SubsystemRecord};
+pub(crate) use record::access_of;
 
 use crate::Access;
-use cairn_admin::sectors;
 use cairn_nvme_proto::limits::NAMESPACE_ID_MAX;
 use cairn_nvme_proto::{DISCOVERY_NQN, check_nqn};
+use cairn_records::nvme::NamespaceRecord;
+use cairn_records::sectors;
+use cairn_service::operation;
 use cairn_service::{Batch, Error, Handle, Local, Store, Stored};
 use cairn_types::NameRule;
 use cairn_wire::mds::{MdsError, VolumeInfo};
-use record::NamespaceRecord;
+use record::{free_namespace_id, new_subsystem};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use utoipa::ToSchema;
 
-/// The keys of all subsystems begin with this.
-pub(crate) const PREFIX: &str = "nvme/subsystems/";
 /// Most allowed hosts of a subsystem.
 const HOSTS_MAX: usize = 1024;
 /// Longest name that is not an NQN.
@@ -172,7 +173,7 @@ fn check_access(record: &SubsystemRecord) -> Result<(), Error> {
     if record.hosts.len() > HOSTS_MAX {
         return Err(invalid(format!("a subsystem has at most {HOSTS_MAX} allowed hosts")));
     }
-    if record.access() == Access::Anyone && !record.hosts.is_empty() {
+    if access_of(record) == Access::Anyone && !record.hosts.is_empty() {
         let text = "a subsystem has either allowed hosts or allow-any-host, which would make them meaningless";
         return Err(invalid(text.to_owned()));
     }
@@ -264,7 +265,7 @@ pub async fn unserved(store: &Store) -> Result<Vec<String>, Error> {
 /// Creates a subsystem without namespaces.
 pub async fn create(handle: &Handle, new: &NewSubsystem) -> Result<Subsystem, Error> {
     check_name(&new.name)?;
-    let mut record = SubsystemRecord::new(&new.name);
+    let mut record = new_subsystem(&new.name);
     (record.hosts, record.allow_any_host, record.running) =
         (checked_hosts(&new.hosts)?, new.allow_any_host, new.running);
     check_access(&record)?;
@@ -338,7 +339,7 @@ pub async fn add_namespace(handle: &Handle, name: &str, new: &NewNamespace) -> R
         return Err(invalid(format!("a namespace id is between 1 and {NAMESPACE_ID_MAX}, not {id}")));
     }
     let info = volume(handle, new.volume.clone()).await?;
-    cairn_admin::volumes::check_not_internal(&info.name, "exported")?;
+    cairn_records::volumes::check_not_internal(&info.name, "exported")?;
     // A host refuses one namespace identity in two subsystems.
     for other in list(handle).await? {
         if let Some(old) = other.namespaces.iter().find(|it| it.volume_id == info.volume.0) {
@@ -355,7 +356,7 @@ pub async fn add_namespace(handle: &Handle, name: &str, new: &NewNamespace) -> R
             return Err(MdsError::Refused(text).into());
         }
         let full = || MdsError::Refused(format!("a subsystem has at most {NAMESPACE_ID_MAX} namespaces"));
-        id = new.id.or(record.free_namespace_id()).ok_or_else(full)?;
+        id = new.id.or(free_namespace_id(record)).ok_or_else(full)?;
         let Err(index) = record.namespaces.binary_search_by_key(&id, |it| it.id) else {
             return Err(MdsError::Exists(format!("namespace {id} of NVMe subsystem `{name}`")).into());
         };
@@ -374,7 +375,7 @@ async fn settle_block_size(handle: &Handle, info: VolumeInfo, wanted: Option<u32
         let size = sectors::choose(&cluster, &info, wanted.map(|size| size.to_string()).as_deref()).await?;
         sectors::record(&cluster, &info, size).await.map(|()| sectors::logical_size(size))
     };
-    handle.run(settle).await.map_err(cairn_admin::Error::into_service)
+    handle.run(settle).await.map_err(operation::Error::into_service)
 }
 
 /// Leaves the block sizes of namespaces with their volumes.
@@ -385,7 +386,7 @@ async fn keep_block_sizes(handle: &Handle, namespaces: Vec<NamespaceRecord>) -> 
         }
         Ok(())
     };
-    handle.run(keep).await.map_err(cairn_admin::Error::into_service)
+    handle.run(keep).await.map_err(operation::Error::into_service)
 }
 
 /// Removes a namespace, and keeps its volume.

@@ -1,6 +1,6 @@
 //! Keeps a server in line with the cluster's configuration.
 
-use crate::config::{PREFIX, SubsystemRecord, is_not_found};
+use crate::config::{PREFIX, SubsystemRecord, access_of, is_not_found};
 use crate::{NamespaceSettings, Server};
 use cairn_service::{Error, Handle, Store, Subscription};
 use cairn_target::Gateway;
@@ -80,7 +80,7 @@ impl Follower {
             is_kept
         });
         for (nqn, new) in &wanted {
-            self.server.set_subsystem(nqn, &new.serial, &new.access());
+            self.server.set_subsystem(nqn, &new.serial, &access_of(new));
             if !new.running {
                 self.server.set_online(nqn, false);
             }

@@ -10,6 +10,7 @@ use crate::shard_map::ShardMap;
 use crate::splits::read_layout;
 use crate::{index, lock, random_u64};
 use cairn_export::Cluster;
+pub(crate) use cairn_records::s3::{BUCKETS, GATEWAYS, LAYOUT, VOLUME_PREFIX};
 use cairn_service::{Batch, Error, Handle, Local, Record, Store};
 use cairn_types::{Level, VolumeId};
 use cairn_wire::mds::catalog::{CatalogRequest, Settings, VolumeChange};
@@ -27,13 +28,8 @@ use tokio::time::Instant;
 pub const SHARDS_MAX: u16 = 128;
 /// Most buckets of one user.
 pub const BUCKETS_MAX: usize = 1000;
-/// The start of the names of the store's volumes. `cairn-admin` protects volumes with such a name.
-pub(crate) const VOLUME_PREFIX: &str = ".cairn-s3-";
-pub(crate) const LAYOUT: &str = "s3/layout";
-pub(crate) const GATEWAYS: &str = "s3/gateways/";
 pub(crate) const USERS: &str = "s3/users/";
 pub(crate) const KEYS: &str = "s3/keys/";
-pub(crate) const BUCKETS: &str = "s3/buckets/";
 const USAGE: &str = "s3/usage/";
 const GENERATION: &str = "s3/generation";
 const ATTEMPTS_MAX: usize = 64;

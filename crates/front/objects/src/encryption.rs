@@ -10,6 +10,7 @@ use crate::model::Attributes;
 use crate::protocol::{BLOCK_SIZE, Blob, TAG_SIZE};
 use cairn_export::keys::MasterKey;
 use cairn_service::Local;
+use cairn_service::operation;
 use cairn_wire::mds::encryption::KeyId;
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, Tag, UnboundKey};
 use std::collections::BTreeMap;
@@ -175,9 +176,9 @@ impl Catalog {
             return Ok(Some(*id));
         }
         let wanted = name.to_owned();
-        let find = self.handle.run(async move |local: Local| match cairn_admin::keys::id_of(&local, &wanted).await {
-            Err(cairn_admin::Error::NotFound(_) | cairn_admin::Error::Invalid(_)) => Ok(None),
-            outcome => outcome.map(Some).map_err(cairn_admin::Error::into_service),
+        let find = self.handle.run(async move |local: Local| match cairn_records::keys::id_of(&local, &wanted).await {
+            Err(operation::Error::NotFound(_) | operation::Error::Invalid(_)) => Ok(None),
+            outcome => outcome.map(Some).map_err(operation::Error::into_service),
         });
         let id = find.await?;
         crate::lock(&self.known_keys.ids).extend(id.map(|id| (name.to_owned(), id)));

@@ -5,6 +5,7 @@
 
 use cairn_access::{Baseline, Site};
 use cairn_env_real::clock;
+use cairn_records::volumes::ticket_key as key;
 use cairn_service::{Batch, Record};
 use cairn_types::VolumeId;
 use cairn_wire::mds::layers::ChainOf;
@@ -60,10 +61,6 @@ fn judge(ticket: Option<Ticket>, Arrival { token, has_moved, id }: Arrival, now_
         (_, Some(_)) if has_moved => Verdict::Wait,
         _ => Verdict::Start,
     }
-}
-
-fn key(volume: VolumeId) -> String {
-    format!("migrations/{}", volume.0)
 }
 
 /// Records that the guest with this token has stopped.

@@ -9,6 +9,7 @@ pub use port_start::PortStart;
 
 use crate::records::{Presence, by_name};
 use cairn_admin::nodes::records::{self as hosts, KnownHost, Renames};
+use cairn_records::ports::PortRecord;
 use cairn_service::{Batch, Changes, Error, Record, Store};
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
@@ -65,13 +66,6 @@ pub(crate) struct Registration {
     host_id: Option<String>,
 }
 
-/// What [`cairn_target::Port`] leaves out of a port's record.
-#[derive(Serialize, Deserialize)]
-struct PortOwner {
-    id: u16,
-    host_id: String,
-}
-
 /// A port. The key is that of its [`Forgotten`] mark, and the revision that of its own record.
 struct KnownPort {
     known: Known,
@@ -83,7 +77,6 @@ struct KnownPort {
 
 impl Record for Service {}
 impl Record for Registration {}
-impl Record for PortOwner {}
 impl Record for Forgotten {}
 
 impl Service {
@@ -103,7 +96,9 @@ impl Service {
     }
 
     pub(crate) fn is_touched(changes: &Changes) -> bool {
-        changes.touches("alerts/services/") || changes.touches("ports/") || changes.touches(hosts::RENAMES)
+        changes.touches("alerts/services/")
+            || changes.touches(cairn_records::ports::PREFIX)
+            || changes.touches(hosts::RENAMES)
     }
 
     /// All services that were not forgotten, by name.
@@ -156,7 +151,7 @@ async fn ports(store: &Store) -> Result<Vec<Known>, Error> {
 
 async fn ports_of(store: &Store, kind: &str) -> Result<Vec<KnownPort>, Error> {
     let marks = store.list::<Forgotten>(&format!("{FORGOTTEN}{kind}/")).await?;
-    let records = store.list::<PortOwner>(&format!("ports/{kind}/known/")).await?;
+    let records = store.list::<PortRecord>(&cairn_records::ports::known_prefix(kind)).await?;
     let describe = |port: cairn_target::Port| {
         let (key, address) = (format!("{FORGOTTEN}{kind}/{}", port.id), *port.portals.first()?);
         let (record, mark) = (records.iter().find(|it| it.value.id == port.id), marks.iter().find(|it| it.key == key));

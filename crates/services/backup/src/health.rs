@@ -5,11 +5,11 @@ use crate::tasks::Task;
 use cairn_admin::Result;
 use cairn_admin::backup_jobs::{self, BackupJob, Kind, PROGRESS, Progress, State};
 use cairn_env_real::clock::wall_ns;
+use cairn_records::backups::{DAMAGE, OUTCOMES};
 use cairn_service::{Batch, Record, Store};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-const OUTCOMES: &str = "backup/outcomes/";
 const SECOND_NS: u64 = 1_000_000_000;
 /// How long a job without a schedule may wait for its target.
 const WAIT_MAX_NS: u64 = 3600 * SECOND_NS;
@@ -88,7 +88,7 @@ struct Damage {
 impl Record for Damage {}
 
 fn damage_key(job: &BackupJob) -> String {
-    format!("backup-log/damage/{}/{}", job.series, job.target)
+    format!("{DAMAGE}{}/{}", job.series, job.target)
 }
 
 pub(crate) fn record_damage(batch: Batch, job: &BackupJob) -> Batch {

@@ -4,57 +4,23 @@ use crate::repository::Repository;
 use crate::{health, policies, scheduler};
 use cairn_admin::settings::BANDWIDTH_MIN;
 use cairn_admin::{Error, Local, Result, backup_jobs, keys};
+pub use cairn_records::backups::BackupTarget;
+use cairn_records::backups::TARGETS;
 use cairn_service::{Batch, Record, Store, Stored};
 use serde::{Deserialize, Serialize};
 use std::path::{Component, PathBuf};
-use utoipa::ToSchema;
 
-const TARGETS: &str = "backup/schedule/targets/";
 /// One of [`cairn_service::secrets::PREFIXES`].
 const CREDENTIALS: &str = "backup/credentials/";
 /// The names of objects, of at most 1,024 bytes, begin with it.
 const URL_SIZE_MAX: usize = 768;
 const CERTIFICATES_SIZE_MAX: usize = 512 << 10;
 
-/// A bucket or a directory for backups.
-#[derive(Clone, Default, Serialize, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-pub struct BackupTarget {
-    /// Its name in this cluster.
-    pub name: String,
-    /// `s3://BUCKET[/PREFIX]` with an `endpoint`, `https://HOST/BUCKET[/PREFIX]`, or the absolute path of a directory.
-    #[schema(example = "s3://backups/site1")]
-    pub url: String,
-    /// The URL of the S3 service.
-    pub endpoint: Option<String>,
-    /// Its region. The default is `us-east-1`.
-    pub region: Option<String>,
-    /// Puts the bucket into the host name of requests, instead of their path.
-    #[serde(default)]
-    pub virtual_host: bool,
-    /// Certificates in PEM to trust in place of the public authorities.
-    pub ca_certificate: Option<String>,
-    /// The access key.
-    pub access_key: Option<String>,
-    /// The secret key. It is never returned, and a change without it keeps it.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub secret_key: Option<String>,
-    /// The name of the key that encrypts new backups. Without one, only those of encrypted volumes are.
-    pub encryption_key: Option<String>,
-    /// Most bytes per second that backups send; 0 for no limit.
-    #[serde(default)]
-    pub bandwidth_limit: u64,
-    /// Sends a backup of the metadata every hour.
-    #[serde(default)]
-    pub metadata: bool,
-}
-
 #[derive(Serialize, Deserialize)]
 struct Credentials {
     secret_key: String,
 }
 
-impl Record for BackupTarget {}
 impl Record for Credentials {}
 
 #[derive(Debug, PartialEq, Eq)]
@@ -83,60 +49,59 @@ pub(crate) fn check_bandwidth(limit: u64) -> Result<()> {
     }
 }
 
-impl BackupTarget {
-    pub(crate) fn location(&self) -> Result<Location> {
-        let url = self.url.trim();
-        if url.len() > URL_SIZE_MAX || url.contains(char::is_control) {
-            return invalid(&format!("the URL of a target has at most {URL_SIZE_MAX} bytes and no control characters"));
-        }
-        let (scheme, rest) = url.split_once("://").map_or((String::new(), url), |(it, rest)| (it.to_lowercase(), rest));
-        let (endpoint, path) = match (scheme.as_str(), self.endpoint.as_deref().map(str::trim)) {
-            ("" | "file", _) => return self.directory(rest.into()),
-            ("s3", Some(endpoint)) => (endpoint.to_owned(), rest),
-            ("s3", None) => return invalid("name the S3 service too, as in the endpoint https://s3.example.com"),
-            ("http" | "https", None) => {
-                let (host, path) = rest.split_once('/').unwrap_or((rest, ""));
-                (format!("{scheme}://{host}"), path)
-            }
-            ("http" | "https", Some(_)) => return invalid("with an endpoint, the URL is s3://BUCKET[/PREFIX]"),
-            _ => return invalid("a target is s3://BUCKET[/PREFIX], https://HOST/BUCKET[/PREFIX] or a directory"),
-        };
-        if endpoint.contains(['@', '?', '#']) {
-            return invalid("the endpoint takes no credentials and no query; give the keys separately");
-        }
-        let mut words = path.split('/').filter(|word| !word.is_empty());
-        let is_allowed = |word: &str| !matches!(word, "." | "..") && cairn_types::name::is_plain(word, "._-");
-        let Some(bucket) = words.next().filter(|bucket| is_allowed(bucket) && words.clone().all(is_allowed)) else {
-            return invalid("the URL must name a bucket; it and the prefix have only ASCII letters, digits and `._-/`");
-        };
-        Ok(Location::Bucket { endpoint, bucket: bucket.to_owned(), prefix: words.map(|it| format!("{it}/")).collect() })
+pub(crate) fn locate(target: &BackupTarget) -> Result<Location> {
+    let url = target.url.trim();
+    if url.len() > URL_SIZE_MAX || url.contains(char::is_control) {
+        return invalid(&format!("the URL of a target has at most {URL_SIZE_MAX} bytes and no control characters"));
     }
+    let (scheme, rest) = url.split_once("://").map_or((String::new(), url), |(it, rest)| (it.to_lowercase(), rest));
+    let (endpoint, path) = match (scheme.as_str(), target.endpoint.as_deref().map(str::trim)) {
+        ("" | "file", _) => return directory(target, rest.into()),
+        ("s3", Some(endpoint)) => (endpoint.to_owned(), rest),
+        ("s3", None) => return invalid("name the S3 service too, as in the endpoint https://s3.example.com"),
+        ("http" | "https", None) => {
+            let (host, path) = rest.split_once('/').unwrap_or((rest, ""));
+            (format!("{scheme}://{host}"), path)
+        }
+        ("http" | "https", Some(_)) => return invalid("with an endpoint, the URL is s3://BUCKET[/PREFIX]"),
+        _ => return invalid("a target is s3://BUCKET[/PREFIX], https://HOST/BUCKET[/PREFIX] or a directory"),
+    };
+    if endpoint.contains(['@', '?', '#']) {
+        return invalid("the endpoint takes no credentials and no query; give the keys separately");
+    }
+    let mut words = path.split('/').filter(|word| !word.is_empty());
+    let is_allowed = |word: &str| !matches!(word, "." | "..") && cairn_types::name::is_plain(word, "._-");
+    let Some(bucket) = words.next().filter(|bucket| is_allowed(bucket) && words.clone().all(is_allowed)) else {
+        return invalid("the URL must name a bucket; it and the prefix have only ASCII letters, digits and `._-/`");
+    };
+    Ok(Location::Bucket { endpoint, bucket: bucket.to_owned(), prefix: words.map(|it| format!("{it}/")).collect() })
+}
 
-    fn directory(&self, path: PathBuf) -> Result<Location> {
-        if !path.is_absolute() || path.components().any(|it| it == Component::ParentDir) {
-            return invalid("a target is s3://BUCKET[/PREFIX], https://HOST/BUCKET[/PREFIX] or an absolute path");
-        }
-        let of_s3 = [&self.endpoint, &self.region, &self.ca_certificate, &self.access_key, &self.secret_key];
-        if self.virtual_host || of_s3.iter().any(|it| it.is_some()) {
-            return invalid("a directory takes no endpoint, region or keys; a bucket is written s3://BUCKET");
-        }
-        Ok(Location::Directory(path))
+fn directory(target: &BackupTarget, path: PathBuf) -> Result<Location> {
+    if !path.is_absolute() || path.components().any(|it| it == Component::ParentDir) {
+        return invalid("a target is s3://BUCKET[/PREFIX], https://HOST/BUCKET[/PREFIX] or an absolute path");
     }
+    let of_s3 = [&target.endpoint, &target.region, &target.ca_certificate, &target.access_key, &target.secret_key];
+    if target.virtual_host || of_s3.iter().any(|it| it.is_some()) {
+        return invalid("a directory takes no endpoint, region or keys; a bucket is written s3://BUCKET");
+    }
+    Ok(Location::Directory(path))
+}
 
-    fn check(&self) -> Result<()> {
-        check_name(&self.name)?;
-        check_bandwidth(self.bandwidth_limit)?;
-        for (what, text) in [("region", &self.region), ("access key", &self.access_key), ("secret", &self.secret_key)] {
-            let is_odd = |c: char| c.is_whitespace() || c.is_control();
-            if text.as_ref().is_some_and(|it| it.is_empty() || it.len() > URL_SIZE_MAX || it.contains(is_odd)) {
-                return invalid(&format!("the {what} has 1 to {URL_SIZE_MAX} bytes and no spaces"));
-            }
+fn check(target: &BackupTarget) -> Result<()> {
+    check_name(&target.name)?;
+    check_bandwidth(target.bandwidth_limit)?;
+    for (what, text) in [("region", &target.region), ("access key", &target.access_key), ("secret", &target.secret_key)]
+    {
+        let is_odd = |c: char| c.is_whitespace() || c.is_control();
+        if text.as_ref().is_some_and(|it| it.is_empty() || it.len() > URL_SIZE_MAX || it.contains(is_odd)) {
+            return invalid(&format!("the {what} has 1 to {URL_SIZE_MAX} bytes and no spaces"));
         }
-        if self.ca_certificate.as_ref().is_some_and(|pem| pem.len() > CERTIFICATES_SIZE_MAX) {
-            return invalid(&format!("the CA certificates have at most {CERTIFICATES_SIZE_MAX} bytes"));
-        }
-        self.location().map(drop)
     }
+    if target.ca_certificate.as_ref().is_some_and(|pem| pem.len() > CERTIFICATES_SIZE_MAX) {
+        return invalid(&format!("the CA certificates have at most {CERTIFICATES_SIZE_MAX} bytes"));
+    }
+    locate(target).map(drop)
 }
 
 pub(crate) fn key(name: &str) -> String {
@@ -187,7 +152,7 @@ pub(crate) async fn open(store: &Store, name: &str) -> crate::Result<Repository>
 
 /// Adds a target, after it has been reached from this host.
 pub async fn add(local: &Local, target: BackupTarget) -> Result<BackupTarget> {
-    target.check()?;
+    check(&target)?;
     if crate::store(local).get::<BackupTarget>(&key(&target.name)).await?.is_some() {
         return Err(Error::Exists(format!("backup target `{}` exists already", target.name)));
     }
@@ -204,7 +169,7 @@ pub async fn update(local: &Local, name: &str, mut target: BackupTarget) -> Resu
     if target.secret_key.is_none() && target.access_key.is_some() {
         target.secret_key = secret_key(&store, name).await?;
     }
-    target.check()?;
+    check(&target)?;
     write(local, target, Some(old)).await
 }
 
@@ -215,7 +180,7 @@ async fn write(local: &Local, mut target: BackupTarget, old: Option<Stored<Backu
     let repository = Repository::new(&target)?;
     match &old {
         // To mark it again would turn an empty mount point into a target.
-        Some(old) if old.value.location()? == target.location()? && target.access_key.is_none() => {}
+        Some(old) if locate(&old.value)? == locate(&target)? && target.access_key.is_none() => {}
         _ => repository.prepare().await?,
     }
     let (name, credentials) = (target.name.clone(), format!("{CREDENTIALS}{}", target.name));
@@ -266,7 +231,7 @@ mod tests {
     use super::*;
 
     fn location(url: &str, endpoint: Option<&str>) -> Result<Location> {
-        BackupTarget { url: url.into(), endpoint: endpoint.map(String::from), ..BackupTarget::default() }.location()
+        locate(&BackupTarget { url: url.into(), endpoint: endpoint.map(String::from), ..BackupTarget::default() })
     }
 
     #[test]
@@ -298,7 +263,7 @@ mod tests {
     fn a_stored_target_is_read_and_its_secret_is_among_those_that_are_wrapped() {
         let stored = r#"{"name":"s","url":"s3://b","endpoint":"https://h","region":null,"virtual_host":false,
             "ca_certificate":null,"access_key":"a","encryption_key":"main","bandwidth_limit":0,"metadata":true}"#;
-        serde_json::from_str::<BackupTarget>(stored).unwrap().check().unwrap();
+        check(&serde_json::from_str(stored).unwrap()).unwrap();
         assert!(cairn_service::secrets::PREFIXES.contains(&CREDENTIALS));
     }
 }

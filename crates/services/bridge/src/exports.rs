@@ -7,51 +7,16 @@ use crate::site::{Site, optional};
 use crate::tracked::{self, Role};
 use cairn_admin::{Error, Result, sectors};
 use cairn_layers::admin::Target;
-use cairn_service::{Batch, Record, Store};
-use cairn_types::{GlobalId, LayerId, VolumeId};
+pub(crate) use cairn_records::exports::{Export, PREFIX, key};
+use cairn_service::{Batch, Store};
+use cairn_types::{GlobalId, VolumeId};
 use cairn_wire::mds::catalog::Settings;
 use cairn_wire::mds::layers::ChainOf;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-pub(crate) const PREFIX: &str = "bridge/export/";
-
-/// The permission of one peer to attach one volume or snapshot.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Export {
-    pub peer: String,
-    pub global_id: String,
-    pub name: String,
-    pub volume: u64,
-    pub layer: Option<u64>,
-    pub read_only: bool,
-    /// It lasts only while the volume moves to that peer.
-    pub is_for_move: bool,
-}
-
-impl Record for Export {}
-
-pub(crate) fn key(peer: &str, global_id: &str) -> String {
-    format!("{PREFIX}{peer}/{global_id}")
-}
-
 pub(crate) async fn all(store: &Store) -> Result<Vec<Export>> {
     Ok(store.list(PREFIX).await?.into_iter().map(|stored| stored.value).collect())
-}
-
-impl Export {
-    pub(crate) fn of(volume: &tracked::Tracked, peer: &str, read_only: bool) -> Self {
-        let (peer, global_id, name) = (peer.to_owned(), volume.global_id.clone(), volume.name.clone());
-        Self { peer, global_id, name, volume: volume.volume, layer: None, read_only, is_for_move: false }
-    }
-
-    pub(crate) fn key(&self) -> String {
-        key(&self.peer, &self.global_id)
-    }
-
-    pub(crate) fn chain_of(&self) -> ChainOf {
-        self.layer.map_or(ChainOf::Volume(VolumeId(self.volume)), |layer| ChainOf::Layer(LayerId(layer)))
-    }
 }
 
 /// An export to or from a peer.

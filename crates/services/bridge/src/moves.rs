@@ -9,54 +9,16 @@ use crate::site::Site;
 use crate::tracked::Tracked;
 use cairn_admin::dependents::{self, Operation};
 use cairn_admin::{Error, Result};
-use cairn_service::{Batch, Record, Store};
+pub use cairn_records::moves::{Move, MoveState};
+pub(crate) use cairn_records::moves::{PREFIX, key};
+use cairn_service::{Batch, Store};
 use cairn_types::{GlobalId, VolumeId};
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 use utoipa::ToSchema;
 
-pub(crate) const PREFIX: &str = "bridge/move/";
 /// In the description that starts a move, the id from which the volume's world-wide name derives. Hosts find a disk by
 /// that name, so it moves along.
 pub(crate) const IDENTITY_TAG: &str = "cairn.identity";
-
-/// How far a move has come.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[serde(rename_all = "snake_case")]
-pub enum MoveState {
-    /// The volume is in this cluster, and its data is being sent.
-    Copying,
-    /// The volume is in the other cluster.
-    Done,
-    /// The volume has stayed in this cluster.
-    Cancelled,
-}
-
-/// The last move of a volume out of this cluster.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct Move {
-    /// The name of the volume.
-    pub volume: String,
-    /// Its id in this cluster.
-    pub volume_id: u64,
-    /// Its id in all clusters.
-    pub global_id: String,
-    /// The name of the destination.
-    pub to: String,
-    /// The fingerprint of the destination.
-    pub fingerprint: String,
-    /// Its state.
-    pub state: MoveState,
-    /// When it began, in nanoseconds since 1970.
-    pub started_ns: u64,
-    /// Most bytes per second; 0 for no limit.
-    pub bandwidth_limit: u64,
-    /// Bytes of the snapshots that have arrived.
-    pub sent_bytes: u64,
-    /// Why the last attempt failed. The move goes on trying.
-    pub error: Option<String>,
-}
-
-impl Record for Move {}
 
 /// A move to start.
 #[derive(Clone, Debug, Deserialize, ToSchema)]
@@ -69,10 +31,6 @@ pub struct NewMove {
     /// Most bytes per second; 0 for no limit.
     #[serde(default)]
     pub bandwidth_limit: u64,
-}
-
-pub(crate) fn key(volume: VolumeId) -> String {
-    format!("{PREFIX}{}", volume.0)
 }
 
 /// The last move of a volume.

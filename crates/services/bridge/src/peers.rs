@@ -233,9 +233,12 @@ impl Site {
                 cairn_policy::update(&self.store, &info.policy.name, change).await?;
             }
         }
-        for prefix in
-            [crate::exports::PREFIX, crate::replication::RULES, crate::replication::OUTGOING, "snapshot-hold/"]
-        {
+        for prefix in [
+            crate::exports::PREFIX,
+            crate::replication::RULES,
+            crate::replication::OUTGOING,
+            cairn_records::volumes::HOLDS,
+        ] {
             let records = self.store.list::<Mark>(prefix).await?;
             for record in records.iter().filter(|it| it.key.split('/').any(|part| part == peer.fingerprint)) {
                 self.store.commit(Batch::new().delete(&record.key)).await?;

@@ -6,43 +6,11 @@
 use crate::error::if_found;
 use crate::{Error, Result};
 use cairn_client::LocalClient;
-use cairn_service::{Record, Store};
+pub(crate) use cairn_records::csi::Access;
+use cairn_records::csi::{Grant, Publication, key};
+use cairn_service::Store;
 use cairn_types::ClientId;
-use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
 use tonic::Code;
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-struct Publication {
-    nodes: BTreeMap<String, Grant>,
-}
-
-impl Record for Publication {}
-
-/// How a node may use a volume.
-#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Access {
-    pub(crate) read_only: bool,
-    /// Other nodes may have the volume at the same time.
-    pub(crate) shared: bool,
-    /// And they may write to it.
-    #[serde(default)]
-    pub(crate) multi_writer: bool,
-}
-
-/// The entry of one node.
-#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
-struct Grant {
-    #[serde(flatten)]
-    access: Access,
-    /// The session with which the node last opened the volume.
-    session: Option<u64>,
-    fencing: bool,
-}
-
-fn key(volume: &str) -> String {
-    format!("csi/publication/{volume}")
-}
 
 /// Lets a node use a volume.
 pub(crate) async fn publish(store: &Store, volume: &str, node: &str, access: Access) -> Result<()> {

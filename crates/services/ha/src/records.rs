@@ -3,6 +3,8 @@
 use crate::cores::change::Change;
 use crate::model::{Cluster, Group, Lease, Member, Protocol, Snapshot, State};
 use crate::recovery::Origin;
+use cairn_records::ha::GROUPS as GROUP;
+use cairn_records::ports::{self, PortRecord};
 use cairn_service::{Batch, Error, Record, Store, Stored};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -11,7 +13,6 @@ use std::collections::{BTreeMap, BTreeSet};
 pub const STATE: &str = "ha/state/";
 /// It sorts before the other records of the state, so a listing reads the version first.
 pub const CLUSTER: &str = "ha/state/cluster";
-const GROUP: &str = "ha/state/group/";
 pub const MEMBER: &str = "ha/state/member/";
 pub const LEASE: &str = "ha/lease/";
 
@@ -21,7 +22,6 @@ const ATTEMPTS_MAX: usize = 64;
 const DEFINITIONS_DELETED_MAX: usize = 16;
 
 impl Record for Cluster {}
-impl Record for Group {}
 impl Record for Member {}
 impl Record for Lease {}
 
@@ -139,8 +139,8 @@ pub async fn update<T>(
 /// A gateway caches writes while it is the only one that the cluster knows, but a portal always has a successor. So
 /// this lists a second gateway, which never runs. Format: `docs/formats/multipath.md`.
 pub async fn register_standby_gateway(store: &Store, protocol: Protocol) -> Result<(), Error> {
-    let key = format!("ports/{}/known/255", protocol.name());
-    let port = Any(serde_json::json!({"id": 255, "host_id": "", "host": "(HA standby)", "portals": []}));
+    let port = PortRecord { id: 255, host_id: String::new(), host: "(HA standby)".to_owned(), portals: Vec::new() };
+    let key = ports::key(protocol.name(), "known", port.id);
     match store.commit(Batch::new().expect(&key, 0).put(&key, &port)).await {
         Err(Error::Conflict { .. }) => Ok(()),
         outcome => outcome.map(drop),

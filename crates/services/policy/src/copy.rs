@@ -47,7 +47,7 @@ pub(crate) async fn count_expired(run: &Run<'_>, source: VolumeId) -> Result<usi
 }
 
 fn key(source: VolumeId, tier: u8) -> String {
-    format!("policy/copy/{}/{tier}", source.0)
+    format!("{}{tier}", cairn_records::volumes::copies_prefix(source))
 }
 
 /// Runs `work` when no other run copies the volume. Two runs, in one client or in two, must not write to one head, and

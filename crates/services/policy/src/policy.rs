@@ -5,6 +5,7 @@ use crate::calendar::{Calendar, DAY_SECONDS, Period, SECOND_NS};
 use cairn_admin::locks::Mark;
 use cairn_admin::settings::{has_tags, split_tag};
 use cairn_admin::{Error, Result};
+pub use cairn_records::peers::peer_name_key;
 use cairn_service::{Batch, Record, Store};
 use cairn_types::NameRule;
 use cairn_wire::mds::catalog::VolumeDetails;
@@ -107,11 +108,6 @@ pub(crate) fn key(name: &str) -> String {
 
 pub(crate) fn status_key(name: &str) -> String {
     format!("{STATUS_PREFIX}{name}")
-}
-
-/// The key that exists while a peer has this name.
-pub fn peer_name_key(name: &str) -> String {
-    format!("bridge/name/{name}")
 }
 
 /// Refuses a name that could not be part of a key or of the name of a snapshot. `what` is the kind of thing.

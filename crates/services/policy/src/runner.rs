@@ -5,42 +5,23 @@ use crate::{copy, stamp};
 use cairn_admin::snapshot_protection::Protected;
 use cairn_admin::{Local, Result, locks, volumes};
 use cairn_env_real::clock::wall_ns;
-use cairn_service::{Batch, Handle, Record, Store};
+use cairn_records::mirrors::Mirrored;
+pub use cairn_records::volumes::{Hold, hold_key};
+use cairn_service::{Batch, Handle, Store};
 use cairn_types::{Level, VolumeId};
 use cairn_wire::mds::layers::SnapshotInfo;
+use cairn_wire::mds::volume_keys::MIRRORS;
 use cairn_wire::mds::{MdsError, MdsReply, MdsRequest, VolumeInfo};
 use futures::StreamExt;
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
-const MIRRORS: &str = "volume-mirror/";
-
-#[derive(Serialize, Deserialize)]
-struct MirrorSide {
-    is_primary: bool,
-}
-
-impl Record for MirrorSide {}
 use utoipa::ToSchema;
 
 /// Volumes with the same value of this tag are cut at one instant.
 pub const GROUP_TAG: &str = cairn_admin::dependents::VM_TAG;
 const GROUPS_AT_ONCE_MAX: usize = 8;
-
-/// A snapshot that a copy builds on, and that retention therefore keeps.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Hold {
-    /// Its global id.
-    pub snapshot: String,
-}
-
-impl Record for Hold {}
-
-/// The key of the hold that `holder` has on a volume.
-pub fn hold_key(volume: VolumeId, holder: &str) -> String {
-    format!("snapshot-hold/{}/{holder}", volume.0)
-}
 
 /// True when a snapshot of this name belongs to the policy.
 pub fn owns(policy: &str, snapshot: &str) -> bool {
@@ -113,7 +94,7 @@ async fn groups(local: &Local, store: &Store, policies: &[PolicyInfo], name: &st
 async fn locked(store: &Store) -> Result<BTreeSet<VolumeId>> {
     let mut locked = locks::locked(store).await?;
     // The primary of a mirror is locked too, but it is in use and takes snapshots.
-    for side in store.list::<MirrorSide>(MIRRORS).await?.iter().filter(|it| it.value.is_primary) {
+    for side in store.list::<Mirrored>(MIRRORS).await?.iter().filter(|it| it.value.is_primary) {
         locked.retain(|volume| side.key[MIRRORS.len()..] != volume.0.to_string());
     }
     Ok(locked)

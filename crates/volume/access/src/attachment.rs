@@ -1,12 +1,13 @@
 //! An open volume as a front end sees it, and the path of its operations.
 
+use crate::clients;
 use crate::route::Route;
 use crate::unflushed::Unflushed;
 use crate::{Baseline, Obstacle, Site};
-use cairn_admin::{Error, Result, clients};
 use cairn_env::block::{BlockDevice, BlockDone, BlockError, BlockOp, BlockResult};
 use cairn_env_real::runtime;
 use cairn_layers::admin::Target;
+use cairn_service::operation::{Error, Result};
 use cairn_wire::mds::layers::ChainOf;
 use futures::FutureExt;
 use futures::channel::oneshot;

@@ -4,15 +4,16 @@ use crate::attachment::{Inner, Phase, completion};
 use crate::route::{self, Opened, Route};
 use crate::unflushed::take_batch;
 use crate::{Baseline, OnLoss, Stage};
-use cairn_admin::locks::{self, Mark};
-use cairn_admin::{Error, Result, cluster};
 use cairn_client::{LocalClient, OpenError};
 use cairn_env::block::{BlockError, BlockOp};
 use cairn_env_real::clock::monotonic;
 use cairn_env_real::runtime::{since, sleep};
 use cairn_peer::site::unavailable;
 use cairn_peer::tracked::paused_key;
+use cairn_records::hosts;
+use cairn_records::locks::{self, Mark};
 use cairn_service::Batch;
+use cairn_service::operation::{Error, Result};
 use cairn_stdx::planted;
 use cairn_types::{ClientId, Duration, VolumeId};
 use cairn_wire::mds::MdsError;
@@ -143,7 +144,7 @@ impl Inner {
             let Some(volume) = self.volume() else { return std::future::pending().await };
             if matches!(route, Route::Peer(..)) && mark.is_none() {
                 // It keeps the volume that stands for the peer's from being deleted by mistake.
-                let key = mark.insert(locks::forwarder_key(volume, &cairn_admin::access::new_id()));
+                let key = mark.insert(locks::forwarder_key(volume, &cairn_records::new_id()));
                 let _ = self.site.store.commit(Batch::new().put_ephemeral(key.as_str(), &Mark {})).await;
             }
             route.recalled(&self.site, volume).await;
@@ -173,7 +174,7 @@ impl Inner {
             let Ok(Some(baseline)) = self.site.baseline(id).await else { continue };
             // Queries need no session. If ours has ended unnoticed, the answer may name the next writer.
             let client = &self.site.local.client;
-            let Ok(stat) = cluster::stat(client).await else { continue };
+            let Ok(stat) = hosts::stat(client).await else { continue };
             if !volume.is_lost() && stat.clients.iter().any(|it| Some(it.client) == client.session()) {
                 self.baseline.set(Some(baseline));
             }
@@ -183,7 +184,7 @@ impl Inner {
 
     /// Closes the volume, and opens it wherever it is then.
     async fn switch(self: &Rc<Self>, volume: VolumeId, is_local: bool) -> Result<()> {
-        let (store, key) = (&self.site.store, paused_key(volume, &cairn_admin::access::new_id()));
+        let (store, key) = (&self.site.store, paused_key(volume, &cairn_records::new_id()));
         // Before the lease goes back, so that the bridge sees it.
         if is_local && store.commit(Batch::new().put_ephemeral(&key, &Mark {})).await.is_err() {
             sleep(PAUSE_MAX).await;
@@ -305,7 +306,7 @@ impl Inner {
     async fn other_holder(&self) -> Option<Obstacle> {
         let client = &self.site.local.client;
         let holder = self.site.info(self.volume()?).await.ok()?.holder?.0;
-        let stat = cluster::stat(client).await.ok().filter(|_| client.session() != Some(holder))?;
+        let stat = hosts::stat(client).await.ok().filter(|_| client.session() != Some(holder))?;
         match stat.clients.iter().find(|it| it.client == holder) {
             // It holds an idle mirror, and gives its primary up to whoever opens it.
             Some(other) if other.purpose == BRIDGE_PURPOSE => None,

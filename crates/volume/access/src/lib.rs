@@ -10,6 +10,7 @@
 //! Start at `attachment.rs`; `keeper.rs` has the loop that reopens.
 
 mod attachment;
+pub mod clients;
 mod keeper;
 pub mod route;
 mod unflushed;

@@ -3,13 +3,13 @@
 //! All records are ephemeral. Format: `docs/formats/devices.md`.
 
 use crate::{Error, Local, Result, cluster};
+use cairn_records::attachments::ATTACHMENTS;
+pub use cairn_records::attachments::{Attachment, key};
 use cairn_service::{Batch, Handle, Record, Store, Stored};
 use cairn_wire::mds::jobs::AGENT_PURPOSE;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
-use utoipa::ToSchema;
 
-pub(crate) const ATTACHMENTS: &str = "attachments/";
 const REQUESTS: &str = "attach-requests/";
 const POLL_PERIOD: Duration = Duration::from_millis(100);
 /// An agent must accept a request within this many periods: 30 s.
@@ -18,34 +18,6 @@ const ACCEPT_POLLS_MAX: u32 = 300;
 const FINISH_POLLS_MAX: u32 = 3000;
 /// An agent deletes a result after this time, in case the requester has not.
 const RESULT_KEPT: Duration = Duration::from_secs(60);
-
-/// A volume or snapshot that is a block device of a host.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct Attachment {
-    /// Name of the volume when it was attached, or a snapshot as `VOLUME@NAME`.
-    pub volume: String,
-    /// Id of the volume.
-    pub volume_id: u64,
-    /// Name of the host.
-    pub host: String,
-    /// The link to the device by name: `/dev/cairn/NAME`.
-    pub device: String,
-    /// The link to the device by global id.
-    pub by_id: String,
-    /// The device of the kernel, such as `/dev/nbd0`.
-    pub kernel_device: String,
-    /// `ublk` or `nbd`.
-    pub driver: String,
-    /// Whether writes are refused.
-    pub read_only: bool,
-}
-
-impl Record for Attachment {}
-
-/// The key of the attachment with the id `id` on the host with the id `host`.
-pub fn key(id: &str, host: &str) -> String {
-    format!("{ATTACHMENTS}{id}/{host}")
-}
 
 /// The attachments of all hosts, by volume and host.
 pub async fn list(store: &Store) -> Result<Vec<Attachment>> {

@@ -1,6 +1,7 @@
 //! Describing and revoking clients.
 
 use crate::{Error, Result, cluster};
+pub use cairn_access::clients::{describe, describe_wait};
 use cairn_client::LocalClient;
 use cairn_types::{ClientId, CsId, Duration};
 use cairn_wire::mds::{CsState, MdsError, MdsRequest};
@@ -8,23 +9,6 @@ use cairn_wire::mds::{CsState, MdsError, MdsRequest};
 /// Together a little longer than a chunk server may take to answer.
 const REVOKE_POLL_PERIOD: Duration = Duration::from_millis(100);
 const REVOKE_POLLS_MAX: u32 = 160;
-
-/// Describes a client for people: `CL#2052 (nbd demo on host7)`.
-pub async fn describe(client: &LocalClient, who: ClientId) -> String {
-    let Ok(stat) = cluster::stat(client).await else { return who.to_string() };
-    match stat.clients.iter().find(|info| info.client == who) {
-        Some(info) => format!("{who} ({} on {})", info.purpose, info.host_name),
-        // Its session has ended; the lease passes on when its term is over.
-        None => format!("{who} (a client that is gone; its lease ends within half a minute)"),
-    }
-}
-
-/// Says for whom an open of a volume will wait, if for anybody.
-pub async fn describe_wait(client: &LocalClient, info: &cairn_wire::mds::VolumeInfo) -> Option<String> {
-    let (holder, _) = info.holder.filter(|(holder, _)| client.session() != Some(*holder))?;
-    let (name, who) = (&info.name, describe(client, holder).await);
-    Some(format!("volume {name} is in use by {who}; it is asked to give the volume back, and this waits for it"))
-}
 
 /// Ends a session by force and waits until its leases are released. `waiting` is called if that takes a while.
 ///

@@ -1,8 +1,8 @@
 //! The state of the cluster, its hosts and its servers.
 
-use crate::nodes::records::Renames;
 use crate::{Error, Result};
 use cairn_client::LocalClient;
+pub use cairn_records::hosts::{stat, topology};
 use cairn_types::{HostId, Level};
 use cairn_wire::mds::stripes::StripeCounts;
 use cairn_wire::mds::{
@@ -170,28 +170,6 @@ pub fn hosts(stat: &ClusterStat) -> Vec<Host> {
         host.servers.push(cs.into());
     }
     hosts.into_values().collect()
-}
-
-/// Asks for the summary of the cluster. A renamed host has its present name in it.
-pub async fn stat(client: &LocalClient) -> Result<ClusterStat> {
-    match futures::join!(client.call(MdsRequest::Stat), Renames::read(client)) {
-        (Ok(MdsReply::Stat(mut stat)), renames) => {
-            renames.apply(&mut stat.cs, &mut stat.clients);
-            Ok(*stat)
-        }
-        (other, _) => Err(Error::unexpected(&other?)),
-    }
-}
-
-/// Asks for all metadata servers and all chunk servers.
-pub async fn topology(client: &LocalClient) -> Result<(Vec<MdsInfo>, Vec<CsInfo>)> {
-    match futures::join!(client.call(MdsRequest::Topology), Renames::read(client)) {
-        (Ok(MdsReply::Topology { mds, mut cs, .. }), renames) => {
-            renames.apply(&mut cs, &mut []);
-            Ok((mds, cs))
-        }
-        (other, _) => Err(Error::unexpected(&other?)),
-    }
 }
 
 /// Asks for the level of the cluster.

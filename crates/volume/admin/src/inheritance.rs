@@ -5,13 +5,13 @@ use crate::placement::value;
 use crate::{Local, Result, keys, templates, volumes};
 use cairn_export::Cluster;
 use cairn_export::keys::S3_KEY;
+use cairn_records::locks::Mark;
 use cairn_types::text::shell_quote;
 use cairn_types::{InodeId, VolumeId};
 use cairn_wire::mds::catalog::{Settings, VolumeChange};
 use cairn_wire::mds::encryption::{KEY_TAG, KeyId};
 use cairn_wire::mds::stripes::Encoding;
 use cairn_wire::mds::{MdsRequest, VolumeInfo};
-use serde::de::IgnoredAny;
 
 /// In place of the name of a key: no encryption, whatever the root directory has.
 pub const NO_KEY: &str = "none";
@@ -79,7 +79,7 @@ pub async fn missed_defaults(local: &Local, volume: &VolumeInfo) -> Result<Vec<S
 
 /// Says so if the root directory is encrypted and the S3 store is not, or will not be.
 pub async fn s3_note(local: &Local) -> Result<Option<String>> {
-    let is_plain = crate::table::get::<IgnoredAny>(&local.cluster, S3_KEY.to_owned()).await?.is_none();
+    let is_plain = crate::table::get::<Mark>(&local.cluster, S3_KEY.to_owned()).await?.is_none();
     let note = "the S3 store is not encrypted, although the root directory is; that takes --encrypt before the first \
                 bucket is created";
     Ok((is_plain && Root::read(local).await?.key.is_some()).then(|| note.to_owned()))

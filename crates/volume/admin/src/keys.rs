@@ -14,28 +14,16 @@ use cairn_cipher::MasterKey;
 use cairn_env_real::{clock, random_bytes};
 use cairn_export::keys::{KEYS, KeyReference, S3_KEY};
 pub use cairn_export::keys::{SecretSource, WrappedKey, new_encryption};
+use cairn_records::keys::{KeyRecord, NAMES, Reference, find_stored};
+pub use cairn_records::keys::{find, id_of};
+use cairn_records::s3::LAYOUT as S3_LAYOUT;
 use cairn_service::secrets::{WRAPPING, Wrapping};
-use cairn_service::{Batch, Handle, Record, Store, Stored};
+use cairn_service::{Batch, Handle, Store, Stored};
 use cairn_wire::hex;
 use cairn_wire::mds::Severity;
 use cairn_wire::mds::encryption::{KEY_TAG, KeyId};
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 use utoipa::ToSchema;
-
-const NAMES: &str = "encryption/names/";
-/// The record that exists once the S3 store does.
-const S3_LAYOUT: &str = "s3/layout";
-
-#[derive(Serialize, Deserialize)]
-#[serde(transparent)]
-struct KeyRecord(WrappedKey);
-
-#[derive(Serialize, Deserialize)]
-#[serde(transparent)]
-struct Reference(KeyReference);
-
-impl Record for KeyRecord {}
-impl Record for Reference {}
 
 /// A master key of encryption at rest.
 #[derive(Clone, Debug, Serialize, ToSchema)]
@@ -80,23 +68,6 @@ pub async fn list_counted(local: &Local) -> Result<Vec<EncryptionKey>> {
     let (_, details) = crate::volumes::list_with_trash(&local.cluster).await?;
     let count = |id: &str| details.iter().filter(|it| it.tags.get(KEY_TAG).is_some_and(|key| key == id)).count();
     list(&store(local), count).await
-}
-
-async fn find_stored(store: &Store, name: &str) -> Result<Stored<KeyRecord>> {
-    let missing = || Error::NotFound(format!("there is no key `{name}`; see `cairn key list`"));
-    check_name("key", name)?;
-    let id = store.get::<Reference>(&format!("{NAMES}{name}")).await?.map_or(name.to_owned(), |it| it.value.0.id);
-    store.get(&format!("{KEYS}{id}")).await?.ok_or_else(missing)
-}
-
-/// The key with this name or id.
-pub async fn find(local: &Local, name: &str) -> Result<WrappedKey> {
-    Ok(find_stored(&store(local), name).await?.value.0)
-}
-
-/// The id of the key with this name or id.
-pub async fn id_of(local: &Local, name: &str) -> Result<KeyId> {
-    Ok(find(local, name).await?.parts()?.0)
 }
 
 async fn insert(store: &Store, key: &WrappedKey, how: &str) -> Result<()> {

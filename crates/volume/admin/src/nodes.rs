@@ -1,6 +1,6 @@
 //! The hosts of a cluster by their keys: TLS, the cluster password and expulsion. Design: `docs/design/security.md`.
 
-pub mod records;
+pub use cairn_records::hosts as records;
 
 use crate::{Error, Local, Result, cluster};
 use cairn_client::{LocalClient, roster};

@@ -6,9 +6,13 @@ use crate::health::VolumeHealth;
 use crate::protection::Protection;
 use crate::settings::{is_placement_only, with_settings};
 use crate::{Error, Local, Result, clients, inheritance, keys, sectors, snapshot_protection, snapshots, trash};
-use cairn_client::{LocalClient, OpenError};
+pub use cairn_access::clients::explain_open;
+use cairn_client::LocalClient;
 use cairn_env::block::{BlockDevice, BlockOp};
 use cairn_export::Cluster;
+use cairn_records::s3::VOLUME_PREFIX as S3_PREFIX;
+pub use cairn_records::volumes::{check_not_internal, is_internal, is_of_s3};
+use cairn_records::volumes::{keys_of, prefixes_of};
 use cairn_service::{Batch, Handle};
 use cairn_types::{BLOCK_SIZE_U64, ClusterId, GlobalId, InodeId, VolumeId, format_size};
 use cairn_wire::mds::catalog::{CatalogRequest, Settings, VolumeChange, VolumeDetails, VolumeSource};
@@ -196,36 +200,10 @@ pub fn check_size(size: u64) -> Result<()> {
     Ok(())
 }
 
-/// The start of the names of the volumes that hold S3 objects.
-const S3_PREFIX: &str = ".cairn-s3-";
-
-/// True for the name of a volume that holds S3 objects.
-pub fn is_of_s3(name: &str) -> bool {
-    name.starts_with(S3_PREFIX)
-}
-
 /// Refuses a volume that the S3 store would lose by a new name, or whose snapshots would keep deleted objects.
 pub(crate) fn check_not_of_s3(info: &VolumeInfo) -> Result<()> {
     if info.name.starts_with(S3_PREFIX) {
         return Err(Error::Refused(format!("volume {} holds S3 objects; only the S3 gateways change it", info.name)));
-    }
-    Ok(())
-}
-
-/// True for the name of a volume that belongs to the S3 store or to the metrics history.
-pub fn is_internal(name: &str) -> bool {
-    name.starts_with(S3_PREFIX) || name == cairn_metrics::HISTORY_VOLUME
-}
-
-/// Refuses an [internal](is_internal) volume, and one in the trash. `action` says what was asked for, as in `exported`.
-pub fn check_not_internal(name: &str, action: &str) -> Result<(), MdsError> {
-    trash::check_outside(name)?;
-    let (content, way_out) = match is_of_s3(name) {
-        true => ("S3 objects", "only the S3 gateways change it"),
-        false => ("the metrics history", "see `cairn metrics retention`"),
-    };
-    if is_internal(name) {
-        return Err(MdsError::Refused(format!("volume {name} holds {content}, so it cannot be {action}; {way_out}")));
     }
     Ok(())
 }
@@ -406,14 +384,6 @@ pub async fn open(local: &Local, volume: VolumeId, read_only: bool) -> Result<ca
     }
 }
 
-/// Names the holder for which an open has failed.
-pub async fn explain_open(local: &Local, error: cairn_export::Error) -> Error {
-    let cairn_export::Error::Open(OpenError::Held { holder, .. }) = error else { return error.into() };
-    let who = clients::describe(&local.client, holder).await;
-    let text = format!("it is still in use by {who}; stop that, or end it by force with `cairn revoke {}`", holder.0);
-    Error::InUse { holder, text }
-}
-
 /// Shrinks the volume `info`, which the caller has opened for writing after [`dependents::check`], and closes it.
 /// Returns a note for the user, if there is one.
 ///
@@ -506,15 +476,9 @@ pub async fn remove(local: &Local, info: &VolumeInfo, snapshots: &[SnapshotInfo]
 }
 
 /// Deletes what gateways and policies have recorded about a volume that is gone.
-pub(crate) async fn delete_records(local: &Local, VolumeId(id): VolumeId) -> Result<()> {
-    let mut batch = Batch::new().delete(format!("reservations/{id}")).delete(format!("volume-identity/{id}"));
-    batch = batch.delete(format!("migrations/{id}"));
-    for prefix in [
-        format!("snapshot-hold/{id}/"),
-        format!("policy/copy/{id}/"),
-        format!("backup/outcomes/{id}/"),
-        format!("backup-log/damage/{id}/"),
-    ] {
+pub(crate) async fn delete_records(local: &Local, volume: VolumeId) -> Result<()> {
+    let mut batch = keys_of(volume).into_iter().fold(Batch::new(), |batch, key| batch.delete(key));
+    for prefix in prefixes_of(volume) {
         batch = crate::table::all(&local.cluster, &prefix).await?.into_iter().fold(batch, |all, it| all.delete(it.key));
     }
     Handle::attach(&local.client, &local.cluster).store().commit(batch).await?;

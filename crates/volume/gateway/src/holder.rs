@@ -9,6 +9,8 @@ use cairn_access::Attachment;
 use cairn_env::Buf;
 use cairn_env::block::{BlockDevice, BlockError, BlockOp, BlockResult};
 use cairn_env_real::clock::monotonic;
+pub(crate) use cairn_records::volumes::HOLDERS;
+use cairn_records::volumes::reservations_key;
 use cairn_service::{Batch, Record, Store};
 use cairn_stdx::planted;
 use cairn_types::{Duration, VolumeId};
@@ -31,14 +33,8 @@ pub(crate) async fn read_reservations(store: &Store, volume: VolumeId) -> Result
     Ok(store.get::<StoredReservations>(&reservations_key(volume)).await?.map(|it| it.value.0).unwrap_or_default())
 }
 
-pub(crate) const HOLDERS: &str = "holders/";
-
 pub(crate) fn holder_key(volume: VolumeId) -> String {
     format!("{HOLDERS}{}", volume.0)
-}
-
-fn reservations_key(volume: VolumeId) -> String {
-    format!("reservations/{}", volume.0)
 }
 
 /// The outcome of a command, or none when the lease was lost and the outcome is unknown.

@@ -1,8 +1,9 @@
 //! The gateways of a protocol, each with a port id that stays the same across restarts.
 
 use cairn_client::ClientConfig;
-use cairn_service::{Batch, Error, Record, Store, Stored};
-use serde::{Deserialize, Serialize};
+use cairn_records::ports::key;
+pub(crate) use cairn_records::ports::{PortRecord, prefix};
+use cairn_service::{Batch, Error, Store, Stored};
 use std::net::SocketAddr;
 
 /// Most gateways of one protocol.
@@ -19,25 +20,6 @@ pub struct Port {
     pub portals: Vec<SocketAddr>,
     /// False once it has stopped, or its session has expired.
     pub is_up: bool,
-}
-
-/// Stored at `ports/PROTOCOL/known/ID`, and as an ephemeral record at `ports/PROTOCOL/up/ID`.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct PortRecord {
-    id: u16,
-    host_id: String,
-    host: String,
-    portals: Vec<SocketAddr>,
-}
-
-impl Record for PortRecord {}
-
-pub(crate) fn prefix(protocol: &str) -> String {
-    format!("ports/{protocol}/")
-}
-
-fn key(protocol: &str, state: &str, id: u16) -> String {
-    format!("{}{state}/{id:03}", prefix(protocol))
 }
 
 /// Each known port, and whether it is up.

@@ -125,7 +125,7 @@ async fn hold(path: &Rc<Path>, term: u64) -> Result<(), Error> {
         None => cairn_access::open(&gateway.site, ChainOf::Volume(path.volume), options).await,
     };
     let volume = opened.map_err(|error| match error {
-        cairn_admin::Error::Service(error) => error,
+        cairn_service::operation::Error::Service(error) => error,
         other => failed(other.to_string()),
     })?;
     path.previous.replace(Some(volume.clone()));

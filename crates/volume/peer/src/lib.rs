@@ -16,4 +16,5 @@ pub mod recovery;
 pub mod site;
 pub mod tracked;
 
+pub use cairn_service::operation::Error;
 pub use site::Site;

@@ -4,12 +4,12 @@ use crate::net::link::{IfBusy, Link};
 use crate::net::message::Introduction;
 use crate::net::tls::{Key, RELEASE};
 use crate::site::{Site, unavailable};
-use cairn_admin::{Error, Result};
+pub use cairn_records::peers::{PEERS, Peer, peer_key};
+use cairn_service::operation::{Error, Result};
 use cairn_service::{Record, Store};
 use serde::{Deserialize, Serialize};
 
 pub const IDENTITY: &str = "bridge/identity";
-pub const PEERS: &str = "bridge/peer/";
 pub const ADDRESSES_MAX: usize = 8;
 const TEXT_SIZE_MAX: usize = 255;
 
@@ -55,23 +55,6 @@ impl Identity {
     }
 }
 
-/// Another cluster. Other records name it by its fingerprint, so that no later peer inherits anything with a name.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Peer {
-    pub fingerprint: String,
-    pub name: String,
-    pub cluster_id: String,
-    pub location: Option<String>,
-    pub addresses: Vec<String>,
-    pub is_member: bool,
-}
-
-impl Record for Peer {}
-
-pub fn peer_key(fingerprint: &str) -> String {
-    format!("{PEERS}{fingerprint}")
-}
-
 pub fn check_text(text: &str) -> Result<()> {
     if text.is_empty() || text.len() > TEXT_SIZE_MAX || text.contains(char::is_control) {
         return Err(Error::Invalid(format!("an address or a location has 1 to {TEXT_SIZE_MAX} bytes, on one line")));
@@ -102,7 +85,7 @@ pub fn name_of(peers: &[Peer], fingerprint: &str) -> String {
 impl Site {
     /// The name of this cluster.
     pub async fn name(&self) -> Result<String> {
-        Ok(cairn_admin::cluster::stat(&self.local.client).await?.name)
+        Ok(cairn_records::hosts::stat(&self.local.client).await?.name)
     }
 
     pub async fn introduction(&self) -> Result<Introduction> {

@@ -1,44 +1,8 @@
 //! The settings and orders of a replication that travel between clusters.
 
+pub use cairn_records::recovery::{Schedule, Sibling, Succession};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
-
-/// The settings of a replication.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
-pub struct Schedule {
-    /// Seconds between recovery points; 0 if none are scheduled.
-    pub every_seconds: u64,
-    /// Recovery points that the replica keeps.
-    pub keep: u16,
-    /// Most bytes per second for each volume; 0 for no limit.
-    pub bandwidth_limit: u64,
-}
-
-/// What a replica needs to take the place of its source. Release 0.2.0 neither sends nor reads it.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Succession {
-    /// The generation of the source.
-    pub generation: u64,
-    /// The name of the source without `.PEER`, which it may have got only because that name was taken.
-    pub base_name: Option<String>,
-    /// The tag of the rule that selects the volume.
-    pub rule: Option<String>,
-    /// The other clusters to which the source sends the volume.
-    pub siblings: Vec<Sibling>,
-    /// Volumes of the same group that the source does not send to this cluster.
-    pub unsent: Vec<String>,
-}
-
-/// Another replica of the same source.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Sibling {
-    pub peer: String,
-    pub schedule: Schedule,
-    pub rule: Option<String>,
-    /// It runs release 0.2.0, and so accepts no other source.
-    pub is_pinned: bool,
-}
 
 /// How much of a group a switch takes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

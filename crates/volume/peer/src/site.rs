@@ -1,7 +1,8 @@
 //! This cluster, as the operations of this crate see it.
 
-use cairn_admin::{Error, Local, Result};
 use cairn_export::Cluster;
+use cairn_service::Local;
+use cairn_service::operation::{Error, Result};
 use cairn_service::{Handle, Store};
 use cairn_types::{ClusterId, VolumeId};
 use cairn_wire::mds::VolumeInfo;
@@ -41,7 +42,7 @@ impl Site {
     /// The snapshots of a volume, oldest first, without those that a transfer has left.
     pub async fn snapshots(&self, volume: VolumeId) -> Result<Vec<SnapshotInfo>> {
         let mut all = self.cluster.snapshots(Some(volume)).await?;
-        all.retain(|snapshot| !cairn_admin::transfer::is_staging(snapshot));
+        all.retain(|snapshot| !cairn_records::volumes::is_staging(snapshot));
         Ok(all)
     }
 

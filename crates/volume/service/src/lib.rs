@@ -2,6 +2,7 @@
 //!
 //! - [`Handle`] reaches a client from any thread, and [`SharedVolume`] an open volume.
 //! - [`Store`] keeps a service's records in the cluster, as versioned JSON with transactions.
+//! - [`table`] reads them on the client's thread, and [`operation`] has the error of operations on them.
 //! - [`Subscription`] follows the changes of the metadata.
 //! - [`Leadership`] picks one instance of a service for work that must not run twice.
 
@@ -9,8 +10,10 @@ mod error;
 mod feed;
 mod handle;
 mod leadership;
+pub mod operation;
 pub mod secrets;
 mod store;
+pub mod table;
 mod volume;
 
 pub use cairn_wire::mds::services::Change;

@@ -35,7 +35,7 @@ pub struct Stored<T> {
 }
 
 #[inline(never)] // A crate then reuses the instances of its dependencies, and does not compile them again.
-fn decode<T: Record>(Entry { key, value, revision, owner }: Entry) -> Result<Stored<T>, Error> {
+pub(crate) fn decode<T: Record>(Entry { key, value, revision, owner }: Entry) -> Result<Stored<T>, Error> {
     match envelope::decode(&value, T::VERSION) {
         Ok(value) => Ok(Stored { key, value, revision, owner }),
         Err(error) => Err(Error::Record { key, reason: error.to_string() }),

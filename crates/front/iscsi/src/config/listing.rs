@@ -137,12 +137,6 @@ async fn used_space(handle: &Handle, volume: VolumeId) -> Result<Option<u64>, Er
     handle.run(count).await
 }
 
-impl Target {
-    fn is_offered_on(&self, address: &SocketAddr) -> bool {
-        self.portals.is_empty() || address.ip().is_unspecified() || self.portals.contains(&address.ip())
-    }
-}
-
 struct Gateways {
     ports: Vec<Port>,
     reports: Vec<GatewayStatus>,

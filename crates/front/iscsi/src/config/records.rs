@@ -1,42 +1,17 @@
 //! The stored records. Format: `docs/formats/iscsi.md`.
 
-use crate::server::{Allowed, SectorFormat, SessionInfo};
+use crate::server::SessionInfo;
+pub(crate) use cairn_records::iscsi::{Lun, TARGETS, Target};
 use cairn_service::Record;
 use serde::{Deserialize, Serialize};
-use std::net::IpAddr;
 
 /// Every change rewrites this key, so changes are serialized and its revision names a whole configuration.
 pub(crate) const REVISION_KEY: &str = "iscsi/revision";
-pub(crate) const TARGETS: &str = "iscsi/targets/";
 pub(crate) const ACCOUNTS: &str = "iscsi/accounts/";
 pub(crate) const GATEWAYS: &str = "iscsi/gateways/";
 
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Revision {}
-
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Target {
-    pub name: String,
-    pub iqn: String,
-    pub started: bool,
-    pub portals: Vec<IpAddr>,
-    pub users: Option<Vec<String>>,
-    pub allow: Option<Vec<Allowed>>,
-    pub insecure_allow_any: bool,
-    /// Sorted by number.
-    pub luns: Vec<Lun>,
-    /// The LUN that was added last.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub last_lun: Option<u8>,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Lun {
-    pub lun: u8,
-    pub volume: u64,
-    pub sector_size: SectorFormat,
-    pub read_only: bool,
-}
 
 /// A CHAP secret. It has no `Display`, and its `Debug` hides it.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
@@ -88,13 +63,13 @@ pub(crate) struct Offline {
 }
 
 impl Record for Revision {}
-impl Record for Target {}
 impl Record for Account {}
 impl Record for GatewayStatus {}
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::server::SectorFormat;
 
     /// Reads a stored sample, and checks that the same JSON would be written.
     fn read<T: Record>(json: &str) -> T {

@@ -2,9 +2,9 @@
 
 use super::records::{Lun, Target};
 use super::{Configuration, SectorFormat, await_gateways, change, exists, invalid, not_found, refused};
-use crate::server::{Allowed, is_iscsi_name};
 use cairn_admin::volumes::check_not_internal;
 use cairn_admin::{inheritance, sectors};
+use cairn_records::iscsi::{Allowed, is_iscsi_name};
 use cairn_service::{Error, Handle, Local};
 use cairn_types::{BLOCK_SIZE_U64, NameRule, VolumeId, format_size};
 use cairn_wire::mds::catalog::VolumeChange;
@@ -180,13 +180,6 @@ impl Configuration {
         });
         luns.sort_by_key(|it| it.lun);
         Ok(lun)
-    }
-}
-
-impl Target {
-    fn lun(&self, number: u8) -> Result<Lun, Error> {
-        let lun = self.luns.iter().find(|it| it.lun == number).copied();
-        lun.ok_or_else(|| not_found(format!("LUN {number} of target {}", self.name)))
     }
 }
 

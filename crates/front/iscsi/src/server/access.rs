@@ -1,76 +1,8 @@
 //! Who may use a target.
 
-use cairn_iscsi_proto::limits::NAME_SIZE_MAX;
 use cairn_iscsi_proto::{Account, LoginError};
-use cairn_types::Network;
-use serde::{Deserialize, Serialize};
-use std::fmt;
+pub use cairn_records::iscsi::Allowed;
 use std::net::{IpAddr, SocketAddr};
-use std::str::FromStr;
-
-/// An entry of an allow-list.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(try_from = "String", into = "String")]
-pub enum Allowed {
-    /// An initiator's iSCSI name, in lower case.
-    Name(String),
-    /// An address or a network.
-    Network(Network),
-}
-
-impl Allowed {
-    fn matches(&self, initiator: &str, peer: IpAddr) -> bool {
-        match self {
-            Self::Name(name) => name == initiator,
-            Self::Network(network) => network.contains(peer),
-        }
-    }
-}
-
-/// True for a name of one of the three standard types, in lower case.
-pub(crate) fn is_iscsi_name(name: &str) -> bool {
-    ["iqn.", "eui.", "naa."].iter().any(|kind| name.starts_with(kind))
-        && (5..=NAME_SIZE_MAX).contains(&name.len())
-        && name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'.' | b'-' | b':' | b'_'))
-}
-
-impl FromStr for Allowed {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        let name = text.to_ascii_lowercase();
-        if is_iscsi_name(&name) {
-            return Ok(Self::Name(name));
-        }
-        Network::parse(text)
-            .map(Self::Network)
-            .ok_or_else(|| format!("{text:?} is neither an initiator name (iqn.…) nor an IP address or network"))
-    }
-}
-
-impl fmt::Display for Allowed {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Name(name) => f.write_str(name),
-            Self::Network(network) if network.host_bits() == 0 => write!(f, "{}", network.ip()),
-            Self::Network(network) => write!(f, "{network}"),
-        }
-    }
-}
-
-impl TryFrom<String> for Allowed {
-    type Error = String;
-
-    fn try_from(text: String) -> Result<Self, String> {
-        text.parse()
-    }
-}
-
-impl From<Allowed> for String {
-    fn from(allowed: Allowed) -> Self {
-        allowed.to_string()
-    }
-}
 
 /// The two ends of a connection. IPv4 addresses are never in their IPv6 form.
 #[derive(Clone, Copy, Debug)]

@@ -2,48 +2,9 @@
 
 use super::Shared;
 use cairn_iscsi_proto::scsi::{Attention, Attentions, Disk};
+pub use cairn_records::iscsi::SectorFormat;
 use cairn_target::Unit;
-use serde::{Deserialize, Serialize};
 use std::rc::Rc;
-
-/// The sector sizes that a LUN reports.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
-#[schema(as = IscsiSectorFormat)]
-pub enum SectorFormat {
-    /// Logical and physical sectors of 512 bytes.
-    #[default]
-    #[serde(rename = "512")]
-    Native512,
-    /// Logical sectors of 512 bytes in physical sectors of 4096 bytes.
-    #[serde(rename = "512e")]
-    Emulated512,
-    /// Logical and physical sectors of 4096 bytes.
-    #[serde(rename = "4096")]
-    Native4096,
-}
-
-impl std::fmt::Display for SectorFormat {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(match self {
-            Self::Native512 => "512",
-            Self::Emulated512 => "512e",
-            Self::Native4096 => "4096",
-        })
-    }
-}
-
-impl std::str::FromStr for SectorFormat {
-    type Err = &'static str;
-
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
-        match text.to_ascii_lowercase().as_str() {
-            "512" | "512n" => Ok(Self::Native512),
-            "512e" => Ok(Self::Emulated512),
-            "4096" | "4k" | "4kn" => Ok(Self::Native4096),
-            _ => Err("the sector size is 512, 512e or 4096"),
-        }
-    }
-}
 
 /// A logical unit to serve.
 #[derive(Clone)]

@@ -11,7 +11,6 @@ mod lun;
 mod management;
 mod socket;
 
-pub(crate) use access::is_iscsi_name;
 pub use access::{Allowed, Rules};
 pub use lun::{LunSpec, SectorFormat};
 

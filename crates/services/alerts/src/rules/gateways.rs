@@ -5,10 +5,11 @@ use super::protection::raise;
 use crate::Severity::Critical;
 use crate::{Finding, View};
 use cairn_objects::catalog::Catalog;
+use cairn_records::{iscsi, nvme, ports, s3};
 use cairn_service::{Changes, Error, Handle};
 
 /// The keys of the records that [`Unserved::read`] depends on.
-const PREFIXES: [&str; 5] = ["s3/gateways/", "s3/buckets/", "iscsi/targets/", "nvme/subsystems/", "ports/"];
+const PREFIXES: [&str; 5] = [s3::GATEWAYS, s3::BUCKETS, iscsi::TARGETS, nvme::SUBSYSTEMS, ports::PREFIX];
 
 /// What has no running gateway.
 #[derive(Clone, Debug, Default)]

@@ -43,7 +43,7 @@ pub(crate) struct Storage(Arc<dyn Backend>);
 
 impl Storage {
     pub fn new(target: &BackupTarget) -> Result<Self> {
-        Ok(Self(match target.location()? {
+        Ok(Self(match crate::targets::locate(target)? {
             Location::Directory(root) => Arc::new(directory::Directory(root)),
             Location::Bucket { endpoint, bucket, prefix } => Arc::new(s3::S3::new(target, &endpoint, bucket, prefix)?),
         }))

@@ -117,7 +117,7 @@ impl Machines {
         while since(held_at) < TAKEOVER_WAIT && since(begun) < RELEASE_WAIT {
             sleep(LOOK_PERIOD).await;
             for id in volumes {
-                if self.site.store.get::<Mark>(&format!("holders/{id}")).await?.is_some() {
+                if self.site.store.get::<Mark>(&format!("{}{id}", cairn_records::volumes::HOLDERS)).await?.is_some() {
                     held_at = monotonic();
                 }
             }

@@ -23,6 +23,7 @@ use cairn_admin::{Error, Result};
 use cairn_env_real::clock::monotonic;
 use cairn_env_real::runtime::sleep;
 use cairn_mirror::{DirtyMap, Log, Standing};
+use cairn_peer::mirror::message::PairRequests;
 use cairn_service::Batch;
 use cairn_types::{GlobalId, VolumeId};
 use cairn_wire::mds::Severity;

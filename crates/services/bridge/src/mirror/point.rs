@@ -13,6 +13,7 @@ use cairn_admin::{Error, Result};
 use cairn_env_real::clock::wall_ns;
 use cairn_env_real::runtime::sleep;
 use cairn_mirror::Standing;
+use cairn_peer::mirror::message::PairRequests;
 use cairn_wire::mds::layers::SnapshotInfo;
 
 /// A round also ends when a front end opens or closes the primary, so a cut is tried this often.

@@ -10,6 +10,7 @@ use cairn_admin::{Error, Result};
 use cairn_env_real::clock::monotonic;
 use cairn_env_real::runtime::{since, sleep, timeout};
 use cairn_mirror::Standing;
+use cairn_peer::mirror::message::PairRequests;
 use cairn_service::Batch;
 use cairn_wire::mds::Severity;
 use std::time::Duration;

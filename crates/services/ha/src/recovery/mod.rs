@@ -7,7 +7,7 @@ pub use definition::{Definition, Disk, Origin};
 
 use crate::cores::change::{Change, RECOVERY};
 use crate::cores::scheduler::Scheduler;
-use crate::model::{Group, Kind, Protocol, Snapshot, Standby, check_name};
+use crate::model::{Group, Kind, Protocol, Snapshot, check_name};
 use crate::operations::{GROUP_SIZE_MAX, GROUPS_MAX, check_unique, depends_on};
 use crate::{Error, Result, records};
 use cairn_service::{Batch, Store};
@@ -18,24 +18,6 @@ use std::collections::BTreeMap;
 pub const PREFIXES: [&str; 2] = [records::STATE, definition::PREFIX];
 
 const ATTEMPTS_MAX: usize = 16;
-
-impl Group {
-    /// Stops it until [`Group::take_over`].
-    pub fn stand_by(&mut self, is_abrupt: bool) {
-        let starts = std::mem::take(&mut self.enabled);
-        self.recovery.standby.get_or_insert(Standby { starts, is_abrupt }).is_abrupt |= is_abrupt;
-        self.recovery.peers.clear();
-        (self.failed, self.unplaced) = (false, None);
-    }
-
-    /// Starts it, unless it was stopped in the cluster that had its volumes.
-    pub fn take_over(&mut self) {
-        assert!(self.is_down(), "a guest would go on over disks that another one has written");
-        self.enabled = self.recovery.standby.take().is_some_and(|it| it.starts);
-        self.generation += 1;
-        self.forgive();
-    }
-}
 
 /// The groups as they were read. A change fails with a conflict if its group has changed since.
 pub struct Groups {

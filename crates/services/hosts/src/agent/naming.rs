@@ -4,25 +4,14 @@ use crate::{Error, Result, network};
 use cairn_admin::nodes::records::{RENAMES, Rename, Renames};
 use cairn_client::roster;
 use cairn_env_real::trust::Roster;
-use cairn_service::{Batch, Local, Record, Store};
+use cairn_records::ports::PortRecord;
+use cairn_service::{Batch, Local, Store};
 use cairn_wire::mds::services::NewEvent;
 use cairn_wire::mds::{CsState, MdsReply, MdsRequest, Severity};
-use serde::{Deserialize, Serialize};
 use std::net::IpAddr;
 
 /// Longest name in the roster, in characters.
 const NAME_LENGTH_MAX: usize = 64;
-
-/// The part of an iSCSI or NVMe/TCP gateway's record that names its host.
-#[derive(Clone, Serialize, Deserialize)]
-struct Port {
-    host_id: String,
-    host: String,
-    #[serde(flatten)]
-    rest: serde_json::Map<String, serde_json::Value>,
-}
-
-impl Record for Port {}
 
 /// Returns false while processes give a former name, so that it must be called again.
 pub async fn follow(local: &Local, store: &Store, id: &str, name: &str, address: Option<IpAddr>) -> Result<bool> {
@@ -73,11 +62,11 @@ pub async fn follow(local: &Local, store: &Store, id: &str, name: &str, address:
 
 /// Only those of running gateways: writing the record of a stopped one would bring back an alert that was forgotten.
 async fn rename_ports(store: &Store, id: &str, name: &str) -> Result<()> {
-    let ports = store.list::<Port>("ports/").await?;
+    let ports = store.list::<PortRecord>(cairn_records::ports::PREFIX).await?;
     for known in ports.iter().filter(|port| port.owner.is_none() && port.value.host_id == id) {
         let up = known.key.replace("/known/", "/up/");
         if known.value.host != name && ports.iter().any(|port| port.key == up) {
-            let renamed = Port { host: name.to_owned(), ..known.value.clone() };
+            let renamed = PortRecord { host: name.to_owned(), ..known.value.clone() };
             store.commit(Batch::new().expect(&known.key, known.revision).put(&known.key, &renamed)).await?;
         }
     }

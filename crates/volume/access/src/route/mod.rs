@@ -5,13 +5,14 @@ mod peer;
 
 pub use mirror::Primary;
 
+use crate::clients;
 use crate::{Baseline, Options, Site};
-use cairn_admin::{Error, Result, volumes};
 use cairn_env::block::{BlockDevice, BlockDone, BlockError, BlockOp};
 use cairn_env_real::runtime::sleep;
 use cairn_layers::{Intent, Volume};
 use cairn_peer::site::unavailable;
 use cairn_peer::tracked::{self, Role, Tracked};
+use cairn_service::operation::{Error, Result};
 use cairn_types::{Duration, VolumeId};
 use cairn_wire::mds::MdsRequest;
 use cairn_wire::mds::layers::ChainOf;
@@ -117,7 +118,7 @@ impl Claim {
     }
 
     async fn explain(&self, site: &Site, volume: VolumeId, error: cairn_layers::Error) -> Error {
-        let error = volumes::explain_open(&site.local, error).await;
+        let error = clients::explain_open(&site.local, error).await;
         // Epochs say no more than that the holder is not the earlier session of this client.
         if let (Error::InUse { .. }, Some(Baseline::Epoch(.., ours))) = (&error, self.previous)
             && site.info(volume).await.is_ok_and(|info| info.holder.is_some_and(|(_, epoch)| epoch.0 != ours))

@@ -3,7 +3,6 @@
 use super::Opened;
 use crate::attachment::completion;
 use crate::{Baseline, Site};
-use cairn_admin::{Error, Result};
 use cairn_env::Buf;
 use cairn_env::block::{BlockDone, BlockError, BlockOp};
 use cairn_env_real::runtime::Tasks;
@@ -12,6 +11,7 @@ use cairn_forward::peer::{Ask, Control, Tell};
 use cairn_peer::net::heartbeat;
 use cairn_peer::net::link::{LIMITS, Link, PAYLOAD_MAX, Reader};
 use cairn_peer::net::message::{Reply, Request};
+use cairn_service::operation::{Error, Result};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;

@@ -7,7 +7,6 @@
 mod records;
 
 pub use records::of;
-pub(crate) use records::targets;
 
 use crate::{Error, Local, Result, clients, sectors, snapshot_protection, trash};
 use cairn_export::Cluster;

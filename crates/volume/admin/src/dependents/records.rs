@@ -1,90 +1,21 @@
 //! Finds the dependents of a volume in the records of the services.
-//!
-//! Those services lie above this crate, so it reads just the fields that it needs, as `docs/formats/` fixes them.
 
 use super::{Dependent, HA_RESOURCE_TAG, VM_TAG};
-use crate::attachments::{ATTACHMENTS, Attachment};
-use crate::locks::{self, GLOBAL_ID_TAG};
-use crate::table::{get, list};
 use crate::{Result, volumes};
 use cairn_export::Cluster;
+use cairn_records::attachments::{ATTACHMENTS, Attachment};
+use cairn_records::csi::{PUBLICATIONS, Publication};
+use cairn_records::exports::{self, Export};
+use cairn_records::ha::{GROUPS, Group, Kind, Resource};
+use cairn_records::iscsi::{Lun, TARGETS, Target};
+use cairn_records::locks::{self, GLOBAL_ID_TAG};
+use cairn_records::mirrors::{Keys, Pair};
+use cairn_records::nvme::{NamespaceRecord, SUBSYSTEMS, SubsystemRecord};
+use cairn_records::peers::{Peer, peer_key};
+use cairn_service::table::{get, list};
 use cairn_types::{GlobalId, VolumeId};
 use cairn_wire::mds::VolumeInfo;
-use serde::Deserialize;
-use serde::de::IgnoredAny;
 use std::collections::BTreeMap;
-
-const PUBLICATIONS: &str = "csi/publication/";
-
-#[derive(Deserialize)]
-struct Target {
-    name: String,
-    started: bool,
-    luns: Vec<Lun>,
-}
-
-#[derive(Deserialize)]
-struct Lun {
-    lun: u8,
-    volume: u64,
-    sector_size: String,
-}
-
-#[derive(Deserialize)]
-struct Subsystem {
-    name: String,
-    running: bool,
-    namespaces: Vec<Namespace>,
-}
-
-#[derive(Deserialize)]
-struct Namespace {
-    id: u32,
-    volume: u64,
-    block_size: u32,
-}
-
-#[derive(Deserialize)]
-struct Publication {
-    nodes: BTreeMap<String, IgnoredAny>,
-}
-
-#[derive(Deserialize)]
-struct HaGroup {
-    resources: Vec<HaResource>,
-    enabled: bool,
-    owner: Option<String>,
-    phase: String,
-}
-
-#[derive(Deserialize)]
-struct HaResource {
-    name: String,
-    kind: HaKind,
-}
-
-#[derive(Deserialize)]
-struct HaKind {
-    domain: Option<String>,
-}
-
-#[derive(Deserialize)]
-struct Mirror {
-    peer: String,
-}
-
-#[derive(Deserialize)]
-struct Export {
-    peer: String,
-    volume: u64,
-    layer: Option<u64>,
-    is_for_move: bool,
-}
-
-#[derive(Deserialize)]
-struct Peer {
-    name: String,
-}
 
 /// Everything that depends on a volume, apart from the client that holds its lease.
 pub async fn of(cluster: &Cluster, info: &VolumeInfo) -> Result<Vec<Dependent>> {
@@ -100,15 +31,16 @@ pub async fn of(cluster: &Cluster, info: &VolumeInfo) -> Result<Vec<Dependent>> 
 }
 
 /// The LUNs and namespaces of a volume.
-pub(crate) async fn targets(cluster: &Cluster, volume: VolumeId) -> Result<Vec<Dependent>> {
+async fn targets(cluster: &Cluster, volume: VolumeId) -> Result<Vec<Dependent>> {
     let mut found = Vec::new();
-    for (_, Target { name, started, luns }) in list(cluster, "iscsi/targets/").await? {
+    for (_, Target { name, started, luns, .. }) in list(cluster, TARGETS).await? {
         for Lun { lun, sector_size, .. } in luns.into_iter().filter(|it| it.volume == volume.0) {
+            let sector_size = sector_size.to_string();
             found.push(Dependent::Lun { target: name.clone(), lun, is_started: started, sector_size });
         }
     }
-    for (_, Subsystem { name, running, namespaces }) in list(cluster, "nvme/subsystems/").await? {
-        for Namespace { id, block_size, .. } in namespaces.into_iter().filter(|it| it.volume == volume.0) {
+    for (_, SubsystemRecord { name, running, namespaces, .. }) in list(cluster, SUBSYSTEMS).await? {
+        for NamespaceRecord { id, block_size, .. } in namespaces.into_iter().filter(|it| it.volume == volume.0) {
             found.push(Dependent::Namespace { subsystem: name.clone(), id, is_started: running, block_size });
         }
     }
@@ -142,12 +74,12 @@ async fn ha_resources(cluster: &Cluster, tags: &BTreeMap<String, String>) -> Res
     if named.or(machine).is_none() {
         return Ok(found);
     }
-    for (_, HaGroup { resources, enabled, owner, phase }) in list(cluster, "ha/state/group/").await? {
-        let is_started = enabled || (owner.is_some() && phase != "stopped");
-        for HaResource { name, kind } in resources {
+    for (_, group) in list::<Group>(cluster, GROUPS).await? {
+        let is_started = !group.is_down();
+        for Resource { name, kind, .. } in group.resources {
             if named == Some(&name) {
                 found.push(Dependent::HaResource { name, tag: HA_RESOURCE_TAG, is_started });
-            } else if machine.is_some() && kind.domain.as_ref() == machine {
+            } else if matches!(&kind, Kind::Domain { domain } if machine == Some(domain)) {
                 found.push(Dependent::HaResource { name, tag: VM_TAG, is_started });
             }
         }
@@ -157,13 +89,13 @@ async fn ha_resources(cluster: &Cluster, tags: &BTreeMap<String, String>) -> Res
 
 async fn peers(cluster: &Cluster, info: &VolumeInfo) -> Result<Vec<Dependent>> {
     let mut found = Vec::new();
-    if let Some(Mirror { peer }) = get(cluster, format!("bridge/mirror/{}", info.volume.0)).await? {
+    if let Some(Pair { peer, .. }) = get(cluster, Keys::of(info.volume).pair).await? {
         found.push(Dependent::Mirror { peer: peer_name(cluster, peer).await? });
     } else if locks::is_locked(cluster, info.volume).await? {
         found.push(Dependent::Original);
         found.extend(locks::forwarders(cluster).await?.remove(&info.volume).map(Dependent::Forwarder));
     }
-    for (_, Export { peer, volume, layer, is_for_move }) in list(cluster, "bridge/export/").await? {
+    for (_, Export { peer, volume, layer, is_for_move, .. }) in list(cluster, exports::PREFIX).await? {
         if volume == info.volume.0 && layer.is_none() && !is_for_move {
             found.push(Dependent::Export { peer: peer_name(cluster, peer).await? });
         }
@@ -172,5 +104,5 @@ async fn peers(cluster: &Cluster, info: &VolumeInfo) -> Result<Vec<Dependent>> {
 }
 
 async fn peer_name(cluster: &Cluster, fingerprint: String) -> Result<String> {
-    Ok(get::<Peer>(cluster, format!("bridge/peer/{fingerprint}")).await?.map_or(fingerprint, |peer| peer.name))
+    Ok(get::<Peer>(cluster, peer_key(&fingerprint)).await?.map_or(fingerprint, |peer| peer.name))
 }

@@ -5,14 +5,13 @@
 use crate::access::new_id;
 use crate::locks::Mark;
 use crate::{Error, Local, Result, volumes};
+pub use cairn_records::volumes::EXPORT_PREFIX as SNAPSHOT_PREFIX;
 use cairn_service::{Batch, Handle, Record, Store};
 use cairn_types::VolumeId;
 use serde::{Deserialize, Serialize};
 
 const PREFIX: &str = "images/";
 const RUNNING: &str = "/running";
-/// The start of the name of the snapshot that an export reads.
-pub const SNAPSHOT_PREFIX: &str = ".export-";
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct TransferRecord {

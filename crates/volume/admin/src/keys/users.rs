@@ -5,6 +5,7 @@ use crate::access::tokens;
 use crate::directories::{entries, is};
 use crate::{Local, Result, table, trash};
 use cairn_export::keys::S3_KEY;
+use cairn_records::backups::{self, BackupTarget};
 use cairn_service::secrets::{PREFIXES, WRAPPING, Wrapping};
 use cairn_types::InodeId;
 use cairn_wire::mds::encryption::KEY_TAG;
@@ -12,7 +13,6 @@ use cairn_wire::mds::{DirEntry, InodeKind, MdsError, MdsReply, MdsRequest};
 use serde_json::Value;
 use std::io::ErrorKind;
 
-const BACKUP_TARGETS: &str = "backup/schedule/targets/";
 /// Files whose attributes are asked for at once.
 const QUESTIONS_MAX: usize = 64;
 
@@ -42,9 +42,9 @@ async fn among_records(local: &Local, key: &WrappedKey) -> Result<Option<String>
             return Ok(Some(format!("it still wraps a secret below `{prefix}`; {advice}")));
         }
     }
-    let targets = table::list::<Value>(&local.cluster, BACKUP_TARGETS).await?;
-    if let Some((record, _)) = targets.iter().find(|(_, target)| target["encryption_key"] == key.name) {
-        return Ok(Some(format!("backup target {} encrypts with it", &record[BACKUP_TARGETS.len()..])));
+    let targets = table::list::<BackupTarget>(&local.cluster, backups::TARGETS).await?;
+    if let Some((_, target)) = targets.iter().find(|(_, target)| target.encryption_key.as_ref() == Some(&key.name)) {
+        return Ok(Some(format!("backup target {} encrypts with it", target.name)));
     }
     // A token names its keys, so it would pass to the next key of that name.
     let token = tokens::list(&store).await?.into_iter().find(|token| token.keys.contains(&key.name));

@@ -8,6 +8,8 @@ use cairn_env::block::{BlockDevice, BlockError, BlockOp, BlockResult};
 use cairn_export::{Cluster, Volume};
 use cairn_layers::stream::ReceiveOptions;
 use cairn_layers::stream::format::{Begin, PAYLOAD_MAX, Writer};
+use cairn_records::volumes::STAGING_PREFIX;
+pub use cairn_records::volumes::is_staging;
 use cairn_service::{Batch, Record, Store};
 use cairn_types::{BLOCK_SIZE_U64, GlobalId, VolumeId};
 use cairn_wire::mds::layers::{ChainOf, SnapshotInfo, SnapshotLabel};
@@ -20,8 +22,6 @@ const WRITES_IN_FLIGHT_MAX: usize = 32;
 const BUFFER_SIZE_MAX: u64 = 8 << 20;
 /// The progress is stored after this many bytes.
 const CHECKPOINT_SIZE: u64 = 64 << 20;
-/// The snapshot that holds the complete content until it has its label.
-const STAGING_PREFIX: &str = ".receiving-";
 
 /// The head of a volume durably holds a snapshot up to an offset.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -38,11 +38,6 @@ impl Record for Progress {}
 /// The key of an interrupted transfer. Whoever else changes the head of the volume deletes it first.
 pub fn progress_key(volume: VolumeId) -> String {
     format!("transfer/{}", volume.0)
-}
-
-/// True for a snapshot that exists only during a transfer.
-pub fn is_staging(snapshot: &SnapshotInfo) -> bool {
-    [STAGING_PREFIX, crate::images::SNAPSHOT_PREFIX].iter().any(|prefix| snapshot.label.name.starts_with(prefix))
 }
 
 /// One snapshot on its way into a volume.

@@ -6,12 +6,12 @@ use crate::snapshot_protection::Protected;
 use crate::volumes::Volume;
 use crate::{Error, Local, Result, table};
 use cairn_env_real::clock::wall_ns;
+use cairn_records::locks::Mark;
 use cairn_service::Stored;
 use cairn_wire::mds::safeguards::{TRASH_PREFIX, purge_key};
 use cairn_wire::mds::{MdsReply, MdsRequest, VolumeInfo};
 use futures::{StreamExt, TryStreamExt};
 use serde::Serialize;
-use serde::de::IgnoredAny;
 use std::collections::BTreeMap;
 use utoipa::ToSchema;
 
@@ -154,7 +154,7 @@ async fn describe_one(local: &Local, entry: Entry) -> Result<TrashedVolume> {
         snapshots => snapshots?,
     };
     let protected = Protected::read(cluster, Some(id)).await?;
-    let state = match table::get::<IgnoredAny>(cluster, purge_key(id)).await? {
+    let state = match table::get::<Mark>(cluster, purge_key(id)).await? {
         Some(_) => TrashState::Purging,
         None if snapshots.iter().any(|it| protected.contains(it)) => TrashState::Protected,
         None => TrashState::Kept,

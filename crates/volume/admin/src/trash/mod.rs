@@ -7,6 +7,7 @@ mod expiry;
 mod listing;
 mod purge;
 
+pub use cairn_records::volumes::{check_outside_trash as check_outside, is_in_trash as holds};
 pub use cairn_wire::mds::safeguards::{RETENTION_SECONDS_MAX, TRASH_DEFAULT, TRASH_RETENTION};
 pub use expiry::run_expiry;
 pub use listing::{Entry, TrashState, TrashedVolume, describe, find, list};
@@ -15,10 +16,11 @@ pub use purge::purge;
 use crate::dependents::{self, Operation};
 use crate::{Error, Local, Result, config, locks, snapshot_protection, table, volumes};
 use cairn_env_real::clock::wall_ns;
+use cairn_records::moves::{self, Move, MoveState};
 use cairn_service::{Batch, Handle, Record, Store};
 use cairn_types::VolumeId;
 use cairn_wire::mds::layers::SnapshotInfo;
-use cairn_wire::mds::safeguards::{self, TRASH_PREFIX, purge_key, trash_name};
+use cairn_wire::mds::safeguards::{purge_key, trash_name};
 use cairn_wire::mds::{MdsError, MdsRequest, Severity, VolumeInfo};
 use serde::{Deserialize, Serialize};
 
@@ -43,24 +45,9 @@ fn store(local: &Local) -> Store {
     Handle::attach(&local.client, &local.cluster).store()
 }
 
-/// True when the volume with this id and this present name is in the trash.
-pub fn holds(volume: VolumeId, name: &str) -> bool {
-    name.starts_with(TRASH_PREFIX) && name == trash_name(volume)
-}
-
 /// True for a volume in the trash.
 pub fn contains(info: &VolumeInfo) -> bool {
     holds(info.volume, &info.name)
-}
-
-/// The volume that this name belongs to while it is in the trash.
-pub(crate) fn volume_of(name: &str) -> Option<VolumeId> {
-    name.strip_prefix(TRASH_PREFIX)?.parse().ok().map(VolumeId).filter(|volume| holds(*volume, name))
-}
-
-/// Refuses a volume in the trash, by its present name.
-pub fn check_outside(name: &str) -> Result<(), MdsError> {
-    volume_of(name).map_or(Ok(()), |volume| Err(MdsError::Refused(safeguards::in_trash_text(volume))))
 }
 
 /// What a user has said about the trash when deleting a volume.
@@ -123,10 +110,6 @@ async fn check_deletable(local: &Local, info: &VolumeInfo) -> Result<()> {
 
 /// Refuses a volume that a service would go on working with.
 async fn check_keepable(local: &Local, info: &VolumeInfo) -> Result<()> {
-    #[derive(Deserialize)]
-    struct Move {
-        state: String,
-    }
     let (cluster, name) = (&local.cluster, &info.name);
     volumes::check_not_internal(name, "moved to the trash")?;
     if locks::is_copy(cluster, info.volume).await? {
@@ -138,8 +121,8 @@ async fn check_keepable(local: &Local, info: &VolumeInfo) -> Result<()> {
     if locks::is_locked(cluster, info.volume).await? {
         return Err(Error::Refused(format!("volume {name} is being rolled back or handed to a peer; try again")));
     }
-    let last_move = table::get::<Move>(cluster, format!("bridge/move/{}", info.volume.0)).await?;
-    if last_move.is_some_and(|it| it.state == "copying") {
+    let last_move = table::get::<Move>(cluster, moves::key(info.volume)).await?;
+    if last_move.is_some_and(|it| it.state == MoveState::Copying) {
         return Err(Error::Refused(format!("volume {name} is being moved to another cluster; cancel that first")));
     }
     Ok(())
@@ -193,6 +176,7 @@ pub fn hides(snapshot: &SnapshotInfo) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use cairn_records::volumes::trashed_volume as volume_of;
 
     #[test]
     fn the_documented_record_is_read_and_written_unchanged() {

@@ -8,7 +8,7 @@ pub use witness::{WitnessLink, WitnessQueue};
 
 use crate::peers::Identity;
 use crate::site::Site;
-use cairn_admin::{Error, Result};
+use cairn_service::operation::{Error, Result};
 use cairn_service::{Record, Store};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;

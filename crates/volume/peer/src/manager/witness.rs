@@ -3,10 +3,10 @@
 use super::{Connection, ManagerReply, ManagerRequest, PairReport, Registration};
 use crate::mirror::records::Pair;
 use crate::site::{Site, unavailable};
-use cairn_admin::{Error, Result};
 use cairn_env_real::clock::monotonic;
 use cairn_env_real::runtime::{since, timeout};
 use cairn_mirror::{Report, Verdict};
+use cairn_service::operation::{Error, Result};
 use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::time::Duration;

@@ -1,8 +1,9 @@
 //! What bridges and front ends say to the other side of a mirror.
 
-use crate::net::message::Description;
+use crate::net::message::{Description, Request};
 use crate::recovery::LastTest;
 use cairn_mirror::DirtyMap;
+use cairn_records::mirrors::Pair;
 use serde::{Deserialize, Serialize};
 
 /// A request about one mirror.
@@ -17,6 +18,25 @@ pub struct MirrorRequest {
     /// The ids of the other pairs that switch over together with this one. Release 0.2 ignores them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub with: Vec<String>,
+}
+
+/// Addresses requests to the other side of a mirror.
+pub trait PairRequests: Sized {
+    /// A request for this pair together with others.
+    fn request_with(&self, action: Action, others: &[Self]) -> Request;
+
+    /// A request for this pair alone.
+    fn request(&self, action: Action) -> Request {
+        self.request_with(action, &[])
+    }
+}
+
+impl PairRequests for Pair {
+    fn request_with(&self, action: Action, others: &[Self]) -> Request {
+        let with = others.iter().map(|it| it.id.clone()).collect();
+        let (global_id, pair, generation) = (self.global_id.clone(), self.id.clone(), self.side.generation);
+        Request::Mirror(MirrorRequest { global_id, pair, generation, action, with })
+    }
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]

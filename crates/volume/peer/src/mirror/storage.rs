@@ -2,9 +2,9 @@
 
 use super::records::{PROGRESS, Pair, Progress, by_volume};
 use crate::site::{Site, optional};
-use cairn_admin::Result;
 use cairn_env_real::clock::monotonic;
 use cairn_mirror::STALL_GRACE;
+use cairn_service::operation::Result;
 use cairn_types::Instant;
 use cairn_wire::mds::{ClusterHealth, CsState};
 use std::collections::BTreeMap;
@@ -13,7 +13,7 @@ impl Site {
     /// The volumes that cannot be written now: fewer chunk servers answer than a write needs, or the holder is stuck
     /// while chunks are below their minimum. A slow or full cluster is not stalled.
     pub async fn stalled(&self, pairs: &[Pair]) -> Result<Vec<u64>> {
-        let (stat, mut stalled) = (cairn_admin::cluster::stat(&self.local.client).await?, Vec::new());
+        let (stat, mut stalled) = (cairn_records::hosts::stat(&self.local.client).await?, Vec::new());
         let has_lost_servers = stat.cs.iter().any(|it| !it.state.serves() && it.state != CsState::Dropped);
         if !has_lost_servers || stat.health == ClusterHealth::Unknown {
             return Ok(stalled);

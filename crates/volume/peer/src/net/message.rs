@@ -3,13 +3,13 @@
 use crate::continuity::Baseline;
 use crate::recovery::{LastTest, Schedule, Scope, Succession, Switched};
 use crate::site::unavailable;
-use cairn_admin::access::Role;
-use cairn_admin::{Error, Result, Split};
+pub use cairn_records::recovery::{Label, Promotion};
+use cairn_records::users::Role;
+use cairn_service::operation::{Error, Result, Split};
 use cairn_types::GlobalId;
 use cairn_wire::mds::MdsError;
 use cairn_wire::mds::catalog::Settings;
 use cairn_wire::mds::encryption::Encryption;
-use cairn_wire::mds::layers::SnapshotLabel;
 use cairn_wire::prose_fallback;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -22,20 +22,6 @@ pub struct Introduction {
     pub cluster_id: String,
     pub location: Option<String>,
     pub addresses: Vec<String>,
-}
-
-/// A snapshot.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Label {
-    pub name: String,
-    pub id: String,
-    pub created_ns: u64,
-}
-
-impl From<&SnapshotLabel> for Label {
-    fn from(label: &SnapshotLabel) -> Self {
-        Self { name: label.name.clone(), id: label.id.to_string(), created_ns: label.created_ns }
-    }
 }
 
 pub fn parse_id(text: &str) -> Result<GlobalId> {
@@ -95,19 +81,6 @@ pub struct VolumeState {
     /// The generation of a primary. None from release 0.2.0.
     #[serde(default)]
     pub generation: Option<u64>,
-}
-
-/// A volume that changes sides.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Promotion {
-    pub global_id: String,
-    /// The snapshot with its final content.
-    pub snapshot: String,
-    /// A client in the old cluster goes on using it.
-    pub export_back: bool,
-    /// Its continuity in the old cluster, when that was locked.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub baseline: Option<Baseline>,
 }
 
 /// Where a name leads in one cluster.
@@ -299,7 +272,7 @@ macro_rules! expect_reply {
     ($reply:expr, $pattern:pat => $content:expr) => {
         match $reply {
             $pattern => Ok($content),
-            _ => Err(cairn_admin::Error::Invalid("the other cluster gave an unexpected answer".to_owned())),
+            _ => Err($crate::Error::Invalid("the other cluster gave an unexpected answer".to_owned())),
         }
     };
 }

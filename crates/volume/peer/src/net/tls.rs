@@ -1,8 +1,8 @@
 //! TLS 1.3 in which both sides prove a raw Ed25519 public key (RFC 7250). A cluster is known by that key's SHA-256.
 
-use cairn_admin::access::{hex, unhex};
-use cairn_admin::{Error, Result};
 use cairn_env_real::raw_keys::KeyPair;
+use cairn_service::operation::{Error, Result};
+use cairn_types::hex::{decode as unhex, encode as hex};
 use rustls::crypto::ring::default_provider;
 use std::sync::Arc;
 use tokio_rustls::{TlsAcceptor, TlsConnector};

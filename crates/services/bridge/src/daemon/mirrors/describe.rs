@@ -9,6 +9,7 @@ use crate::peers::Peer;
 use cairn_admin::{Error, Result, volumes};
 use cairn_env_real::clock::monotonic;
 use cairn_env_real::runtime::{since, sleep, timeout};
+use cairn_peer::mirror::message::PairRequests;
 use cairn_service::Change;
 use cairn_types::Instant;
 use std::cell::RefCell;

@@ -2,13 +2,15 @@
 //!
 //! The first export records it in a tag, which goes along to clones, copies, replicas and other clusters.
 
-use crate::dependents::{self, Dependent};
-use crate::{Error, Result, volumes};
+use crate::iscsi::{TARGETS, Target};
+use crate::nvme::{SUBSYSTEMS, SubsystemRecord};
 use cairn_export::Cluster;
+use cairn_service::operation::{Error, Result};
+use cairn_service::table;
 use cairn_types::VolumeId;
 use cairn_types::text::shell_quote;
-use cairn_wire::mds::VolumeInfo;
-use cairn_wire::mds::catalog::VolumeChange;
+use cairn_wire::mds::catalog::{CatalogRequest, VolumeChange};
+use cairn_wire::mds::{MdsRequest, VolumeInfo};
 
 /// The tag that holds the sector size: one of [`SIZES`].
 pub const TAG: &str = "cairn.sector-size";
@@ -35,11 +37,12 @@ pub async fn of(cluster: &Cluster, volume: VolumeId) -> Result<Option<&'static s
     if let Some(size) = recorded(cluster, volume).await? {
         return Ok(Some(size));
     }
-    Ok(dependents::targets(cluster, volume).await?.iter().find_map(|dependent| match dependent {
-        Dependent::Lun { sector_size, .. } => known(sector_size),
-        Dependent::Namespace { block_size, .. } => known(&block_size.to_string()),
-        _ => None,
-    }))
+    let targets = table::list::<Target>(cluster, TARGETS).await?;
+    let subsystems = table::list::<SubsystemRecord>(cluster, SUBSYSTEMS).await?;
+    let luns = targets.iter().flat_map(|(_, it)| &it.luns).filter(|it| it.volume == volume.0);
+    let namespaces = subsystems.iter().flat_map(|(_, it)| &it.namespaces).filter(|it| it.volume == volume.0);
+    let mut sizes = luns.map(|it| it.sector_size.to_string()).chain(namespaces.map(|it| it.block_size.to_string()));
+    Ok(sizes.find_map(|size| known(&size)))
 }
 
 /// The sector size for a new export: the one that is wanted, or else the volume's own. One that would make the
@@ -65,7 +68,9 @@ pub async fn record(cluster: &Cluster, info: &VolumeInfo, size: &str) -> Result<
         return Ok(());
     }
     let change = VolumeChange { tags: vec![(TAG.to_owned(), Some(size.to_owned()))], ..VolumeChange::default() };
-    volumes::set(cluster, info.volume, change).await
+    check(&change)?;
+    cluster.call(MdsRequest::Catalog(CatalogRequest::Change { volume: info.volume, change })).await?;
+    Ok(())
 }
 
 /// Records the sector size of an export that is about to be removed, unless the volume has one, or is gone.
@@ -88,7 +93,7 @@ pub async fn inherit(cluster: &Cluster, origin: &VolumeInfo, change: &mut Volume
 }
 
 /// Refuses a value of the tag that is no sector size.
-pub(crate) fn check(change: &VolumeChange) -> Result<()> {
+pub fn check(change: &VolumeChange) -> Result<()> {
     let is_wrong = |(key, value): &(String, Option<String>)| key == TAG && value.iter().any(|it| known(it).is_none());
     match change.tags.iter().any(is_wrong) {
         true => Err(Error::Invalid(format!("the tag {TAG} is one of {}", SIZES.join(", ")))),

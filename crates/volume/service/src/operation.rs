@@ -1,4 +1,4 @@
-//! Errors of this crate.
+//! The error of an operation on a cluster, which the front ends and the administrative operations share.
 
 use cairn_types::ClientId;
 use cairn_wire::mds::{MdsError, MdsReply};
@@ -12,7 +12,7 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 pub enum Error {
     /// The cluster refused or did not answer.
     #[error("{0}")]
-    Service(#[from] cairn_service::Error),
+    Service(#[from] crate::Error),
     /// An argument is malformed.
     #[error("{0}")]
     Invalid(String),
@@ -68,7 +68,7 @@ impl Error {
     }
 
     /// The same for an operation that fails with the errors of the metadata servers.
-    pub fn into_service(self) -> cairn_service::Error {
+    pub fn into_service(self) -> crate::Error {
         match self {
             Self::Service(error) => error,
             Self::Invalid(text) => MdsError::Invalid(text).into(),
@@ -80,7 +80,7 @@ impl Error {
     /// True when the subject does not exist.
     pub fn is_not_found(&self) -> bool {
         match self {
-            Self::Service(cairn_service::Error::Cluster(error)) => error.is_not_found(),
+            Self::Service(crate::Error::Cluster(error)) => error.is_not_found(),
             other => matches!(other, Self::NotFound(_)),
         }
     }

@@ -1,16 +1,10 @@
 //! Reads the services' table on the client's thread. A cluster that is not upgraded has no keys.
 
-use crate::Result;
+use crate::operation::Result;
+use crate::{Record, store};
 use cairn_export::Cluster;
 use cairn_wire::mds::services::{Entry, ServiceReply, ServiceRequest};
 use cairn_wire::mds::{LIST_MAX, MdsReply, MdsRequest};
-use serde::Deserialize;
-use serde::de::DeserializeOwned;
-
-#[derive(Deserialize)]
-struct Envelope<T> {
-    data: T,
-}
 
 /// A page, and whether it is the last.
 pub async fn entries(cluster: &Cluster, request: ServiceRequest) -> Result<(Vec<Entry>, bool), cairn_export::Error> {
@@ -37,19 +31,17 @@ pub async fn all(cluster: &Cluster, prefix: &str) -> Result<Vec<Entry>> {
     }
 }
 
-pub fn decode<T: DeserializeOwned>(Entry { key, value, .. }: Entry) -> Result<(String, T)> {
-    match serde_json::from_slice::<Envelope<T>>(&value) {
-        Ok(envelope) => Ok((key, envelope.data)),
-        Err(error) => Err(cairn_service::Error::Record { key, reason: error.to_string() }.into()),
-    }
+/// The key and the record of an entry that is not wrapped.
+pub fn decode<T: Record>(entry: Entry) -> Result<(String, T)> {
+    Ok(store::decode(entry).map(|stored| (stored.key, stored.value))?)
 }
 
-/// The keys with a prefix, and the fields of their records that `T` has.
-pub async fn list<T: DeserializeOwned>(cluster: &Cluster, prefix: &str) -> Result<Vec<(String, T)>> {
+/// The keys with a prefix, and their records.
+pub async fn list<T: Record>(cluster: &Cluster, prefix: &str) -> Result<Vec<(String, T)>> {
     all(cluster, prefix).await?.into_iter().map(decode).collect()
 }
 
 /// The same for one key.
-pub async fn get<T: DeserializeOwned>(cluster: &Cluster, key: String) -> Result<Option<T>> {
+pub async fn get<T: Record>(cluster: &Cluster, key: String) -> Result<Option<T>> {
     entries(cluster, ServiceRequest::Get { key }).await?.0.pop().map(|entry| Ok(decode(entry)?.1)).transpose()
 }

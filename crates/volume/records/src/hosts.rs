@@ -1,9 +1,10 @@
 //! What the cluster remembers of a host beyond its key. Format: `docs/formats/hosts.md`.
 
 use cairn_client::LocalClient;
-use cairn_service::Record;
+use cairn_service::operation::{Error, Result};
+use cairn_service::{Record, table};
 use cairn_wire::mds::services::{ServiceReply, ServiceRequest};
-use cairn_wire::mds::{CsInfo, MdsReply, MdsRequest, SessionInfo};
+use cairn_wire::mds::{ClusterStat, CsInfo, MdsInfo, MdsReply, MdsRequest, SessionInfo};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -47,14 +48,10 @@ impl Record for Renames {}
 impl Renames {
     /// Reads them. A cluster that cannot tell has none.
     pub async fn read(client: &LocalClient) -> Self {
-        #[derive(Deserialize)]
-        struct Envelope {
-            data: Renames,
-        }
         let reply = client.call(MdsRequest::Service(ServiceRequest::Get { key: RENAMES.to_owned() })).await;
         let Ok(MdsReply::Service(ServiceReply::Entries { entries, .. })) = reply else { return Self::default() };
-        let stored = entries.first().and_then(|entry| serde_json::from_slice::<Envelope>(&entry.value).ok());
-        stored.map(|envelope| envelope.data).unwrap_or_default()
+        let stored = entries.into_iter().next().and_then(|entry| table::decode::<Self>(entry).ok());
+        stored.map(|(_, renames)| renames).unwrap_or_default()
     }
 
     /// Gives servers and sessions the present names of their hosts.
@@ -71,5 +68,27 @@ impl Renames {
                 session.host_name.clone_from(name);
             }
         }
+    }
+}
+
+/// Asks for the summary of the cluster. A renamed host has its present name in it.
+pub async fn stat(client: &LocalClient) -> Result<ClusterStat> {
+    match futures::join!(client.call(MdsRequest::Stat), Renames::read(client)) {
+        (Ok(MdsReply::Stat(mut stat)), renames) => {
+            renames.apply(&mut stat.cs, &mut stat.clients);
+            Ok(*stat)
+        }
+        (other, _) => Err(Error::unexpected(&other?)),
+    }
+}
+
+/// Asks for all metadata servers and all chunk servers.
+pub async fn topology(client: &LocalClient) -> Result<(Vec<MdsInfo>, Vec<CsInfo>)> {
+    match futures::join!(client.call(MdsRequest::Topology), Renames::read(client)) {
+        (Ok(MdsReply::Topology { mds, mut cs, .. }), renames) => {
+            renames.apply(&mut cs, &mut []);
+            Ok((mds, cs))
+        }
+        (other, _) => Err(Error::unexpected(&other?)),
     }
 }

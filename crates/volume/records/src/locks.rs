@@ -3,19 +3,23 @@
 //! A locked volume gives no new lease and takes no snapshot, except for the client that has [entered](enter) it. A
 //! client that holds it already keeps it.
 
-use crate::table::{self, entries};
-use crate::{Error, Result};
+use crate::mirrors::Mirrored;
+use crate::tracked::{self, Role, Tracked};
+use crate::volumes::check_outside_trash;
 use cairn_export::Cluster;
+use cairn_service::operation::{Error, Result};
+use cairn_service::table::{self, entries};
 use cairn_service::{Batch, Record, Store};
 use cairn_types::{ClientId, GlobalId, VolumeId};
 use cairn_wire::mds::services::ServiceRequest;
+pub use cairn_wire::mds::volume_keys::alias_prefix;
+use cairn_wire::mds::volume_keys::{LOCKS, lock_key, mirror_key, unlock_key};
 use cairn_wire::mds::{MdsError, VolumeInfo};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The tag that shows the global id of a volume that came from another cluster. Nothing is decided by it.
 pub const GLOBAL_ID_TAG: &str = "cairn.global-id";
-const LOCKS: &str = "volume-lock/";
 const RELEASE_ATTEMPTS_MAX: usize = 8;
 const FORWARDERS: &str = "volume-forwarder/";
 
@@ -24,14 +28,6 @@ const FORWARDERS: &str = "volume-forwarder/";
 pub struct Mark {}
 
 impl Record for Mark {}
-
-fn lock_key(volume: VolumeId) -> String {
-    format!("{LOCKS}{}", volume.0)
-}
-
-fn unlock_key(volume: VolumeId) -> String {
-    format!("volume-unlock/{}", volume.0)
-}
 
 /// Adds the locking or unlocking of a volume to a batch.
 pub fn set(batch: Batch, volume: VolumeId, is_locked: bool) -> Batch {
@@ -52,13 +48,13 @@ pub fn leave(batch: Batch, volume: VolumeId) -> Batch {
 }
 
 /// A lock that only its owner passes, and that ends with the owner's session at the latest.
-pub(crate) struct Reservation {
+pub struct Reservation {
     volume: VolumeId,
     revision: u64,
 }
 
 /// Keeps other clients from opening a volume during a rollback.
-pub(crate) async fn reserve(store: &Store, info: &VolumeInfo) -> Result<Reservation> {
+pub async fn reserve(store: &Store, info: &VolumeInfo) -> Result<Reservation> {
     let volume = info.volume;
     let batch = Batch::new().expect(lock_key(volume), 0).put_ephemeral(lock_key(volume), &Mark {});
     match store.commit(batch.put_ephemeral(unlock_key(volume), &Mark {})).await {
@@ -72,7 +68,7 @@ pub(crate) async fn reserve(store: &Store, info: &VolumeInfo) -> Result<Reservat
 
 impl Reservation {
     /// Unlocks the volume, unless a service has changed the lock meanwhile.
-    pub(crate) async fn release(self, store: &Store) {
+    pub async fn release(self, store: &Store) {
         for key in [lock_key(self.volume), unlock_key(self.volume)] {
             let batch = Batch::new().expect(&key, self.revision).delete(&key);
             for _ in 0..RELEASE_ATTEMPTS_MAX {
@@ -96,25 +92,24 @@ pub async fn is_locked(cluster: &Cluster, volume: VolumeId) -> Result<bool, cair
 }
 
 /// As [`is_locked`], but false for an original that is locked for a moment, by a rollback or a planned failover.
-pub(crate) async fn is_copy(cluster: &Cluster, volume: VolumeId) -> Result<bool> {
+pub async fn is_copy(cluster: &Cluster, volume: VolumeId) -> Result<bool> {
     let (locks, _) = entries(cluster, ServiceRequest::Get { key: lock_key(volume) }).await?;
     if locks.iter().all(|lock| lock.owner.is_some()) {
         return Ok(false);
     }
-    let tracked = table::get::<serde_json::Value>(cluster, format!("bridge/volume/{}", volume.0)).await?;
-    Ok(tracked.is_none_or(|it| it["role"].get("switching").is_none()))
+    let tracked = table::get::<Tracked>(cluster, tracked::key(volume)).await?;
+    Ok(tracked.is_none_or(|it| !matches!(it.role, Role::Switching { .. })))
 }
 
 /// The primary of a mirror is locked too, but it is the original, and its secondary grows with it.
-pub(crate) async fn is_mirror_primary(cluster: &Cluster, volume: VolumeId) -> Result<bool, cairn_export::Error> {
-    let (sides, _) = entries(cluster, ServiceRequest::Get { key: format!("volume-mirror/{}", volume.0) }).await?;
-    let side = sides.first().and_then(|entry| serde_json::from_slice::<serde_json::Value>(&entry.value).ok());
-    Ok(side.is_some_and(|side| side["data"]["is_primary"] == true))
+pub async fn is_mirror_primary(cluster: &Cluster, volume: VolumeId) -> Result<bool, cairn_export::Error> {
+    let (mut sides, _) = entries(cluster, ServiceRequest::Get { key: mirror_key(volume) }).await?;
+    Ok(sides.pop().is_some_and(|side| table::decode::<Mirrored>(side).is_ok_and(|(_, side)| side.is_primary)))
 }
 
 /// Refuses to resize a locked volume for a user. It takes the size of its original.
 pub async fn check_resizable(cluster: &Cluster, info: &VolumeInfo) -> Result<(), cairn_export::Error> {
-    crate::trash::check_outside(&info.name)?;
+    check_outside_trash(&info.name)?;
     if is_locked(cluster, info.volume).await? && !is_mirror_primary(cluster, info.volume).await? {
         let why = format!("volume {} is a replica, a copy or a stand-in; resize its original", info.name);
         return Err(MdsError::Refused(why).into());
@@ -131,11 +126,6 @@ pub fn forwarder_key(volume: VolumeId, id: &str) -> String {
 pub async fn forwarders(cluster: &Cluster) -> Result<BTreeMap<VolumeId, ClientId>> {
     let volume = |key: &str| key[FORWARDERS.len()..].split('/').next()?.parse().ok().map(VolumeId);
     Ok(table::all(cluster, FORWARDERS).await?.iter().filter_map(|entry| volume(&entry.key).zip(entry.owner)).collect())
-}
-
-/// The prefix of the keys that make volumes answer to a global id. The id of the volume follows it.
-pub fn alias_prefix(global_id: &str) -> String {
-    format!("volume-alias/{global_id}/")
 }
 
 /// The global id that is shown for a volume: the one that it arrived with, or else its own.

@@ -1,0 +1,47 @@
+//! The targets of backups, and the keys of what is known of each volume's backups. Format: `docs/formats/backup.md`.
+
+use cairn_service::Record;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+/// The key of a [`BackupTarget`] is this prefix and its name.
+pub const TARGETS: &str = "backup/schedule/targets/";
+/// The prefix of the last results of jobs. The series of the volume follows it.
+pub const OUTCOMES: &str = "backup/outcomes/";
+/// The same for the damage that was found.
+pub const DAMAGE: &str = "backup-log/damage/";
+
+/// A bucket or a directory for backups.
+#[derive(Clone, Default, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct BackupTarget {
+    /// Its name in this cluster.
+    pub name: String,
+    /// `s3://BUCKET[/PREFIX]` with an `endpoint`, `https://HOST/BUCKET[/PREFIX]`, or the absolute path of a directory.
+    #[schema(example = "s3://backups/site1")]
+    pub url: String,
+    /// The URL of the S3 service.
+    pub endpoint: Option<String>,
+    /// Its region. The default is `us-east-1`.
+    pub region: Option<String>,
+    /// Puts the bucket into the host name of requests, instead of their path.
+    #[serde(default)]
+    pub virtual_host: bool,
+    /// Certificates in PEM to trust in place of the public authorities.
+    pub ca_certificate: Option<String>,
+    /// The access key.
+    pub access_key: Option<String>,
+    /// The secret key. It is never returned, and a change without it keeps it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub secret_key: Option<String>,
+    /// The name of the key that encrypts new backups. Without one, only those of encrypted volumes are.
+    pub encryption_key: Option<String>,
+    /// Most bytes per second that backups send; 0 for no limit.
+    #[serde(default)]
+    pub bandwidth_limit: u64,
+    /// Sends a backup of the metadata every hour.
+    #[serde(default)]
+    pub metadata: bool,
+}
+
+impl Record for BackupTarget {}

@@ -1,0 +1,230 @@
+//! The records of a mirrored volume. Format: `docs/formats/mirror.md`.
+
+#![expect(missing_docs, reason = "the page of the format describes the fields")]
+
+use crate::tracked::Tracked;
+use crate::volumes::identity_key;
+use cairn_mirror::{Log, Side};
+use cairn_service::operation::Result;
+use cairn_service::{Batch, Record, Store};
+use cairn_types::VolumeId;
+use cairn_wire::mds::volume_keys::{mirror_key, unlock_key};
+use serde::{Deserialize, Serialize};
+
+pub const PAIRS: &str = "bridge/mirror/";
+pub const PROGRESS: &str = "bridge/mirror-progress/";
+pub const COVERS: &str = "bridge/mirror-cover/";
+/// The snapshot that a secondary keeps while it is brought up to date.
+pub const BEFORE_RESYNC: &str = "before-resync";
+
+/// What a secondary's volume holds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Content {
+    /// A part of the first copy.
+    Partial,
+    /// The volume as it was at one moment.
+    Consistent,
+    /// The same, with writes that the new primary lacks because an operator forced the failover.
+    Diverged,
+    /// A mixture of old and new regions. A snapshot has the old state.
+    Resyncing,
+}
+
+/// One side of a mirror.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Pair {
+    pub volume: u64,
+    /// Random, and the same on both sides.
+    pub id: String,
+    pub global_id: String,
+    pub name: String,
+    pub peer: String,
+    pub side: Side,
+    pub content: Content,
+    /// A switchover has been asked for.
+    pub is_switching: bool,
+    /// The round that an operator has revoked.
+    pub released: Option<u64>,
+    /// The last generation in which an operator has promoted this side.
+    pub forced: Option<u64>,
+    /// The tag `vm` of the volume.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub group: Option<String>,
+    /// Of a secondary: the volumes of its group in the primary's cluster that are not mirrored to this one.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unmirrored: Vec<String>,
+    /// The switchover cannot wait for the primary's writes to end, because its cluster is stalled.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_urgent: bool,
+    #[serde(skip)]
+    pub revision: u64,
+}
+
+impl Record for Pair {}
+
+/// The last holder has stopped while the secondary had every acknowledged write.
+#[derive(Serialize, Deserialize)]
+pub struct Yielded {
+    /// The revision of the [`Pair`] that asked for the switchover.
+    pub revision: u64,
+}
+
+impl Record for Yielded {}
+
+/// The dirty-region log.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct StoredLog(pub Log);
+
+impl Record for StoredLog {}
+
+/// The value of `volume-unlock/ID`, which elects the one client that may open the volume.
+#[derive(Serialize, Deserialize)]
+pub struct Holder {
+    /// The bridge gives the volume up when a front end wants it.
+    #[serde(default)]
+    pub is_bridge: bool,
+}
+
+impl Record for Holder {}
+
+/// The value of `volume-mirror/ID`, for the metadata servers, gateways and policies.
+#[derive(Serialize, Deserialize)]
+pub struct Mirrored {
+    pub is_primary: bool,
+}
+
+impl Record for Mirrored {}
+
+/// The value of `volume-identity/ID`: the global id from which gateways derive a LUN's identifiers.
+#[derive(Serialize, Deserialize)]
+pub struct LunIdentity {
+    pub global_id: String,
+}
+
+impl Record for LunIdentity {}
+
+/// What the client that runs a side reports. It is ephemeral.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Progress {
+    pub is_linked: bool,
+    pub is_in_sync: bool,
+    pub is_blocked: bool,
+    pub pending_bytes: u64,
+    pub copied_bytes: u64,
+    pub error: Option<String>,
+    /// An operation waits unusually long for this cluster.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_stuck: bool,
+}
+
+impl Record for Progress {}
+
+/// Why the witness would not fail the volume over now. It is ephemeral.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Cover {
+    pub obstacle: Option<String>,
+    /// The primary's cluster cannot write to the volume.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_stalled: bool,
+}
+
+impl Record for Cover {}
+
+/// The keys of one volume.
+#[derive(Clone, Debug)]
+pub struct Keys {
+    pub pair: String,
+    pub log: String,
+    pub holder: String,
+    pub wanted: String,
+    pub mirrored: String,
+    pub identity: String,
+    pub progress: String,
+    pub cover: String,
+    pub yielded: String,
+}
+
+impl Keys {
+    pub fn of(volume: VolumeId) -> Self {
+        let id = volume.0;
+        Self {
+            pair: format!("{PAIRS}{id}"),
+            log: format!("mirror-log/{id}"),
+            holder: unlock_key(volume),
+            wanted: format!("mirror-wanted/{id}"),
+            mirrored: mirror_key(volume),
+            identity: identity_key(volume),
+            progress: format!("{PROGRESS}{id}"),
+            cover: format!("{COVERS}{id}"),
+            yielded: format!("mirror-yielded/{id}"),
+        }
+    }
+
+    /// Adds the deletion of the mirror's records to a batch.
+    pub fn delete(&self, batch: Batch) -> Batch {
+        let keys = [&self.pair, &self.log, &self.holder, &self.mirrored, &self.progress, &self.cover, &self.yielded];
+        keys.into_iter().fold(batch, |batch, key| batch.delete(key))
+    }
+}
+
+impl Pair {
+    /// A side of a new mirror.
+    pub fn new(tracked: &Tracked, id: String, peer: String, is_home: bool, group: Option<String>) -> Self {
+        Self {
+            volume: tracked.volume,
+            id,
+            global_id: tracked.global_id.clone(),
+            name: tracked.name.clone(),
+            peer,
+            side: Side::new(1, is_home),
+            content: if is_home { Content::Consistent } else { Content::Partial },
+            is_switching: false,
+            released: None,
+            forced: None,
+            group,
+            unmirrored: Vec::new(),
+            is_urgent: false,
+            revision: 0,
+        }
+    }
+
+    /// All sides in this cluster, by volume id.
+    pub async fn all(store: &Store) -> Result<Vec<Self>> {
+        let stored = store.list::<Self>(PAIRS).await?;
+        let mut all: Vec<Self> = stored.into_iter().map(|it| Self { revision: it.revision, ..it.value }).collect();
+        all.sort_by_key(|it| it.volume);
+        Ok(all)
+    }
+
+    /// True for itself, and for the disks of its machine that are mirrored with the same peer.
+    pub fn is_grouped_with(&self, other: &Self) -> bool {
+        self.volume == other.volume
+            || (self.group.is_some() && (&self.group, &self.peer) == (&other.group, &other.peer))
+    }
+
+    pub async fn read(store: &Store, volume: VolumeId) -> Result<Option<Self>> {
+        let stored = store.get::<Self>(&Keys::of(volume).pair).await?;
+        Ok(stored.map(|it| Self { revision: it.revision, ..it.value }))
+    }
+
+    pub fn volume(&self) -> VolumeId {
+        VolumeId(self.volume)
+    }
+
+    pub fn keys(&self) -> Keys {
+        Keys::of(self.volume())
+    }
+
+    /// Adds the record to a batch, on condition that it has not changed since it was read.
+    pub fn write(&self, batch: Batch) -> Batch {
+        let (keys, is_primary) = (self.keys(), self.side.is_primary());
+        batch.expect(&keys.pair, self.revision).put(keys.pair, self).put(keys.mirrored, &Mirrored { is_primary })
+    }
+
+    /// The log and its revision.
+    pub async fn log(&self, store: &Store) -> Result<(Log, u64)> {
+        let stored = store.get::<StoredLog>(&self.keys().log).await?;
+        Ok(stored.map_or_else(Default::default, |it| (it.value.0, it.revision)))
+    }
+}

@@ -1,0 +1,34 @@
+//! NVMe subsystems and their namespaces. Format: `docs/formats/nvme.md`.
+
+#![expect(missing_docs, reason = "the page of the format describes the fields")]
+
+use cairn_service::Record;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+
+/// The name of a subsystem follows it.
+pub const SUBSYSTEMS: &str = "nvme/subsystems/";
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SubsystemRecord {
+    pub name: String,
+    pub nqn: String,
+    /// Random, so it also tells a subsystem from a deleted one with the same NQN.
+    pub serial: String,
+    pub running: bool,
+    pub allow_any_host: bool,
+    pub hosts: BTreeSet<String>,
+    /// By id.
+    pub namespaces: Vec<NamespaceRecord>,
+    pub last_namespace_id: u32,
+}
+
+impl Record for SubsystemRecord {}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NamespaceRecord {
+    pub id: u32,
+    pub volume: u64,
+    pub block_size: u32,
+    pub read_only: bool,
+}

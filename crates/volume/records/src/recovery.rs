@@ -1,0 +1,117 @@
+//! The parts of a volume's role that also travel between clusters. Format: `docs/formats/bridge.md`.
+
+#![expect(missing_docs, reason = "the page of the format describes the fields")]
+
+use cairn_types::ClusterId;
+use cairn_wire::mds::layers::{Continuity, SnapshotLabel};
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+/// The settings of a replication.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
+pub struct Schedule {
+    /// Seconds between recovery points; 0 if none are scheduled.
+    pub every_seconds: u64,
+    /// Recovery points that the replica keeps.
+    pub keep: u16,
+    /// Most bytes per second for each volume; 0 for no limit.
+    pub bandwidth_limit: u64,
+}
+
+/// What a replica needs to take the place of its source. Release 0.2.0 neither sends nor reads it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Succession {
+    /// The generation of the source.
+    pub generation: u64,
+    /// The name of the source without `.PEER`, which it may have got only because that name was taken.
+    pub base_name: Option<String>,
+    /// The tag of the rule that selects the volume.
+    pub rule: Option<String>,
+    /// The other clusters to which the source sends the volume.
+    pub siblings: Vec<Sibling>,
+    /// Volumes of the same group that the source does not send to this cluster.
+    pub unsent: Vec<String>,
+}
+
+/// Another replica of the same source.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Sibling {
+    pub peer: String,
+    pub schedule: Schedule,
+    pub rule: Option<String>,
+    /// It runs release 0.2.0, and so accepts no other source.
+    pub is_pinned: bool,
+}
+
+/// A snapshot.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Label {
+    pub name: String,
+    pub id: String,
+    pub created_ns: u64,
+}
+
+impl From<&SnapshotLabel> for Label {
+    fn from(label: &SnapshotLabel) -> Self {
+        Self { name: label.name.clone(), id: label.id.to_string(), created_ns: label.created_ns }
+    }
+}
+
+/// A volume that changes sides.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Promotion {
+    pub global_id: String,
+    /// The snapshot with its final content.
+    pub snapshot: String,
+    /// A client in the old cluster goes on using it.
+    pub export_back: bool,
+    /// Its continuity in the old cluster, when that was locked.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub baseline: Option<Baseline>,
+}
+
+/// The state of a volume under a lease.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Baseline {
+    /// Its continuity in the cluster that has its data.
+    Recorded(ClusterId, Continuity),
+    /// Before that cluster is upgraded: the data volume of the head, and the epoch of the lease.
+    Epoch(ClusterId, u64, u64),
+}
+
+impl Baseline {
+    /// Whether nobody else has written between this and `now`; none if the two cannot tell.
+    pub fn is_continued_by(self, now: Self, read_only: bool) -> Option<bool> {
+        match (self, now) {
+            (Self::Recorded(there, old), Self::Recorded(here, new)) if there == here => {
+                Some(if read_only { old.content == new.content } else { old.writer == new.writer })
+            }
+            // Every lease uses up an epoch, also one that only takes a snapshot.
+            (Self::Epoch(there, old, before), Self::Epoch(here, new, epoch)) if (there, old) == (here, new) => {
+                (before..=before + 1).contains(&epoch).then_some(true)
+            }
+            _ => None,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_resumed_writer_ends_the_continuity_of_readers_only() {
+        let (here, there) = (ClusterId([1; 16]), ClusterId([2; 16]));
+        let at = |cluster, writer, content| Baseline::Recorded(cluster, Continuity { writer, content });
+        let both = |now| [false, true].map(|read_only| at(here, 5, 5).is_continued_by(now, read_only));
+        assert_eq!(both(at(here, 5, 5)), [Some(true); 2]);
+        assert_eq!(both(at(here, 5, 9)), [Some(true), Some(false)]);
+        assert_eq!(both(at(here, 9, 9)), [Some(false); 2]);
+        assert_eq!(both(at(there, 5, 5)), [None; 2]);
+        let after =
+            |data, epoch| Baseline::Epoch(here, 7, 3).is_continued_by(Baseline::Epoch(here, data, epoch), false);
+        assert_eq!([after(7, 4), after(7, 5), after(8, 4)], [Some(true), None, None]);
+    }
+}

@@ -1,0 +1,10 @@
+//! The keys and names of the S3 store that others look for. Format: `docs/formats/s3.md`.
+
+/// The start of the names of the store's volumes.
+pub const VOLUME_PREFIX: &str = ".cairn-s3-";
+/// The key that exists once the store does.
+pub const LAYOUT: &str = "s3/layout";
+/// The prefix of the running gateways.
+pub const GATEWAYS: &str = "s3/gateways/";
+/// The prefix of the buckets.
+pub const BUCKETS: &str = "s3/buckets/";

@@ -1,0 +1,158 @@
+//! The role of a volume that other clusters know too. The record and the lock of the volume change in one commit.
+
+#![expect(missing_docs, reason = "the page of the format describes the fields")]
+
+use crate::locks;
+use crate::recovery::{Baseline, Label, Promotion, Schedule, Succession};
+use cairn_service::operation::Result;
+use cairn_service::{Batch, Record, Store};
+use cairn_stdx::planted;
+use cairn_types::VolumeId;
+use cairn_wire::mds::catalog::Limits;
+use serde::{Deserialize, Serialize};
+
+pub const PREFIX: &str = "bridge/volume/";
+
+/// `peer` is the fingerprint of the cluster that has the primary.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Role {
+    /// Clients write to it here.
+    Primary,
+    /// The primary, locked while its last changes are sent. With `is_move`, clients pause and then follow it.
+    Switching {
+        is_move: bool,
+    },
+    Replica {
+        peer: String,
+    },
+    /// It has no data, or with `is_arriving` not all of it yet. Front ends forward to the peer.
+    Remote {
+        peer: String,
+        read_only: bool,
+        is_arriving: bool,
+    },
+    /// A side of a mirror, whose own record has the role.
+    Mirrored,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Tracked {
+    pub volume: u64,
+    pub global_id: String,
+    /// As last seen, for listings that read only records.
+    pub name: String,
+    pub group: Option<String>,
+    pub role: Role,
+    /// The peer in which the volume belongs when nothing has failed over; none if it belongs here.
+    pub home: Option<String>,
+    /// The limits of its source. They apply when it is promoted, so that they do not slow its transfers.
+    pub limits: Option<Limits>,
+    /// Of a replica: the schedule of its source, which applies in reverse after a failover.
+    pub schedule: Schedule,
+    /// Of a replica: its newest recovery point, or when it began to wait for one.
+    pub newest: Option<Label>,
+    pub since_ns: u64,
+    /// The volume was given up here, and the peer has not confirmed that it has taken it.
+    pub handover: Option<Promotion>,
+    /// The snapshot at which it was promoted by force.
+    pub forked_at: Option<String>,
+    /// The snapshot at which its peer last handed it over.
+    pub taken_at: Option<String>,
+    /// After a move here, its continuity as it left the peer, and as it arrived.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub arrived: Option<(Baseline, Baseline)>,
+    /// Rises with each failover, so that a third cluster can tell the new source from the old one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub generation: Option<u64>,
+    /// Of a replica: what its source has last sent.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub succession: Option<Box<Succession>>,
+    /// The revision that was read; zero for a volume without a record.
+    #[serde(skip)]
+    pub revision: u64,
+}
+
+impl Record for Tracked {}
+
+pub fn key(volume: VolumeId) -> String {
+    format!("{PREFIX}{}", volume.0)
+}
+
+pub async fn get(store: &Store, volume: VolumeId) -> Result<Option<Tracked>> {
+    Ok(store.get::<Tracked>(&key(volume)).await?.map(|it| Tracked { revision: it.revision, ..it.value }))
+}
+
+pub async fn all(store: &Store) -> Result<Vec<Tracked>> {
+    let stored = store.list::<Tracked>(PREFIX).await?;
+    Ok(stored.into_iter().map(|it| Tracked { revision: it.revision, ..it.value }).collect())
+}
+
+/// The key by which a client says that it waits for a volume that moves.
+pub fn paused_key(volume: VolumeId, client: &str) -> String {
+    format!("bridge/paused/{}/{client}", volume.0)
+}
+
+impl Tracked {
+    pub fn new(volume: VolumeId, global_id: String, name: String) -> Self {
+        Self {
+            volume: volume.0,
+            global_id,
+            name,
+            group: None,
+            role: Role::Primary,
+            home: None,
+            limits: None,
+            schedule: Schedule::default(),
+            newest: None,
+            since_ns: cairn_env_real::clock::wall_ns(),
+            handover: None,
+            forked_at: None,
+            taken_at: None,
+            arrived: None,
+            generation: None,
+            succession: None,
+            revision: 0,
+        }
+    }
+
+    pub fn id(&self) -> VolumeId {
+        VolumeId(self.volume)
+    }
+
+    /// The peer that has the primary; none if this cluster does.
+    pub fn source(&self) -> Option<&str> {
+        match &self.role {
+            Role::Replica { peer } | Role::Remote { peer, .. } => Some(peer),
+            Role::Primary | Role::Switching { .. } | Role::Mirrored => None,
+        }
+    }
+
+    pub fn is_replica_of(&self, fingerprint: &str) -> bool {
+        matches!(&self.role, Role::Replica { peer } if peer == fingerprint)
+    }
+
+    /// True for a replica whose source has ended the replication.
+    pub fn is_stopped(&self) -> bool {
+        matches!(self.role, Role::Replica { .. }) && self.schedule.every_seconds == 0
+    }
+
+    pub fn is_arriving_from(&self, fingerprint: &str) -> bool {
+        matches!(&self.role, Role::Remote { peer, is_arriving: true, .. } if peer == fingerprint)
+    }
+
+    pub fn alias_key(&self) -> String {
+        format!("{}{}", locks::alias_prefix(&self.global_id), self.volume)
+    }
+
+    /// Adds the record and the lock that its role needs to a batch.
+    pub fn write(&self, batch: Batch) -> Batch {
+        let batch = batch.expect(key(self.id()), self.revision).put(key(self.id()), self);
+        assert!(self.handover.is_none() || self.source().is_some(), "a volume is handed over while it is the primary");
+        let is_open = match self.role {
+            Role::Replica { .. } => planted!("replica_is_not_locked"),
+            _ => self.role == Role::Primary,
+        };
+        locks::set(batch, self.id(), !is_open)
+    }
+}
