@@ -1,9 +1,9 @@
 //! The state of the cluster, its hosts and its servers.
 
-use crate::nodes::records::Renames;
 use crate::{Error, Result};
 use cairn_client::LocalClient;
-use cairn_types::HostId;
+pub use cairn_records::hosts::{stat, topology};
+use cairn_types::{HostId, Level};
 use cairn_wire::mds::stripes::StripeCounts;
 use cairn_wire::mds::{
     ClusterHealth, ClusterStat, CsInfo, CsState, MdsCondition, MdsInfo, MdsLag, MdsReply, MdsRequest, SessionInfo,
@@ -172,25 +172,11 @@ pub fn hosts(stat: &ClusterStat) -> Vec<Host> {
     hosts.into_values().collect()
 }
 
-/// Asks for the summary of the cluster. A renamed host has its present name in it.
-pub async fn stat(client: &LocalClient) -> Result<ClusterStat> {
-    match futures::join!(client.call(MdsRequest::Stat), Renames::read(client)) {
-        (Ok(MdsReply::Stat(mut stat)), renames) => {
-            renames.apply(&mut stat.cs, &mut stat.clients);
-            Ok(*stat)
-        }
-        (other, _) => Err(Error::unexpected(&other?)),
-    }
-}
-
-/// Asks for all metadata servers and all chunk servers.
-pub async fn topology(client: &LocalClient) -> Result<(Vec<MdsInfo>, Vec<CsInfo>)> {
-    match futures::join!(client.call(MdsRequest::Topology), Renames::read(client)) {
-        (Ok(MdsReply::Topology { mds, mut cs, .. }), renames) => {
-            renames.apply(&mut cs, &mut []);
-            Ok((mds, cs))
-        }
-        (other, _) => Err(Error::unexpected(&other?)),
+/// Asks for the level of the cluster.
+pub async fn level(client: &LocalClient) -> Result<Level> {
+    match client.call(MdsRequest::Levels).await? {
+        MdsReply::Levels { cluster, .. } => Ok(cluster),
+        other => Err(Error::unexpected(&other)),
     }
 }
 

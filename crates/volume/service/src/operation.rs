@@ -1,7 +1,8 @@
-//! Errors of this crate.
+//! The error of an operation on a cluster, which the front ends and the administrative operations share.
 
 use cairn_types::ClientId;
 use cairn_wire::mds::{MdsError, MdsReply};
+use serde::{Deserialize, Serialize};
 
 /// The result of an operation.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
@@ -11,7 +12,7 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 pub enum Error {
     /// The cluster refused or did not answer.
     #[error("{0}")]
-    Service(#[from] cairn_service::Error),
+    Service(#[from] crate::Error),
     /// An argument is malformed.
     #[error("{0}")]
     Invalid(String),
@@ -38,6 +39,26 @@ pub enum Error {
     /// The operation failed after a part of it had taken effect.
     #[error("{0}")]
     Partial(#[source] Box<Error>),
+    /// A failover or a failback of a whole virtual machine would leave some of its volumes behind.
+    // Peers recognize this wording; see `cairn_wire::prose_fallback`.
+    #[error("{}; replicate that too, or agree to leave it", .0.finding())]
+    WouldSplit(Split),
+}
+
+/// What a switch would leave behind.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Split {
+    /// Starts the message if another cluster has refused, as in `cluster b: `.
+    pub origin: String,
+    /// The names of the volumes. The last entry may count others.
+    pub volumes: Vec<String>,
+}
+
+impl Split {
+    /// The sentence that names the volumes.
+    pub fn finding(&self) -> String {
+        format!("{}a part of the virtual machine would stay behind: {}", self.origin, self.volumes.join(", "))
+    }
 }
 
 impl Error {
@@ -47,7 +68,7 @@ impl Error {
     }
 
     /// The same for an operation that fails with the errors of the metadata servers.
-    pub fn into_service(self) -> cairn_service::Error {
+    pub fn into_service(self) -> crate::Error {
         match self {
             Self::Service(error) => error,
             Self::Invalid(text) => MdsError::Invalid(text).into(),
@@ -59,7 +80,7 @@ impl Error {
     /// True when the subject does not exist.
     pub fn is_not_found(&self) -> bool {
         match self {
-            Self::Service(cairn_service::Error::Cluster(error)) => error.is_not_found(),
+            Self::Service(crate::Error::Cluster(error)) => error.is_not_found(),
             other => matches!(other, Self::NotFound(_)),
         }
     }
