@@ -137,7 +137,8 @@ pub(crate) async fn present(
     loop {
         let size = device.size();
         // It is not interrupted: the kernel holds new requests back until those in flight are answered.
-        if told_size.replace(size) != Some(size)
+        if !cairn_access::is_waiting_for_space()
+            && told_size.replace(size) != Some(size)
             && let Err(error) = server.resize(size).await
         {
             tracing::warn!("the device of {} keeps its old size: {error}", state.name);

@@ -25,6 +25,8 @@ use tokio::sync::Notify;
 
 /// No request is taken while those in flight on all queues transfer this many bytes.
 const BYTES_IN_FLIGHT_MAX: u64 = 64 << 20;
+/// The same while writes wait for space, so that the reads and discards behind them go on.
+const BYTES_WAITING_MAX: u64 = 512 << 20;
 /// Requests that a queue takes before other tasks get their turn.
 const BATCH_MAX: usize = 256;
 /// Times that an empty ring is looked at before the guest is asked to kick again. Each takes a microsecond or more.
@@ -72,7 +74,8 @@ impl Shared {
     }
 
     fn throttle(&self, waker: &Waker) -> bool {
-        if self.bytes_in_flight.get() < BYTES_IN_FLIGHT_MAX {
+        let bytes = self.bytes_in_flight.get();
+        if bytes < BYTES_IN_FLIGHT_MAX || (bytes < BYTES_WAITING_MAX && cairn_access::is_waiting_for_space()) {
             return false;
         }
         let mut throttled = self.throttled.borrow_mut();
@@ -255,7 +258,12 @@ impl Queue {
             queue.complete(head, &response, &outcome);
         };
         // Virtio has no status for a full disk, and a guest gives up its file system after an I/O error.
-        cairn_access::submit_waiting(&self.shared.disk.device, op, Box::new(done));
+        let queue = Rc::clone(self);
+        let is_wanted = move || {
+            queue.shared.throttled.borrow_mut().drain(..).for_each(Waker::wake);
+            queue.phase.get() != Phase::Abandoned
+        };
+        cairn_access::submit_waiting(&self.shared.disk.device, op, is_wanted, Box::new(done));
     }
 
     fn complete(&self, head: u16, response: &Response, outcome: &Outcome) {

@@ -21,7 +21,12 @@ const PAGE_MAX: usize = 512;
 /// Only the oldest unfinished jobs can be claimed, which bounds the work of one command.
 const WINDOW_MAX: usize = 1024;
 
-/// The key of the log index at which a job last ended an attempt for lack of space.
+/// So many jobs that wait for space stay out of that window.
+const WAITING_MAX: usize = 32 * WINDOW_MAX;
+/// A repair that has found no space comes first again after this time.
+const REPAIR_TURN_NS: u64 = 30_000_000_000;
+
+/// The key of the time at which a job last ended an attempt for lack of space.
 fn turn_key(id: u64) -> [u8; 17] {
     keys::two(keys::UNFINISHED_JOB, 2, id)
 }
@@ -32,6 +37,20 @@ fn end_wait<K: Kv>(meta: &mut Meta<K>, id: u64) -> bool {
         meta.delete(&turn_key(id));
     }
     has_waited
+}
+
+/// The oldest unfinished jobs that have not lacked space, and of those that have, the ones whose turn is next.
+fn window<K: Kv>(meta: &Meta<K>) -> Vec<u64> {
+    let mut waiting = meta.index_of(keys::UNFINISHED_JOB, 2, 0, WAITING_MAX);
+    let mut ids = meta.index_of(keys::UNFINISHED_JOB, 0, 0, WINDOW_MAX + waiting.len());
+    if waiting.len() > WINDOW_MAX {
+        ids.retain(|id| waiting.binary_search(id).is_err());
+        waiting.sort_by_cached_key(|id| meta.row::<u64>(&turn_key(*id)));
+        ids.truncate(WINDOW_MAX);
+        ids.extend(&waiting[..WINDOW_MAX]);
+        ids.sort_unstable();
+    }
+    ids
 }
 
 fn reply(jobs: impl IntoIterator<Item = JobInfo>) -> Answer {
@@ -56,7 +75,7 @@ impl<K: Kv> Meta<K> {
     }
 
     pub(crate) fn unfinished_jobs(&self) -> impl Iterator<Item = Job> + '_ {
-        self.unfinished_after(0, WINDOW_MAX)
+        window(self).into_iter().map(|id| self.job(id).expect("the index names jobs that exist"))
     }
 
     pub(crate) fn is_unfinished(&self, id: u64) -> bool {
@@ -123,7 +142,9 @@ impl<K: Kv> Meta<K> {
         let busy: BTreeSet<Marker> = running.iter().map(|job| job.family).collect();
         let free = free.into_iter().filter(|job| !busy.contains(&job.family));
         free.min_by_key(|job| {
-            (self.row::<u64>(&turn_key(job.info.id)), !matches!(job.info.kind, JobKind::Repair { .. }))
+            let is_repair = matches!(job.info.kind, JobKind::Repair { .. });
+            let is_behind = |at: &u64| !is_repair || self.globals.wall_ns.abs_diff(*at) < REPAIR_TURN_NS;
+            (self.row(&turn_key(job.info.id)).filter(is_behind), !is_repair)
         })
     }
 
@@ -168,7 +189,7 @@ impl<K: Kv> Meta<K> {
                 let is_cancelled = job.info.state == JobState::Cancelling;
                 job.info.state = if is_cancelled { JobState::Cancelled } else { JobState::Queued };
                 (job.info.owner, job.info.done, job.info.error) = (None, 0, (!is_cancelled).then(|| short(&reason)));
-                let turn = self.globals.applied;
+                let turn = self.globals.wall_ns;
                 self.put_row(&turn_key(id), &turn);
                 job
             }

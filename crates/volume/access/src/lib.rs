@@ -20,4 +20,4 @@ pub use attachment::{Attachment, Guard, OnLoss, Options, Stage, open, open_targe
 pub use cairn_peer::Site;
 pub use cairn_peer::continuity::Baseline;
 pub use keeper::{Obstacle, revoked};
-pub use waiting::{submit_waiting, waiting_for_space};
+pub use waiting::{is_waiting_for_space, submit_waiting, waiting_for_space};

@@ -10,10 +10,22 @@ use std::cell::Cell;
 use std::rc::Rc;
 
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
+const REFUSAL_AGE_MAX: Duration = Duration::from_secs(3);
 const LOG_EVERY: Duration = Duration::from_secs(60);
 
-/// Starts an operation, and repeats it for as long as the cluster has no space for it.
-pub fn submit_waiting(device: &Rc<dyn BlockDevice>, op: BlockOp, done: BlockDone) {
+thread_local! {
+    static REFUSED_AT: Cell<Option<Instant>> = const { Cell::new(None) };
+    static LOGGED_AT: Cell<Option<Instant>> = const { Cell::new(None) };
+}
+
+/// Starts an operation, and repeats it while the cluster has no space for it. Before each repetition it asks
+/// `is_wanted`, and ends as [`BlockError::Closed`] if that is false.
+pub fn submit_waiting(
+    device: &Rc<dyn BlockDevice>,
+    op: BlockOp,
+    is_wanted: impl Fn() -> bool + 'static,
+    done: BlockDone,
+) {
     // A compare-and-write that was made in part would fail the second time.
     if matches!(op, BlockOp::Read { .. } | BlockOp::Extents { .. } | BlockOp::Flush | BlockOp::CompareAndWrite { .. }) {
         return device.submit(op, done);
@@ -24,8 +36,8 @@ pub fn submit_waiting(device: &Rc<dyn BlockDevice>, op: BlockOp, done: BlockDone
             log_wait();
             runtime::spawn(async move {
                 runtime::sleep(RETRY_PAUSE).await;
-                match weak.upgrade() {
-                    Some(device) => submit_waiting(&device, again, done),
+                match weak.upgrade().filter(|_| is_wanted()) {
+                    Some(device) => submit_waiting(&device, again, is_wanted, done),
                     None => done(Err(BlockError::Closed)),
                 }
             });
@@ -35,8 +47,13 @@ pub fn submit_waiting(device: &Rc<dyn BlockDevice>, op: BlockOp, done: BlockDone
     device.submit(op, Box::new(finish));
 }
 
+/// True while writes of this thread wait for space.
+pub fn is_waiting_for_space() -> bool {
+    REFUSED_AT.get().is_some_and(|at| runtime::since(at) < REFUSAL_AGE_MAX)
+}
+
 fn log_wait() {
-    thread_local!(static LOGGED_AT: Cell<Option<Instant>> = const { Cell::new(None) });
+    REFUSED_AT.set(Some(monotonic()));
     if LOGGED_AT.get().is_none_or(|at| runtime::since(at) >= LOG_EVERY) {
         LOGGED_AT.set(Some(monotonic()));
         tracing::warn!("writes are waiting for free space in the cluster; `cairn explain` says what helps");
@@ -60,6 +77,6 @@ impl BlockDevice for Waiting {
     }
 
     fn submit(&self, op: BlockOp, done: BlockDone) {
-        submit_waiting(&self.0, op, done);
+        submit_waiting(&self.0, op, || true, done);
     }
 }

@@ -7,6 +7,7 @@ use crate::Result;
 use crate::cluster::topology;
 use crate::config::pairs;
 use cairn_client::LocalClient;
+use cairn_layers::jobs::domain_of;
 use cairn_types::reserve::upkeep_fill_percent;
 use cairn_types::{FailureDomain, InodeId, Redundancy, format_size};
 use cairn_wire::mds::catalog::Settings;
@@ -195,20 +196,6 @@ pub async fn unmet(client: &LocalClient, inode: InodeId) -> Option<String> {
     check.await.unwrap_or_else(|error: crate::Error| {
         Some(format!("could not check whether the replicas can be placed: {error}"))
     })
-}
-
-/// Identifies the failure domain of a server. A rack is named within its row, a row within its room, and so on.
-fn domain_of(cs: &CsInfo, level: FailureDomain) -> Vec<String> {
-    let at = &cs.location;
-    let path = |depth: usize| [&at.site, &at.room, &at.row, &at.rack].into_iter().take(depth).cloned().collect();
-    match level {
-        FailureDomain::Disk => vec![cs.cs.to_string()],
-        FailureDomain::Host => vec![at.host.to_string()],
-        FailureDomain::Rack => path(4),
-        FailureDomain::Row => path(3),
-        FailureDomain::Room => path(2),
-        FailureDomain::Site => path(1),
-    }
 }
 
 /// The value of `key` among `pairs`.

@@ -18,7 +18,9 @@ pub(crate) fn changed() -> MdsError {
 
 /// See [`cairn_wire::mds::layers::LayerRequest::Reclaim`].
 pub(super) fn reclaim<K: Kv>(meta: &mut Meta<K>, volume: VolumeId) -> Answer {
-    let is_tight = reserve::too_full(meta, 0, false).any(|cs| meta.standing(cs).answers());
+    let policy = meta.layer_owner(volume)?.policy;
+    let width = meta.form_of(volume).map_or(policy.replicas.into(), |form| form.encoding.shards());
+    let is_tight = reserve::is_tight(meta, &policy, width);
     let parent = meta.head(volume).and_then(|(_, head)| head.parent).filter(|_| is_tight);
     if parent.is_some_and(|id| meta.layer(id).is_ok_and(|layer| meta.merge_source(id, &layer).is_some())) {
         match meta.form_of(volume) {

@@ -6,7 +6,7 @@ use crate::storage::kv::Kv;
 use crate::storage::record::{Chunk, Policy, Standing};
 use crate::storage::versioned::DataRole;
 use cairn_types::reserve::upkeep_fill_percent;
-use cairn_types::{CsId, Level, VolumeId};
+use cairn_types::{ChunkId, CsId, Level, VolumeId};
 use cairn_wire::mds::layers::{LAYER_HEADER_OFFSET, LayerState};
 
 pub(crate) fn is_enabled<K: Kv>(meta: &Meta<K>) -> bool {
@@ -27,6 +27,13 @@ pub(crate) fn too_full<K: Kv>(meta: &Meta<K>, size: u64, with_coming: bool) -> i
         let after = server.stats.used.saturating_add(size.saturating_mul(count));
         (after > server.stats.capacity / 100 * percent).then_some(*cs)
     })
+}
+
+/// True when servers that are too full keep `count` replicas or shards from being placed.
+pub(crate) fn is_tight<K: Kv>(meta: &Meta<K>, policy: &Policy, count: usize) -> bool {
+    let full: Vec<CsId> = too_full(meta, 0, false).filter(|cs| meta.standing(*cs).answers()).collect();
+    let request = PlacementRequest { count, excluded: &full, ..meta.wish(ChunkId(0), policy, false) };
+    !full.is_empty() && placement::choose(&request, meta.slots()).len() < count
 }
 
 /// An estimate of the bytes in a replica: twice the average on its servers. Only they know the true size.

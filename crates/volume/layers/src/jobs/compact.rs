@@ -42,7 +42,8 @@ pub(super) async fn run(cluster: &Cluster, pack: VolumeId, progress: &Progress) 
         let (files, _) = members(cluster, pack, after).await?;
         let Some((last, _, class)) = files.last() else { return outcome };
         if after == InodeId(0) {
-            FreeSpace::read(cluster).await?.require(Demand::replicated(live_size, class.replicas), u64::MAX)?;
+            let demand = Demand::replicated(live_size, class.replicas, class.domain, class.tier);
+            FreeSpace::read(cluster).await?.require(demand, u64::MAX)?;
         }
         after = *last;
         let (mut originals, mut copies) = (Vec::new(), Vec::new());

@@ -89,7 +89,9 @@ pub(super) async fn undo(cluster: &Cluster, volume: VolumeId) -> Result<(), Erro
     let chain = cluster.chain(ChainOf::Volume(volume)).await?;
     let Some(position) = chain.layers.iter().position(|info| info.volume != volume) else { return Ok(()) };
     let (root, marker) = (&chain.layers[position - 1], chain.marker.ok_or(Error::Stale)?);
-    if root.state != LayerState::Frozen || root.sealed.is_some() || chain.encoding.is_some() {
+    // After an interrupted merge, the replicas of the origin may differ in blocks that the clone hides.
+    let is_settled = chain.layers[position..].iter().all(|info| info.clean && !info.held);
+    if root.state != LayerState::Frozen || root.sealed.is_some() || chain.encoding.is_some() || !is_settled {
         return Ok(());
     }
     let frozen = FrozenStack::empty().updated(cluster, &chain.layers[position..], chain.chunk_size, &Cancel::default());

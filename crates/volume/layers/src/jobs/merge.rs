@@ -20,6 +20,9 @@ use cairn_wire::layer_header::LayerHeader;
 use cairn_wire::mds::layers::{Chain, ChainOf, LayerInfo, LayerRequest, LayerState, Marker};
 use cairn_wire::mds::{LeaseMode, MdsError};
 
+/// A merge that frees so many bytes is worth freezing a head of any size.
+const WORTH_A_CUT_SIZE: u64 = 256 << 20;
+
 pub(super) async fn run(
     cluster: &Cluster,
     job: u64,
@@ -75,12 +78,12 @@ enum Step {
     Again,
 }
 
-/// The bytes of data in the child, those that the parent lacks, and whether it hides any of the parent's.
+/// The bytes of data in the child, those that the parent lacks, and those of the parent that it hides.
 #[derive(Default)]
 struct Overlap {
     stored: u64,
     added: u64,
-    hides_any: bool,
+    hidden: u64,
 }
 
 /// The two layers.
@@ -113,18 +116,21 @@ impl<'a> Merge<'a> {
             if !touched.is_empty() {
                 let below = parent.mapped(window).await?;
                 sums.stored += blocks::bytes_in(&child.data);
-                sums.hides_any |= !(&touched & &below).is_empty();
+                sums.hidden += blocks::bytes_in(&(&touched & &below));
                 sums.added += blocks::bytes_in(&blocks::without(child.data, &below));
             }
         }
         Ok(sums)
     }
 
-    /// After a cut, overwriting the blocks of the head needs space. Where that is short, the cut must free some.
+    /// After a cut, overwriting the blocks of the head needs space. Where that is short, the cut must free enough.
     async fn is_worth_a_cut(&self) -> Result<bool, Error> {
-        let Overlap { stored, hides_any, .. } = self.overlap().await?;
-        let demand = Demand::of(self.cluster, self.child.info.data, None, stored).await?;
-        Ok(hides_any || FreeSpace::read(self.cluster).await?.has_plenty_for(demand))
+        let Overlap { stored, hidden, .. } = self.overlap().await?;
+        if hidden > (stored / 8).min(WORTH_A_CUT_SIZE) {
+            return Ok(true);
+        }
+        let demand = Demand::of(self.cluster, self.child.info.data, None, stored.max(BLOCK_SIZE_U64)).await?;
+        Ok(FreeSpace::read(self.cluster).await?.has_plenty_for(demand))
     }
 
     /// The child is frozen, or is a head that nobody holds: whoever opens that meanwhile makes this fail as stale.

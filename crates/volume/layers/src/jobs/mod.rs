@@ -15,6 +15,7 @@ mod sealer;
 pub(crate) mod space;
 
 pub use sealer::{SealPolicy, run_sealer};
+pub use space::domain_of;
 
 use crate::blocks::{self, BlockSet, Blocks};
 use crate::{Cluster, Error};
