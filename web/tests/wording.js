@@ -1,14 +1,18 @@
 // Tests of the modules that write and read text: units, audit sentences and the commands for initiators.
 
 import assert from "node:assert/strict";
+import { execFileSync } from "node:child_process";
 import test from "node:test";
 import { load } from "./load.js";
 
-const { auditSentence } = await load("lib/audit.ts");
+const { auditSentence, deedsOf } = await load("lib/audit.ts");
 const { parseQuantity, quantity } = await load("lib/quantity.ts");
 const { timeZone, withLocalTimes } = await load("lib/format.ts");
 const { iscsiCommands, nvmeCommands, portalOf, usable } = await load("pages/exports/initiator.ts");
 const { runSteps } = await load("pages/exports/steps.ts");
+
+const openapi = execFileSync(process.env.CAIRN ?? "cairn", ["mgmt", "--print-openapi"], { maxBuffer: 2 ** 26 });
+const deeds = deedsOf(JSON.parse(openapi));
 
 test("a value with a unit is written exactly and read back", () => {
   const cases = [
@@ -73,7 +77,7 @@ test("requests and commands become sentences, also those that no table knows", (
     "cairn gadget polish delete": "Ran the command “cairn gadget polish delete”.",
   };
   for (const [request, text] of Object.entries(cases)) {
-    assert.deepEqual(auditSentence(`ann from ::1: ${request}`, true, quantity), {
+    assert.deepEqual(auditSentence(`ann from ::1: ${request}`, true, quantity, deeds), {
       text,
       origin: "from ::1",
       outcome: "",
@@ -94,7 +98,7 @@ test("a failed attempt never reads as done, whatever its names say", () => {
     "(unknown) from ::1: the login was refused with status 401": ["Tried to log in.", "It was refused with status 401"],
   };
   for (const [event, expected] of Object.entries(cases)) {
-    const { text, outcome } = auditSentence(event, false, quantity);
+    const { text, outcome } = auditSentence(event, false, quantity, deeds);
     assert.deepEqual([text, outcome], expected);
   }
 });

@@ -1,7 +1,7 @@
 // The text of an audit event as a sentence.
 //
 // An event records a request or a command line. The sentence follows from the nouns and verbs in it, so a new route or
-// command needs no entry here. The tables hold only spellings and exceptions.
+// command needs no entry here. A route that this would word badly declares its wording in the OpenAPI document.
 
 export interface AuditSentence {
   /** What was done or tried. */
@@ -73,47 +73,29 @@ const SPELLINGS = new Map(
 const AREAS = new Set(words("iscsi nvme nfs s3 ha security alert backup"));
 const METHODS: Record<string, string> = { GET: "read", HEAD: "read", POST: "create", PUT: "set", DELETE: "delete" };
 
-/** Requests that the rules would word badly. `*` matches a name, and `$1` stands for the first. */
-const ROUTES: Record<string, [verb: string, object: string]> = {
-  "POST session": ["log in", ""],
-  "DELETE session": ["log out", ""],
-  "PUT session/password": ["change", "their own password"],
-  "POST snapshots": ["take", "a group snapshot"],
-  "PUT volumes/*/snapshots/*/protection": ["protect", "snapshot $2 of volume $1"],
-  "DELETE volumes/*/snapshots/*/protection": ["unprotect", "snapshot $2 of volume $1"],
-  "POST volume-imports": ["import", "a volume"],
-  "DELETE trash/*": ["purge", "volume $1 from the trash"],
-  "POST trash/*/restore": ["restore", "volume $1 from the trash"],
-  "POST damage/*/accept-older": ["accept", "older data for $1"],
-  "POST damage/*/reset-header": ["reset", "the lost header of $1"],
-  "POST attachments": ["attach", "a volume"],
-  "DELETE attachments/*/*": ["detach", "volume $2 from host $1"],
-  "DELETE clients/*": ["revoke", "client $1"],
-  "DELETE servers/*": ["remove", "disk $1 by force"],
-  "DELETE servers/*/drain": ["cancel", "the drain of disk $1"],
-  "DELETE moves/*": ["cancel", "the move of volume $1"],
-  "PATCH alerts/catalogue/*": ["change", "alert rule $1"],
-  "POST backup-targets/*/restore": ["restore", "backups from target $1"],
-  "GET s3/buckets/*/objects": ["list", "the objects of S3 bucket $1"],
-  "GET s3/buckets/*/object": ["download", "an object from S3 bucket $1"],
-  "PUT s3/buckets/*/object": ["upload", "an object to S3 bucket $1"],
-  "DELETE s3/buckets/*/object": ["delete", "an object in S3 bucket $1"],
-  "GET support-bundle": ["download", "the support bundle"],
-  "GET metadata-backup": ["download", "a backup of the metadata"],
-  "POST cluster/stop": ["request", "a stop of the cluster"],
-  "POST cluster/start": ["request", "a start of the cluster"],
-  "POST upgrade/rolling": ["request", "a rolling upgrade"],
-  "PUT hosts/*/address": ["request", "a new address for host $1"],
-  "PUT hosts/*/ha-node": ["add", "host $1 to high availability"],
-  "PATCH sso": ["change", "single sign-on"],
-  "DELETE sso": ["switch off", "single sign-on"],
-  "PATCH s3": ["change", "the S3 store"],
-};
+/** The routes that declare their wording, as in `DELETE trash/*`. `*` matches a name, and `$1` stands for the first. */
+export type Deeds = Record<string, [verb: string, object: string]>;
+
+export interface ApiDocument {
+  paths: Record<string, Record<string, { "x-cairn"?: { deed?: Deeds[string] } }>>;
+}
+
+export function deedsOf({ paths }: ApiDocument): Deeds {
+  const deeds: Deeds = {};
+  for (const [path, operations] of Object.entries(paths)) {
+    const pattern = path.replace("/api/v1/", "").replace(/\{\w+\}/g, "*");
+    for (const [method, operation] of Object.entries(operations)) {
+      const deed = operation["x-cairn"]?.deed;
+      if (deed) deeds[`${method.toUpperCase()} ${pattern}`] = deed;
+    }
+  }
+  return deeds;
+}
 
 /** The sentence for an audit event with this text. `isDone` is false if it was refused, denied or interrupted. */
-export function auditSentence(text: string, isDone: boolean, format: Format): AuditSentence {
+export function auditSentence(text: string, isDone: boolean, format: Format, deeds: Deeds): AuditSentence {
   const [, origin = "", request = text] = /^\S+?(?:: | (.*?): )(.*)$/s.exec(text) ?? [];
-  const [deed, outcome] = ofRequest(request, format) ?? ofCommand(request, isDone) ?? ofLogin(request) ?? [];
+  const [deed, outcome] = ofRequest(request, format, deeds) ?? ofCommand(request, isDone) ?? ofLogin(request) ?? [];
   if (!deed) return { text: capitalized(request), origin, outcome: "" };
   const details = deed.details?.length ? `(${deed.details.join(", ")})` : "";
   const parts = [isDone ? past(deed.verb) : `tried to ${deed.verb}`, deed.object, details];
@@ -127,7 +109,7 @@ function ofLogin(request: string): Parsed {
   return request.startsWith("the login ") ? [{ verb: "log in", object: "" }, request.slice(10)] : undefined;
 }
 
-function ofRequest(request: string, format: Format): Parsed {
+function ofRequest(request: string, format: Format, deeds: Deeds): Parsed {
   const [, method, path = "", query = "", rest = ""] =
     /^([A-Z]+) \/(?:api\/v1\/)?([^?\s]*)(?:\?(\S*))? ?(.*)$/s.exec(request) ?? [];
   if (!method) return undefined;
@@ -140,7 +122,7 @@ function ofRequest(request: string, format: Format): Parsed {
   const segments = path.split("/").filter(Boolean).map(decoded);
   if (volume) segments[1] = String(parsed(volume) ?? segments[1]);
   const fields = new Map<string, unknown>([...new URLSearchParams(query), ...Object.entries(parsed(body) ?? {})]);
-  const deed = exceptionOf(method, segments) ?? deedOfPath(method, segments, fields);
+  const deed = declaredDeed(method, segments, deeds) ?? deedOfPath(method, segments, fields);
   if (method === "DELETE" && segments.length === 2 && fields.get("trash") === "true" && fields.delete("trash")) {
     Object.assign(deed, { verb: "move", object: `${deed.object} to the trash` });
   }
@@ -148,8 +130,8 @@ function ofRequest(request: string, format: Format): Parsed {
   return [{ ...deed, details }, outcome];
 }
 
-function exceptionOf(method: string, segments: string[]): Deed | undefined {
-  for (const [route, [verb, object]] of Object.entries(ROUTES)) {
+function declaredDeed(method: string, segments: string[], deeds: Deeds): Deed | undefined {
+  for (const [route, [verb, object]] of Object.entries(deeds)) {
     const [first, ...pattern] = route.split(/[ /]/);
     const fits = pattern.length === segments.length && pattern.every((it, at) => it === "*" || it === segments[at]);
     if (first !== method || !fits) continue;

@@ -2,7 +2,8 @@
 
 import { keepPreviousData } from "@tanstack/react-query";
 import { type Schemas, api, call, useLive } from "../api/client";
-import { auditSentence } from "../lib/audit";
+import { readDeeds } from "../api/deeds";
+import { type Deeds, auditSentence } from "../lib/audit";
 import { setParameters, useChoice, useParameter } from "../lib/browser";
 import { cairn } from "../lib/command";
 import { dateTime, sentence, withLocalTimes } from "../lib/format";
@@ -22,7 +23,7 @@ const PAGE_SIZE = 100;
 /** The code of a change that was made. */
 const DONE = "API-1001";
 
-function columnsOf(audit: boolean): Columns<Event> {
+function columnsOf(audit: boolean, deeds: Deeds): Columns<Event> {
   return [
     {
       title: "Time",
@@ -35,7 +36,7 @@ function columnsOf(audit: boolean): Columns<Event> {
     {
       title: audit ? "Change" : "Event",
       kind: "wrap",
-      cell: (event) => (audit ? <Change event={event} /> : withLocalTimes(event.text)),
+      cell: (event) => (audit ? <Change event={event} deeds={deeds} /> : withLocalTimes(event.text)),
     },
     {
       title: "Code",
@@ -50,8 +51,8 @@ function columnsOf(audit: boolean): Columns<Event> {
   ];
 }
 
-function Change({ event }: { event: Event }) {
-  const { text, origin, outcome } = auditSentence(event.text, event.code === DONE, quantity);
+function Change({ event, deeds }: { event: Event; deeds: Deeds }) {
+  const { text, origin, outcome } = auditSentence(event.text, event.code === DONE, quantity, deeds);
   return (
     <>
       <p>{text}</p>
@@ -69,7 +70,10 @@ export function Events({ audit }: { audit: boolean }) {
   const code = useParameter("code").trim().toUpperCase() || undefined;
   const cursor = useParameter("before") || undefined;
   const query = { audit, severity: severity === "all" ? undefined : severity, code, cursor, limit: PAGE_SIZE };
-  const read = () => call(api.GET("/events", { params: { query } }));
+  const read = async () => {
+    const deeds: Deeds = audit ? await readDeeds() : {};
+    return { ...(await call(api.GET("/events", { params: { query } }))), deeds };
+  };
   const events = useLive(["events", query], cursor ? [] : ["events"], read, { placeholderData: keepPreviousData });
   const next = events.data?.next_cursor;
   const turn = (before: string) => setParameters({ before }, { replace: false });
@@ -106,11 +110,11 @@ export function Events({ audit }: { audit: boolean }) {
       </div>
       <Panel>
         <Loaded query={events}>
-          {({ items }) => (
+          {({ items, deeds }) => (
             <Table
               label="Entries"
               stacked
-              columns={columnsOf(audit)}
+              columns={columnsOf(audit, deeds)}
               rows={items}
               rowKey={({ number }) => number}
               empty={empty}

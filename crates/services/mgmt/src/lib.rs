@@ -25,6 +25,7 @@ pub(crate) mod prelude {
     pub(crate) use crate::http::extract::{Admin, Json, Operator, Path, Query, Viewer};
     pub(crate) use crate::http::page::{Page, PageQuery};
     pub(crate) use crate::http::problem::{ApiResult, Problem};
+    pub(crate) use crate::http::rules::Rules;
     pub(crate) use crate::{App, Core};
     pub(crate) use axum::http::StatusCode;
     pub(crate) use serde::{Deserialize, Serialize};

@@ -11,7 +11,9 @@ use std::process::Command;
 fn the_console_words_units_times_and_audit_events() {
     needs!("node");
     if has_packages() {
-        process::run(Command::new("node").arg("tests/wording.js").current_dir(web()), HANGS).must_succeed("wording.js");
+        let mut node = Command::new("node");
+        node.arg("tests/wording.js").env("CAIRN", process::binary()).current_dir(web());
+        process::run(&mut node, HANGS).must_succeed("wording.js");
     }
 }
 

@@ -1,6 +1,7 @@
 //! What the audit log says about requests: changes, refusals and failed logins.
 
 use super::problem::{Partial, Reason};
+use super::rules::Rules;
 use crate::Core;
 use axum::http::request::Parts;
 use axum::http::{StatusCode, header};
@@ -25,19 +26,6 @@ const DENIAL_PERIOD_NS: u64 = 60 * 1_000_000_000;
 const SOURCES_MAX: usize = 32;
 /// How long a denial waits for its event.
 const RECORD_TIME_MAX: Duration = Duration::from_secs(2);
-
-/// The fields of a body whose values are recorded. Any other field may hold a secret, so only its name is.
-const PUBLIC_FIELDS: &str = "all bandwidth_limit chunk_size duration_seconds enabled expires_in_seconds failure_domain \
-    host iops_limit kind lun min_severity name read_only replicas role rule shrink size snapshot subject tag tags \
-    template tier user values volume volumes \
-    alone copy default encoding encryption_key every_seconds force keep keys member point prepare templates to words \
-    add_allowed add_users allow allow_any_host block_size hosts id insecure_allow_any no_allow_list no_chap nqn \
-    portals remove_allowed remove_users running sector_size users \
-    at time_zone admin_groups client_id end_sessions groups_claim issuer name_claim operator_groups viewer_groups \
-    gid mode parents path quota_bytes quota_files uid \
-    confirm fingerprint per_minute_seconds per_second_seconds recursive replaces reset source space_bytes target \
-    directory little_space memory_bytes port rack room row scrub_days site timeout_seconds \
-    address spare";
 
 static DENIALS: Mutex<Denials> = Mutex::new(Denials(BTreeMap::new()));
 
@@ -78,7 +66,7 @@ pub fn what(parts: &Parts, body: &[u8]) -> String {
     let target =
         target.split_once("/tokens/cairn_").map_or(target.to_owned(), |(at, _)| format!("{at}/tokens/(hidden)"));
     let target: String = target.chars().take(TARGET_LENGTH_MAX).collect();
-    format!("{} {target} {}", parts.method, redact(body)).trim_end().to_owned()
+    format!("{} {target} {}", parts.method, redact(body, Rules::of(parts))).trim_end().to_owned()
 }
 
 /// The name of the volume that a request addresses by its id, as ` (volume "NAME")`. After a deletion nothing else
@@ -173,10 +161,10 @@ impl Attempt {
     }
 }
 
-fn redact(body: &[u8]) -> String {
+fn redact(body: &[u8], rules: &Rules) -> String {
     let Ok(mut fields) = serde_json::from_slice::<Map<String, Value>>(body) else { return String::new() };
     for (name, value) in &mut fields {
-        if !PUBLIC_FIELDS.split_whitespace().any(|public| public == name) {
+        if !rules.recorded.contains(name) {
             *value = "(hidden)".into();
         }
     }
@@ -190,8 +178,9 @@ mod tests {
     #[test]
     fn only_the_values_of_known_fields_are_recorded() {
         let body = br#"{"name":"ops","url":"https://hooks.example/T0/secret","chap":{"name":"x"},"password":"p"}"#;
-        assert_eq!(redact(body), r#"{"chap":"(hidden)","name":"ops","password":"(hidden)","url":"(hidden)"}"#);
-        assert_eq!(redact(br#"["secret"]"#), "");
+        let rules = Rules::at(&axum::http::Method::POST, "/api/v1/channels");
+        assert_eq!(redact(body, rules), r#"{"chap":"(hidden)","name":"ops","password":"(hidden)","url":"(hidden)"}"#);
+        assert_eq!(redact(br#"["secret"]"#, rules), "");
     }
 
     #[test]

@@ -4,6 +4,7 @@ use super::cookie::{self, SessionCookie};
 use super::extract::require;
 use super::problem::{ApiResult, Problem};
 use super::proxy;
+use super::rules::{Login, Rules};
 use crate::Core;
 use axum::http::{HeaderMap, Method};
 use cairn_admin::access::{Caller, Role, Scope, sessions, tokens};
@@ -12,41 +13,6 @@ use std::collections::BTreeSet;
 
 /// Name of the session cookie.
 pub const COOKIE: &str = "cairn_session";
-
-/// The routes that check a token's tag themselves. A tag-limited token reaches no others.
-const SCOPED_ROUTES: &[(&str, &str)] = &[
-    ("GET DELETE", "/session"),
-    ("GET POST", "/volumes"),
-    ("GET PATCH DELETE", "/volumes/{volume}"),
-    ("POST", "/volumes/{volume}/resize"),
-    ("POST", "/volumes/{volume}/rollback"),
-    ("POST", "/volumes/{volume}/flatten"),
-    ("POST", "/volumes/{volume}/seal"),
-    ("GET", "/volumes/{volume}/space"),
-    ("GET", "/volumes/{volume}/disks"),
-    ("GET", "/volumes/{volume}/export"),
-    ("POST", "/volume-imports"),
-    ("GET POST", "/volumes/{volume}/snapshots"),
-    ("GET PATCH DELETE", "/volumes/{volume}/snapshots/{name}"),
-    ("PUT DELETE", "/volumes/{volume}/snapshots/{name}/protection"),
-    ("GET POST", "/snapshots"),
-    ("GET", "/trash"),
-    ("DELETE", "/trash/{volume}"),
-    ("POST", "/trash/{volume}/restore"),
-    ("GET", "/keys"),
-    ("GET", "/templates"),
-    ("GET", "/templates/{name}"),
-    ("GET", "/jobs"),
-    ("GET", "/jobs/{id}"),
-    ("POST", "/jobs/{id}/cancel"),
-    ("POST", "/jobs/{id}/retry"),
-    ("GET", "/events/stream"),
-    ("GET", "/usage"),
-    ("GET", "/metrics"),
-];
-
-/// The only routes with which a viewer changes something: its own session and its own password.
-const SELF_SERVICE_ROUTES: [&str; 2] = ["/session", "/session/password"];
 
 /// The value of the session cookie with the plain name.
 pub fn session_cookie(headers: &HeaderMap) -> Option<&str> {
@@ -80,8 +46,8 @@ async fn quorum_is_lost(core: &Core) {
 
 /// A token of release 0.2.0 was given nothing, and its program must keep working. It gets the keys and the templates
 /// that its volumes have, for a request that can name one.
-pub(crate) async fn complete_scope(core: &Core, scope: Scope, method: &Method, route: &str) -> ApiResult<Scope> {
-    if !scope.lacks_lists() || (method.is_safe() && route != "/keys" && !route.starts_with("/templates")) {
+pub(crate) async fn complete_scope(core: &Core, scope: Scope, method: &Method, rules: &Rules) -> ApiResult<Scope> {
+    if !scope.lacks_lists() || (method.is_safe() && !rules.reads_grants) {
         return Ok(scope);
     }
     core.cache.catch_up().await?;
@@ -125,13 +91,11 @@ pub fn check_origin(headers: &HeaderMap) -> ApiResult<()> {
 }
 
 /// Applies the defaults: a viewer changes nothing, and a tag-limited token stays within the routes made for it.
-pub fn authorize(caller: &Caller, method: &Method, route: &str) -> ApiResult<()> {
-    let name = if method == Method::HEAD { "GET" } else { method.as_str() };
-    let is_scoped = |(methods, path): &(&str, &str)| *path == route && methods.split(' ').any(|it| it == name);
-    if let Some(tag) = caller.scope.tag().filter(|_| !SCOPED_ROUTES.iter().any(is_scoped)) {
+pub(crate) fn authorize(caller: &Caller, method: &Method, rules: &Rules) -> ApiResult<()> {
+    if let Some(tag) = caller.scope.tag().filter(|_| !rules.is_scoped) {
         return Err(Problem::forbidden(format!("this token is limited to the volumes with the tag {tag}")));
     }
-    if method.is_safe() || SELF_SERVICE_ROUTES.contains(&route) {
+    if method.is_safe() || matches!(rules.login, Login::Ends | Login::Changes) {
         return Ok(());
     }
     require(caller, Role::Operator)

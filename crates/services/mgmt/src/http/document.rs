@@ -3,6 +3,7 @@
 use super::auth::COOKIE;
 use super::members;
 use super::problem::Problem;
+use super::rules::{Login, Rules};
 use serde_json::{Value, json};
 use utoipa::PartialSchema;
 
@@ -24,7 +25,7 @@ pub fn complete(routes: &utoipa::openapi::OpenApi) -> Value {
     for (path, operations) in document["paths"].as_object_mut().into_iter().flatten() {
         for (method, operation) in operations.as_object_mut().into_iter().flatten() {
             complete_operation(method, operation);
-            members::add_parameters(method, path, operation);
+            members::add_parameters(path, operation);
         }
     }
     document
@@ -41,7 +42,7 @@ fn complete_operation(method: &str, operation: &mut Value) {
         "description": "An error",
         "content": {"application/problem+json": {"schema": {"$ref": "#/components/schemas/Problem"}}},
     });
-    if matches!(operation["operationId"].as_str(), Some("log_in" | "get_sso_offer" | "start_sso_login")) {
+    if matches!(Rules::in_document(operation).login, Login::Begins | Login::NotNeeded) {
         operation["security"] = json!([]);
     } else if method == "post" {
         let mut parameters = operation["parameters"].as_array().cloned().unwrap_or_default();

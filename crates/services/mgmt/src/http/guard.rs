@@ -3,14 +3,14 @@
 use super::idempotency::{Claim, Idempotency};
 use super::members::FromMember;
 use super::problem::{ApiResult, Problem};
+use super::rules::{Login, Rules, route_of};
 use super::upload::Upload;
 use super::{audit, auth, streams};
 use crate::App;
-use crate::routes::BASE;
 use axum::body::{Body, Bytes};
-use axum::extract::{MatchedPath, Request};
+use axum::extract::Request;
+use axum::http::StatusCode;
 use axum::http::request::Parts;
-use axum::http::{Method, StatusCode};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use cairn_admin::access::Caller;
@@ -27,18 +27,17 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 pub async fn guard(app: App, request: Request, next: Next) -> ApiResult<Response> {
     let (mut parts, mut body) = request.into_parts();
-    let matched = parts.extensions.get::<MatchedPath>().map_or("", MatchedPath::as_str);
-    let route = matched.strip_prefix(BASE).unwrap_or(matched).to_owned();
-    let upload = Upload::divert(&route, &mut parts, &mut body);
+    let rules = Rules::of(&parts);
+    let upload = Upload::divert(&mut parts, &mut body);
     // Read before any refusal: closing a socket with unread data resets it, and the client may lose the response.
     let body = read(body).await?;
     // Serde would read a struct from an array too, and the audit event could not name its fields.
     if body.trim_ascii_start().starts_with(b"[") {
         return Err(Problem::invalid("a body is a JSON object"));
     }
-    let is_login = route == "/session" && parts.method == Method::POST;
-    let mut attempt = Some(audit::Attempt::new(&parts, &body, is_login));
-    let response = admit(app.clone(), &route, (parts, body), next, &mut attempt).await.into_response();
+
+    let mut attempt = Some(audit::Attempt::new(&parts, &body, rules.login == Login::Begins));
+    let response = admit(app.clone(), rules, (parts, body), next, &mut attempt).await.into_response();
     let denial = attempt.as_ref().and_then(|attempt| attempt.denial(&response));
     if let Some((attempt, how)) = attempt.zip(denial) {
         attempt.record(&app, how).await;
@@ -52,17 +51,17 @@ pub async fn guard(app: App, request: Request, next: Next) -> ApiResult<Response
 /// Takes `attempt` away from a change, which has an audit event of its own.
 async fn admit(
     app: App,
-    route: &str,
+    rules: &Rules,
     (mut parts, body): (Parts, Bytes),
     next: Next,
     attempt: &mut Option<audit::Attempt>,
 ) -> ApiResult<Response> {
-    let member = parts.extensions.get::<FromMember>().map(|it| it.caller(&parts.method, route)).transpose()?;
-    if route == "/session" && parts.method == Method::POST {
+    let member =
+        parts.extensions.get::<FromMember>().map(|it| it.caller(&parts.method, &route_of(&parts))).transpose()?;
+    if rules.login == Login::Begins {
         auth::check_origin(&parts.headers)?;
-        return Ok(handle(parts, body, next).await);
     }
-    if route == "/session/sso" {
+    if matches!(rules.login, Login::Begins | Login::NotNeeded) {
         return Ok(handle(parts, body, next).await);
     }
     // Subscribed first, so that no revocation falls between the check and the start of a stream.
@@ -72,10 +71,10 @@ async fn admit(
         None => auth::authenticate(&app, &parts.method, &parts.headers).await?,
     };
     attempt.iter_mut().for_each(|it| it.caller = Some(audit::who(&caller, &parts)));
-    auth::authorize(&caller, &parts.method, route)?;
-    caller.scope = auth::complete_scope(&app, caller.scope, &parts.method, route).await?;
+    auth::authorize(&caller, &parts.method, rules)?;
+    caller.scope = auth::complete_scope(&app, caller.scope, &parts.method, rules).await?;
     parts.extensions.insert(caller.clone());
-    if parts.method.is_safe() || route == "/session" {
+    if parts.method.is_safe() || rules.login == Login::Ends {
         return streams::supervise(&app, caller, revocations, handle(parts, body, next).await);
     }
     match parts.extensions.get::<Upload>() {

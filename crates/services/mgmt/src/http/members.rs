@@ -3,9 +3,10 @@
 
 use super::extract::{Path, Query};
 use super::problem::{ApiResult, Partial, Problem};
+use super::rules::{Rules, Subject, route_of};
 use crate::App;
 use crate::routes::BASE;
-use axum::extract::{FromRequestParts, MatchedPath, Request};
+use axum::extract::{FromRequestParts, Request};
 use axum::http::request::Parts;
 use axum::http::{HeaderValue, Method, StatusCode, header};
 use axum::middleware::Next;
@@ -19,23 +20,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The header that names the cluster which has answered.
 const ANSWERED_BY: &str = "cairn-cluster";
-/// The first segments of the routes that a member may use. They match the commands that it may run.
-const AREAS: [&str; 10] = [
-    "volumes",
-    "snapshots",
-    "trash",
-    "usage",
-    "templates",
-    "policies",
-    "replications",
-    "peer-exports",
-    "moves",
-    "jobs",
-];
-/// The route in those areas that answers with an image.
-const IMAGE_ROUTE: &str = "/volumes/{volume}/export";
-/// Further routes that it may read.
-const READABLE: [&str; 3] = ["/cluster", "/config", "/peers"];
 
 /// Marks a request that a member has sent through the bridge.
 #[derive(Clone)]
@@ -44,7 +28,7 @@ pub struct FromMember(pub Caller);
 impl FromMember {
     /// Its caller, if a member may use this route.
     pub fn caller(&self, method: &Method, route: &str) -> ApiResult<Caller> {
-        match is_open_to_members(method, route) {
+        match Rules::at(method, &format!("{BASE}{route}")).is_for_members {
             true => Ok(self.0.clone()),
             false => Err(Problem::forbidden(format!("a member may not use {method} {route}"))),
         }
@@ -57,48 +41,22 @@ struct Choice {
     multi_cluster: Option<bool>,
 }
 
-/// Where a request names the volumes that it is about.
-#[derive(Clone, Copy)]
-enum Subject {
-    InPath,
-    /// A field of the body, with a name or a list of names.
-    InField(&'static str),
-    /// The volume of a new LUN or namespace, which is moved here.
-    Lun,
-    Namespace,
-}
-
-fn is_open_to_members(method: &Method, route: &str) -> bool {
-    // The bridge carries only short texts.
-    let is_in_area = route.split('/').nth(1).is_some_and(|area| AREAS.contains(&area)) && route != IMAGE_ROUTE;
-    is_in_area || (method.is_safe() && READABLE.contains(&route))
-}
-
-fn subject(method: &Method, route: &str) -> Option<Subject> {
-    match (method.as_str(), route) {
-        _ if route.contains("{volume}") && is_open_to_members(method, route) => Some(Subject::InPath),
-        ("POST", "/volumes") => Some(Subject::InField("snapshot")),
-        ("POST", "/snapshots") => Some(Subject::InField("volumes")),
-        ("POST", "/moves") => Some(Subject::InField("volume")),
-        ("POST", "/iscsi/targets/{name}/luns") => Some(Subject::Lun),
-        ("POST", "/nvme/subsystems/{name}/namespaces") => Some(Subject::Namespace),
-        _ => None,
-    }
+fn subject(rules: &Rules, route: &str) -> Option<Subject> {
+    rules.subject.clone().or((rules.is_for_members && route.contains("{volume}")).then_some(Subject::InPath))
 }
 
 /// Adds the query parameters that an operation takes to its description.
-pub fn add_parameters(method: &str, path: &str, operation: &mut Value) {
-    let Ok(method) = method.to_uppercase().parse::<Method>() else { return };
-    let route = path.strip_prefix(BASE).unwrap_or(path);
+pub fn add_parameters(path: &str, operation: &mut Value) {
+    let rules = Rules::in_document(operation);
     let mut add = |name: &str, kind: &str, description: &str| {
         let mut parameters = operation["parameters"].as_array().cloned().unwrap_or_default();
         parameters.push(json!({"name": name, "in": "query", "description": description, "schema": {"type": kind}}));
         operation["parameters"] = parameters.into();
     };
-    if is_open_to_members(&method, route) {
+    if rules.is_for_members {
         add("cluster", "string", "Runs the request in this member of the multi-cluster.");
     }
-    match subject(&method, route) {
+    match subject(&rules, path) {
         Some(Subject::Lun | Subject::Namespace) => {
             add("multi_cluster", "boolean", "Moves the volume here from the member that has it.");
         }
@@ -115,16 +73,15 @@ pub async fn dispatch(app: App, request: Request, next: Next) -> ApiResult<Respo
     if (cluster.is_none() && !is_multi) || parts.extensions.get::<FromMember>().is_some() {
         return Ok(next.run(Request::from_parts(parts, body)).await);
     }
-    let matched = parts.extensions.get::<MatchedPath>().map_or("", MatchedPath::as_str);
-    let route = matched.strip_prefix(BASE).unwrap_or(matched).to_owned();
+    let (rules, route) = (Rules::of(&parts), route_of(&parts));
     let caller = parts.extensions.get::<Caller>().filter(|caller| !caller.scope.is_limited()).cloned();
     let caller =
         caller.ok_or_else(|| Problem::forbidden("this needs a login or a token that is not limited to a tag"))?;
     let here = app.run(async |local| Site::new(&local).name().await).await?;
     let (body, mut has_moved) = (super::guard::read(body).await?, false);
-    let cluster = match (cluster, subject(&parts.method, &route)) {
+    let cluster = match (cluster, subject(rules, &route)) {
         (Some(_), _) if is_multi => return Err(Problem::invalid("give either `cluster` or `multi_cluster`")),
-        (Some(cluster), _) if is_open_to_members(&parts.method, &route) => cluster,
+        (Some(cluster), _) if rules.is_for_members => cluster,
         (Some(_), _) => {
             return Err(Problem::invalid(format!("{} {route} cannot run in another cluster", parts.method)));
         }
@@ -133,7 +90,7 @@ pub async fn dispatch(app: App, request: Request, next: Next) -> ApiResult<Respo
             let name = path_parameter(&app, &mut parts, "volume").await?;
             locate(&app, vec![name]).await?.unwrap_or(here.clone())
         }
-        (None, Some(Subject::InField(field))) => locate(&app, names_in(&body, field)?).await?.unwrap_or(here.clone()),
+        (None, Some(Subject::InField(field))) => locate(&app, names_in(&body, &field)?).await?.unwrap_or(here.clone()),
         (None, Some(subject)) => {
             let target = path_parameter(&app, &mut parts, "name").await?;
             has_moved = bring_here(&app, subject, &target, &body).await?;
@@ -232,6 +189,6 @@ mod tests {
             assert!(member.caller(&Method::POST, route).is_err(), "{route}");
         }
         assert!(member.caller(&Method::GET, "/events/stream").is_err());
-        assert!(member.caller(&Method::GET, IMAGE_ROUTE).is_err());
+        assert!(member.caller(&Method::GET, "/volumes/{volume}/export").is_err());
     }
 }

@@ -12,6 +12,7 @@ pub(crate) mod members;
 pub mod page;
 pub mod problem;
 pub mod proxy;
+pub(crate) mod rules;
 pub mod server;
 mod stall;
 pub(crate) mod streams;

@@ -1,6 +1,7 @@
 //! A request body that is too large for the guard to hold. The route reads it as it arrives.
 
 use super::problem::Problem;
+use super::rules::Rules;
 use crate::App;
 use axum::body::{Body, BodyDataStream, Bytes};
 use axum::extract::FromRequestParts;
@@ -12,9 +13,6 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Mutex;
 
-/// The routes that take such a body.
-const ROUTES: [(&str, &str); 3] =
-    [("POST", "/volume-imports"), ("POST", "/snapshot-imports"), ("PUT", "/s3/buckets/{name}/object")];
 /// How long a client may send nothing.
 const SILENCE_TIME_MAX: Duration = Duration::from_secs(60);
 /// How long the rest of a refused body is discarded, so that the client gets to read the response.
@@ -31,9 +29,9 @@ struct State {
 pub struct Upload(Arc<Mutex<State>>);
 
 impl Upload {
-    /// Moves the body of a request for such a route into its extensions.
-    pub fn divert(route: &str, parts: &mut Parts, body: &mut Body) -> Option<Self> {
-        ROUTES.contains(&(parts.method.as_str(), route)).then(|| {
+    /// Moves the body of a request for a route that declares an upload into its extensions.
+    pub fn divert(parts: &mut Parts, body: &mut Body) -> Option<Self> {
+        Rules::of(parts).is_upload.then(|| {
             let state = State { body: std::mem::take(body).into_data_stream(), end: std::future::pending().boxed() };
             let upload = Self(Arc::new(Mutex::new(state)));
             parts.extensions.insert(upload.clone());

@@ -136,7 +136,8 @@ struct RuleUpdate {
 
 /// Sets the hold time of an alert rule.
 #[utoipa::path(patch, path = "/alerts/catalogue/{rule}", tag = "alerts", params(("rule" = String, Path)),
-    request_body = RuleUpdate, responses((status = 200, body = RuleInfo)))]
+    request_body = RuleUpdate, responses((status = 200, body = RuleInfo)),
+    extensions(("x-cairn" = json!(Rules::NONE.deed("change", "alert rule $1")))))]
 async fn update_alert_rule(
     _: Admin,
     app: App,
@@ -155,7 +156,8 @@ async fn list_silences(_: Viewer, app: App, Query(page): Query<PageQuery>) -> Ap
 
 /// Holds back the messages of matching alerts for a time.
 #[utoipa::path(post, path = "/silences", tag = "alerts", request_body = NewSilence,
-    responses((status = 201, body = Silence)))]
+    responses((status = 201, body = Silence)),
+    extensions(("x-cairn" = json!(Rules::NONE.records("all duration_seconds host rule subject")))))]
 async fn create_silence(
     Operator(caller): Operator,
     app: App,
@@ -213,7 +215,8 @@ struct NewChannel {
 
 /// Creates a delivery channel. It is told of the alerts that are active.
 #[utoipa::path(post, path = "/channels", tag = "alerts", request_body = NewChannel,
-    responses((status = 201, body = ChannelInfo)))]
+    responses((status = 201, body = ChannelInfo)),
+    extensions(("x-cairn" = json!(Rules::NONE.records("kind name enabled min_severity port to")))))]
 async fn create_channel(
     _: Admin,
     app: App,
@@ -227,7 +230,8 @@ async fn create_channel(
 
 /// Changes a delivery channel. A new destination needs the password or the token again.
 #[utoipa::path(patch, path = "/channels/{name}", tag = "alerts", params(("name" = String, Path)),
-    request_body = ChannelChange, responses((status = 200, body = ChannelInfo)))]
+    request_body = ChannelChange, responses((status = 200, body = ChannelInfo)),
+    extensions(("x-cairn" = json!(Rules::NONE.records("enabled min_severity port to")))))]
 async fn update_channel(
     _: Admin,
     app: App,

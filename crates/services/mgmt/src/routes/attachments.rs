@@ -29,7 +29,8 @@ async fn list_attachments(_: Viewer, app: App, Query(page): Query<PageQuery>) ->
 
 /// Makes a volume a block device of a host. It answers when the device exists, also if it existed before.
 #[utoipa::path(post, path = "/attachments", tag = "attachments", request_body = NewAttachment,
-    responses((status = 201, body = Attachment)))]
+    responses((status = 201, body = Attachment)),
+    extensions(("x-cairn" = json!(Rules::NONE.records("host read_only volume").deed("attach", "a volume")))))]
 async fn attach_volume(
     _: Operator,
     app: App,
@@ -49,7 +50,8 @@ async fn attach_volume(
 
 /// Removes the block device of a volume from a host, if it has one. A mounted device is refused.
 #[utoipa::path(delete, path = "/attachments/{host}/{volume}", tag = "attachments",
-    params(("host" = String, Path), ("volume" = String, Path)), responses((status = 204)))]
+    params(("host" = String, Path), ("volume" = String, Path)), responses((status = 204)),
+    extensions(("x-cairn" = json!(Rules::NONE.deed("detach", "volume $2 from host $1")))))]
 async fn detach_volume(_: Operator, app: App, Path((host, volume)): Path<(String, String)>) -> ApiResult<StatusCode> {
     app.run(async move |local| attachments::detach(&local, &host, &volume).await).await?;
     Ok(StatusCode::NO_CONTENT)

@@ -37,7 +37,8 @@ async fn list_backup_targets(
 
 /// Adds a bucket or a directory as a target. It must be reachable from this instance.
 #[utoipa::path(post, path = "/backup-targets", tag = "backups", request_body = BackupTarget,
-    responses((status = 201, body = BackupTarget)))]
+    responses((status = 201, body = BackupTarget)),
+    extensions(("x-cairn" = json!(Rules::NONE.records("bandwidth_limit encryption_key name")))))]
 async fn add_backup_target(
     _: Admin,
     app: App,
@@ -48,7 +49,8 @@ async fn add_backup_target(
 
 /// Replaces the settings of a target.
 #[utoipa::path(put, path = "/backup-targets/{name}", tag = "backups", params(("name" = String, Path)),
-    request_body = BackupTarget, responses((status = 200, body = BackupTarget)))]
+    request_body = BackupTarget, responses((status = 200, body = BackupTarget)),
+    extensions(("x-cairn" = json!(Rules::NONE.records("bandwidth_limit encryption_key name")))))]
 async fn replace_backup_target(
     _: Admin,
     app: App,
@@ -92,7 +94,8 @@ async fn list_backups(
 
 /// Takes snapshots, and queues a backup of each. That of the metadata, which has secrets, needs an admin.
 #[utoipa::path(post, path = "/backup-targets/{name}/backups", tag = "backups", params(("name" = String, Path)),
-    request_body = NewBackup, responses((status = 202, body = QueuedJobs)))]
+    request_body = NewBackup, responses((status = 202, body = QueuedJobs)),
+    extensions(("x-cairn" = json!(Rules::NONE.records("bandwidth_limit encryption_key tags volumes")))))]
 async fn create_backups(
     Operator(caller): Operator,
     app: App,
@@ -136,7 +139,9 @@ async fn verify_backup(_: Operator, app: App, Path((name, id)): Path<(String, St
 
 /// Queues jobs that create volumes from backups. No existing volume is changed.
 #[utoipa::path(post, path = "/backup-targets/{name}/restore", tag = "backups", params(("name" = String, Path)),
-    request_body = NewRestore, responses((status = 202, body = Restoring)))]
+    request_body = NewRestore, responses((status = 202, body = Restoring)),
+    extensions(("x-cairn" = json!(Rules::NONE.records("all bandwidth_limit failure_domain name replicas tags tier")
+        .deed("restore", "backups from target $1")))))]
 async fn restore_backups(
     _: Operator,
     app: App,
@@ -159,7 +164,9 @@ async fn list_backup_policies(
 
 /// Creates a backup policy. Its first backups begin at once.
 #[utoipa::path(post, path = "/backup-policies", tag = "backups", request_body = BackupPolicy,
-    responses((status = 201, body = BackupPolicyInfo)))]
+    responses((status = 201, body = BackupPolicyInfo)),
+    extensions(("x-cairn" = json!(Rules::NONE
+        .records("all at every_seconds keep name tags target templates time_zone")))))]
 async fn create_backup_policy(
     _: Admin,
     app: App,
@@ -170,7 +177,9 @@ async fn create_backup_policy(
 
 /// Replaces the settings of a backup policy. A shorter retention applies to a volume after its next backup.
 #[utoipa::path(put, path = "/backup-policies/{name}", tag = "backups", params(("name" = String, Path)),
-    request_body = BackupPolicy, responses((status = 200, body = BackupPolicyInfo)))]
+    request_body = BackupPolicy, responses((status = 200, body = BackupPolicyInfo)),
+    extensions(("x-cairn" = json!(Rules::NONE
+        .records("all at every_seconds keep name tags target templates time_zone")))))]
 async fn replace_backup_policy(
     _: Admin,
     app: App,

@@ -69,7 +69,8 @@ struct Revoked {
 }
 
 /// Shows health, space and counts.
-#[utoipa::path(get, path = "/cluster", tag = "cluster", responses((status = 200, body = Cluster)))]
+#[utoipa::path(get, path = "/cluster", tag = "cluster", responses((status = 200, body = Cluster)),
+    extensions(("x-cairn" = json!(Rules::NONE.for_members()))))]
 async fn get_cluster(_: Viewer, app: App) -> ApiResult<Json<Cluster>> {
     app.cache.catch_up().await?;
     let (stat, space) = app.cache.stat_and_space().await?;
@@ -124,7 +125,8 @@ async fn list_metadata_servers(
 
 /// Has a host add a metadata server, unless it has one. It answers when the server votes.
 #[utoipa::path(post, path = "/metadata-servers", tag = "servers", request_body = NewMetadataServer,
-    responses((status = 200, body = HostSteps)))]
+    responses((status = 200, body = HostSteps)),
+    extensions(("x-cairn" = json!(Rules::NONE.records("host little_space port")))))]
 async fn add_metadata_server(_: Admin, app: App, Json(new): Json<NewMetadataServer>) -> ApiResult<Json<HostSteps>> {
     app.run(async move |local| disk_tasks::add_metadata_server(&local, new).await).await.map(Json)
 }
@@ -145,7 +147,8 @@ async fn list_clients(_: Viewer, app: App, Query(page): Query<PageQuery>) -> Api
 
 /// Ends a client's session by force, fences the client, and waits until its leases are released.
 #[utoipa::path(delete, path = "/clients/{id}", tag = "clients", params(("id" = u64, Path)),
-    responses((status = 200, body = Revoked)))]
+    responses((status = 200, body = Revoked)),
+    extensions(("x-cairn" = json!(Rules::NONE.deed("revoke", "client $1")))))]
 async fn revoke_client(_: Admin, app: App, Path(id): Path<u64>) -> ApiResult<Json<Revoked>> {
     let servers =
         app.run(async move |local| cairn_admin::clients::revoke(&local.client, ClientId(id), || {}).await).await?;

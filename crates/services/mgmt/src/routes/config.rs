@@ -21,14 +21,17 @@ async fn current(app: &App, page: &PageQuery) -> ApiResult<Json<Page<Parameter>>
 }
 
 /// Lists the configuration parameters with their defaults.
-#[utoipa::path(get, path = "/config", tag = "config", params(PageQuery), responses((status = 200, body = Page<Parameter>)))]
+#[utoipa::path(get, path = "/config", tag = "config", params(PageQuery),
+    responses((status = 200, body = Page<Parameter>)),
+    extensions(("x-cairn" = json!(Rules::NONE.for_members()))))]
 async fn list_config(_: Viewer, app: App, Query(page): Query<PageQuery>) -> ApiResult<Json<Page<Parameter>>> {
     current(&app, &page).await
 }
 
 /// Sets parameters: all of them, or none if one is invalid.
 #[utoipa::path(patch, path = "/config", tag = "config", request_body = ConfigUpdate,
-    responses((status = 200, body = Page<Parameter>)))]
+    responses((status = 200, body = Page<Parameter>)),
+    extensions(("x-cairn" = json!(Rules::NONE.records("values")))))]
 async fn update_config(_: Admin, app: App, Json(update): Json<ConfigUpdate>) -> ApiResult<Json<Page<Parameter>>> {
     let pairs = update.values.into_iter().map(|(key, value)| (key, value.to_string())).collect();
     app.run(async move |local| config::set(&local.client, pairs).await).await?;

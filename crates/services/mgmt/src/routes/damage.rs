@@ -36,14 +36,16 @@ async fn list_damage(
 
 /// Takes lost blocks from an older replica. They may have been written since, and then read as their old content.
 #[utoipa::path(post, path = "/damage/{id}/accept-older", tag = "volumes", params(DamagePath),
-    responses((status = 204)))]
+    responses((status = 204)),
+    extensions(("x-cairn" = json!(Rules::NONE.deed("accept", "older data for $1")))))]
 async fn accept_older(_: Admin, app: App, Path(path): Path<DamagePath>) -> ApiResult<StatusCode> {
     apply(&app, Remedy::AcceptOlder, path.id).await
 }
 
 /// Makes a volume or file readable whose header is lost. What was discarded there may show its older data again.
 #[utoipa::path(post, path = "/damage/{id}/reset-header", tag = "volumes", params(DamagePath),
-    responses((status = 204)))]
+    responses((status = 204)),
+    extensions(("x-cairn" = json!(Rules::NONE.deed("reset", "the lost header of $1")))))]
 async fn reset_header(_: Admin, app: App, Path(path): Path<DamagePath>) -> ApiResult<StatusCode> {
     apply(&app, Remedy::ResetHeader, path.id).await
 }

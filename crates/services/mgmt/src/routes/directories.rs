@@ -47,7 +47,8 @@ async fn get_directory(_: Viewer, app: App, Query(query): Query<PathQuery>) -> A
 
 /// Creates a directory, optionally with a quota.
 #[utoipa::path(post, path = "/directories", tag = "directories", request_body = NewDirectory,
-    responses((status = 201, body = Directory)))]
+    responses((status = 201, body = Directory)),
+    extensions(("x-cairn" = json!(Rules::NONE.records("gid mode parents path quota_bytes quota_files uid")))))]
 async fn create_directory(
     _: Operator,
     app: App,
@@ -58,7 +59,8 @@ async fn create_directory(
 
 /// Sets, changes or removes the quota of a directory. A limit may be lower than the usage.
 #[utoipa::path(patch, path = "/directories", tag = "directories", params(PathQuery), request_body = QuotaChange,
-    responses((status = 200, body = Directory)))]
+    responses((status = 200, body = Directory)),
+    extensions(("x-cairn" = json!(Rules::NONE.records("quota_bytes quota_files")))))]
 async fn update_directory(
     _: Operator,
     app: App,

@@ -73,7 +73,7 @@ async fn list_files(
     Ok(Json(Page { items, next_cursor: next.map(|next| cursor(&next)), total: None }))
 }
 
-/// Shows the attributes of a file or directory, under the names that `cairn get-attr` prints.
+/// Shows the attributes of a file or directory, under the names that `cairn file show` prints.
 #[utoipa::path(get, path = "/files/attributes", tag = "directories", params(PathQuery),
     responses((status = 200, body = BTreeMap<String, String>)))]
 async fn get_file_attributes(
@@ -87,7 +87,9 @@ async fn get_file_attributes(
 
 /// Sets how a file or directory is stored. Those of `/` are also the defaults of new volumes, and need the role admin.
 #[utoipa::path(patch, path = "/files/attributes", tag = "directories", params(PathQuery), request_body = AttributeUpdate,
-    responses((status = 200, body = AttributeChange)))]
+    responses((status = 200, body = AttributeChange)),
+    extensions(("x-cairn" = json!(Rules::NONE
+        .records("chunk_size encoding encryption_key failure_domain recursive replicas tier")))))]
 async fn set_file_attributes(
     Operator(caller): Operator,
     app: App,
@@ -127,7 +129,8 @@ async fn set_file_attributes(
 
 /// Copies a file or a directory instantly; the two share their data until they are written.
 #[utoipa::path(post, path = "/files/clones", tag = "directories", request_body = NewFileClone,
-    responses((status = 201, body = FileClone)))]
+    responses((status = 201, body = FileClone)),
+    extensions(("x-cairn" = json!(Rules::NONE.records("recursive source target")))))]
 async fn clone_file(_: Operator, app: App, Json(new): Json<NewFileClone>) -> ApiResult<(StatusCode, Json<FileClone>)> {
     let clone = async move |local: Local| {
         let source = files::find(&local, &new.source).await?;

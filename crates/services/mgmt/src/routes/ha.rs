@@ -54,7 +54,8 @@ async fn set_ha_config(_: Admin, app: App, Json(pairs): Json<BTreeMap<String, St
 
 /// Adds a resource, and returns its group. The agents start it afterwards.
 #[utoipa::path(post, path = "/ha/resources", tag = "ha", request_body = NewResource,
-    responses((status = 201, body = GroupStatus)))]
+    responses((status = 201, body = GroupStatus)),
+    extensions(("x-cairn" = json!(Rules::NONE.records("kind memory_bytes name timeout_seconds")))))]
 async fn add_ha_resource(
     _: Admin,
     app: App,
@@ -125,7 +126,8 @@ struct HaDrain {
 
 /// Begins to evacuate a host, and holds rebuilds back. Its state is `drained` when it is empty.
 #[utoipa::path(post, path = "/ha/nodes/{name}/drain", tag = "ha", params(("name" = String, Path)),
-    request_body = HaDrain, responses((status = 200, body = DrainPlan)))]
+    request_body = HaDrain, responses((status = 200, body = DrainPlan)),
+    extensions(("x-cairn" = json!(Rules::NONE.records("force")))))]
 async fn drain_node(
     _: Admin,
     app: App,

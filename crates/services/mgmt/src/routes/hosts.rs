@@ -113,7 +113,8 @@ async fn plan_disk(
 
 /// Has a host add or replace a disk as planned. It answers when the server is in service; a drain goes on after that.
 #[utoipa::path(post, path = "/hosts/{host}/disks", tag = "servers", params(HostPath), request_body = NewDisk,
-    responses((status = 200, body = DiskPlan)))]
+    responses((status = 200, body = DiskPlan)),
+    extensions(("x-cairn" = json!(Rules::NONE.records("confirm fingerprint force path replaces size tier")))))]
 async fn add_disk(
     _: Admin,
     app: App,
@@ -138,7 +139,8 @@ async fn plan_host_address(
 /// Has a host move its servers and services to a new address. It answers 202 with the plan before anything restarts,
 /// and `GET /maintenance` has the outcome. It answers 200 if nothing is left to do.
 #[utoipa::path(put, path = "/hosts/{host}/address", tag = "cluster", params(HostPath), request_body = HostAddress,
-    responses((status = 200, body = HostSteps), (status = 202, body = HostSteps)))]
+    responses((status = 200, body = HostSteps), (status = 202, body = HostSteps)),
+    extensions(("x-cairn" = json!(Rules::NONE.records("address").deed("request", "a new address for host $1")))))]
 async fn set_host_address(
     _: Admin,
     app: App,
@@ -151,7 +153,8 @@ async fn set_host_address(
 
 /// Makes a host an HA node, or replaces its options. The node offers what `cairn ha join` has allowed on that host.
 #[utoipa::path(put, path = "/hosts/{host}/ha-node", tag = "ha", params(HostPath), request_body = HaNodeOptions,
-    responses((status = 200, body = HostSteps)))]
+    responses((status = 200, body = HostSteps)),
+    extensions(("x-cairn" = json!(Rules::NONE.records("spare").deed("add", "host $1 to high availability")))))]
 async fn set_ha_node(
     _: Admin,
     app: App,

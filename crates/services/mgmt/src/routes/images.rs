@@ -182,7 +182,8 @@ fn body_size(parts: &Parts) -> ApiResult<Option<u64>> {
 #[utoipa::path(post, path = "/volume-imports", tag = "volumes",
     params(ImportQuery, ("tag" = Option<Vec<String>>, Query, description = "A tag, as `KEY=VALUE`; may be repeated.")),
     request_body(content = inline(ImageBytes), content_type = "application/octet-stream"),
-    responses((status = 201, body = Volume), (status = 204, description = "The dry run has found no obstacle")))]
+    responses((status = 201, body = Volume), (status = 204, description = "The dry run has found no obstacle")),
+    extensions(("x-cairn" = json!(Rules::NONE.scoped().upload().deed("import", "a volume")))))]
 async fn import_volume(
     Operator(caller): Operator,
     app: App,
@@ -217,7 +218,8 @@ async fn import_volume(
 /// Receives a stream of `cairn snapshot send`. A full stream creates the volume; an incremental one advances it.
 #[utoipa::path(post, path = "/snapshot-imports", tag = "snapshots", params(ReceiveQuery),
     request_body(content = inline(ImageBytes), content_type = "application/octet-stream"),
-    responses((status = 201, body = snapshots::Snapshot)))]
+    responses((status = 201, body = snapshots::Snapshot)),
+    extensions(("x-cairn" = json!(Rules::NONE.upload()))))]
 async fn import_snapshot(
     _: Operator,
     app: App,
@@ -238,7 +240,8 @@ async fn import_snapshot(
 /// Downloads a volume or one of its snapshots as an image. It needs the role operator, and is audited.
 #[utoipa::path(get, path = "/volumes/{volume}/export", tag = "volumes", params(VolumePath, ExportQuery), responses(
     (status = 200, body = inline(ImageBytes), content_type = "application/octet-stream"),
-    (status = 204, description = "The dry run has found no obstacle")))]
+    (status = 204, description = "The dry run has found no obstacle")),
+    extensions(("x-cairn" = json!(Rules::NONE.scoped()))))]
 async fn export_volume(
     Operator(caller): Operator,
     app: App,

@@ -1,5 +1,6 @@
 //! Routes for iSCSI targets, their LUNs and CHAP accounts. A target is addressed by its name or its IQN.
 
+use crate::http::rules::Subject;
 use crate::prelude::*;
 use cairn_iscsi::config::{
     self, Account, AccountChange, AccountInfo, LunInfo, NewLun, NewTarget, TargetChange, TargetInfo,
@@ -59,7 +60,8 @@ async fn list_iscsi_targets(_: Viewer, app: App, Query(page): Query<PageQuery>) 
 
 /// Creates an iSCSI target, which starts out stopped.
 #[utoipa::path(post, path = "/iscsi/targets", tag = "iscsi", request_body = NewTarget,
-    responses((status = 201, body = TargetInfo)))]
+    responses((status = 201, body = TargetInfo)),
+    extensions(("x-cairn" = json!(Rules::NONE.records("allow insecure_allow_any name portals users")))))]
 async fn create_iscsi_target(
     _: Operator,
     app: App,
@@ -78,7 +80,10 @@ async fn get_iscsi_target(_: Viewer, app: App, Path(name): Path<String>) -> ApiR
 
 /// Changes who may use an iSCSI target. Sessions that are no longer admitted are closed.
 #[utoipa::path(patch, path = "/iscsi/targets/{name}", tag = "iscsi", params(("name" = String, Path)),
-    request_body = TargetChange, responses((status = 200, body = TargetInfo)))]
+    request_body = TargetChange, responses((status = 200, body = TargetInfo)),
+    extensions(("x-cairn" = json!(Rules::NONE
+        .records("add_allowed add_users insecure_allow_any no_allow_list no_chap portals remove_allowed")
+        .records("remove_users")))))]
 async fn update_iscsi_target(
     _: Operator,
     app: App,
@@ -137,7 +142,9 @@ async fn list_iscsi_luns(
 
 /// Adds an existing or a new volume to an iSCSI target.
 #[utoipa::path(post, path = "/iscsi/targets/{name}/luns", tag = "iscsi", params(("name" = String, Path)),
-    request_body = NewLun, responses((status = 201, body = LunInfo)))]
+    request_body = NewLun, responses((status = 201, body = LunInfo)),
+    extensions(("x-cairn" = json!(Rules::NONE.subject(Subject::Lun)
+        .records("lun read_only sector_size size volume")))))]
 async fn create_iscsi_lun(
     _: Operator,
     app: App,
@@ -151,7 +158,8 @@ async fn create_iscsi_lun(
 /// Grows the volume of a LUN, also while it is in use.
 #[utoipa::path(patch, path = "/iscsi/targets/{name}/luns/{lun}", tag = "iscsi",
     params(("name" = String, Path), ("lun" = u8, Path)), request_body = IscsiLunChange,
-    responses((status = 200, body = LunInfo)))]
+    responses((status = 200, body = LunInfo)),
+    extensions(("x-cairn" = json!(Rules::NONE.records("size")))))]
 async fn grow_iscsi_lun(
     _: Operator,
     app: App,
@@ -179,7 +187,8 @@ async fn list_iscsi_accounts(_: Viewer, app: App, Query(page): Query<PageQuery>)
 
 /// Creates a CHAP account.
 #[utoipa::path(post, path = "/iscsi/accounts", tag = "iscsi", request_body = Account,
-    responses((status = 201, body = AccountInfo)))]
+    responses((status = 201, body = AccountInfo)),
+    extensions(("x-cairn" = json!(Rules::NONE.records("user")))))]
 async fn create_iscsi_account(
     _: Operator,
     app: App,

@@ -61,7 +61,9 @@ async fn find(local: &Local, scope: &Scope, id: u64) -> cairn_admin::Result<Job>
 }
 
 /// Lists the unfinished jobs and the last 1,000 finished ones, newest first.
-#[utoipa::path(get, path = "/jobs", tag = "jobs", params(PageQuery, JobQuery), responses((status = 200, body = Page<Job>)))]
+#[utoipa::path(get, path = "/jobs", tag = "jobs", params(PageQuery, JobQuery),
+    responses((status = 200, body = Page<Job>)),
+    extensions(("x-cairn" = json!(Rules::NONE.scoped().for_members()))))]
 async fn list_jobs(
     Viewer(caller): Viewer,
     app: App,
@@ -74,14 +76,17 @@ async fn list_jobs(
 }
 
 /// Shows one job.
-#[utoipa::path(get, path = "/jobs/{id}", tag = "jobs", params(("id" = u64, Path)), responses((status = 200, body = Job)))]
+#[utoipa::path(get, path = "/jobs/{id}", tag = "jobs", params(("id" = u64, Path)),
+    responses((status = 200, body = Job)),
+    extensions(("x-cairn" = json!(Rules::NONE.scoped().for_members()))))]
 async fn get_job(Viewer(caller): Viewer, app: App, Path(id): Path<u64>) -> ApiResult<Json<Job>> {
     Ok(Json(app.run(async move |local| find(&local, &caller.scope, id).await).await?))
 }
 
 /// Cancels a job. No data is lost.
 #[utoipa::path(post, path = "/jobs/{id}/cancel", tag = "jobs", params(("id" = u64, Path)),
-    responses((status = 200, body = Job)))]
+    responses((status = 200, body = Job)),
+    extensions(("x-cairn" = json!(Rules::NONE.scoped().for_members()))))]
 async fn cancel_job(Operator(caller): Operator, app: App, Path(id): Path<u64>) -> ApiResult<Json<Job>> {
     let job =
         app.run(async move |local| jobs::cancel_any(&local, find(&local, &caller.scope, id).await?.id).await).await?;
@@ -90,7 +95,8 @@ async fn cancel_job(Operator(caller): Operator, app: App, Path(id): Path<u64>) -
 
 /// Queues the work of a failed or cancelled job again.
 #[utoipa::path(post, path = "/jobs/{id}/retry", tag = "jobs", params(("id" = u64, Path)),
-    responses((status = 202, body = QueuedJobs)))]
+    responses((status = 202, body = QueuedJobs)),
+    extensions(("x-cairn" = json!(Rules::NONE.scoped().for_members()))))]
 async fn retry_job(
     Operator(caller): Operator,
     app: App,

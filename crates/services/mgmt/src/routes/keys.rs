@@ -16,7 +16,8 @@ pub fn routes() -> OpenApiRouter<App> {
 
 /// Lists the keys of encryption at rest. A tag-limited token sees those that it was given.
 #[utoipa::path(get, path = "/keys", tag = "security", params(PageQuery),
-    responses((status = 200, body = Page<EncryptionKey>)))]
+    responses((status = 200, body = Page<EncryptionKey>)),
+    extensions(("x-cairn" = json!(Rules::NONE.scoped().reading_grants()))))]
 async fn list_encryption_keys(
     Viewer(Caller { scope, .. }): Viewer,
     app: App,
@@ -45,7 +46,8 @@ struct ExportedKey {
 }
 
 /// Adds a key that was exported. Each host that will use it then runs `cairn key load`.
-#[utoipa::path(post, path = "/keys", tag = "security", request_body = ExportedKey, responses((status = 204)))]
+#[utoipa::path(post, path = "/keys", tag = "security", request_body = ExportedKey, responses((status = 204)),
+    extensions(("x-cairn" = json!(Rules::NONE.records("id name")))))]
 async fn import_encryption_key(_: Admin, app: App, Json(key): Json<ExportedKey>) -> ApiResult<StatusCode> {
     let ExportedKey { id, name, wrapped, created_ns, rotated_ns } = key;
     app.run(async move |local| keys::import(&local, &WrappedKey { id, name, wrapped, created_ns, rotated_ns }).await)
@@ -143,7 +145,8 @@ struct RewrittenSecrets {
 
 /// Stores S3 keys, CHAP secrets, alert channels and the key for links to peers wrapped by a key.
 #[utoipa::path(put, path = "/security/secrets-key", tag = "security", request_body = SecretsKey,
-    responses((status = 200, body = RewrittenSecrets)))]
+    responses((status = 200, body = RewrittenSecrets)),
+    extensions(("x-cairn" = json!(Rules::NONE.records("force name")))))]
 async fn wrap_secrets(_: Admin, app: App, Json(key): Json<SecretsKey>) -> ApiResult<Json<RewrittenSecrets>> {
     let records = app.run(async move |local| secrets::wrap(&local, &key.name, key.force).await).await?;
     Ok(Json(RewrittenSecrets { records }))

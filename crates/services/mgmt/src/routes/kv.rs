@@ -41,7 +41,7 @@ async fn get_kv(_: Admin, app: App, Query(KeyQuery { key }): Query<KeyQuery>) ->
     let (key, (value, revision)) =
         app.run(async move |local| kv::get(&local.client, &key).await.map(|found| (key, found))).await?;
     let value =
-        String::from_utf8(value).map_err(|_| Problem::refused("the value is not UTF-8 text; use `cairn kv get`"))?;
+        String::from_utf8(value).map_err(|_| Problem::refused("the value is not UTF-8 text; use `cairn kv show`"))?;
     Ok(Json(KvEntry { key, value, revision }))
 }
 

@@ -83,7 +83,9 @@ async fn begin(app: &App, host: Option<String>, order: Order) -> ApiResult<Respo
 
 /// Stops the HA resources, the clients, this API and the servers. Only `cairn cluster start` on a host undoes that.
 #[utoipa::path(post, path = "/cluster/stop", tag = "cluster", request_body = ClusterStop,
-    responses((status = 202, body = Run)))]
+    responses((status = 202, body = Run)),
+    extensions(("x-cairn" = json!(Rules::NONE.records("confirm force host timeout_seconds")
+        .deed("request", "a stop of the cluster")))))]
 async fn stop_cluster(_: Admin, app: App, Json(stop): Json<ClusterStop>) -> ApiResult<Response> {
     if stop.confirm != app.cache.stat().await?.name {
         return Err(Problem::invalid("this stops the whole cluster; give its name as `confirm`"));
@@ -95,7 +97,9 @@ async fn stop_cluster(_: Admin, app: App, Json(stop): Json<ClusterStop>) -> ApiR
 
 /// Starts the clients and the HA resources of a stopped cluster whose API still runs, as after a stop that has failed.
 #[utoipa::path(post, path = "/cluster/start", tag = "cluster", request_body = ClusterStart,
-    responses((status = 202, body = Run)))]
+    responses((status = 202, body = Run)),
+    extensions(("x-cairn" = json!(Rules::NONE.records("force host timeout_seconds")
+        .deed("request", "a start of the cluster")))))]
 async fn start_cluster(_: Admin, app: App, Json(start): Json<ClusterStart>) -> ApiResult<Response> {
     let (timeout_seconds, force) = (start.timeout_seconds.unwrap_or(POWER_SECONDS_DEFAULT), start.force);
     begin(&app, start.host, Order { operation: Operation::Start, timeout_seconds, force, dry_run: false }).await
@@ -103,7 +107,8 @@ async fn start_cluster(_: Admin, app: App, Json(start): Json<ClusterStart>) -> A
 
 /// Restarts the outdated units of one host after the other, this API among them. All hosts must have the new package.
 #[utoipa::path(post, path = "/upgrade/rolling", tag = "cluster", request_body = RollingUpgrade,
-    responses((status = 202, body = Run)))]
+    responses((status = 202, body = Run)),
+    extensions(("x-cairn" = json!(Rules::NONE.records("host timeout_seconds").deed("request", "a rolling upgrade")))))]
 async fn begin_rolling_upgrade(_: Admin, app: App, Json(upgrade): Json<RollingUpgrade>) -> ApiResult<Response> {
     let timeout_seconds = upgrade.timeout_seconds.unwrap_or(UPGRADE_SECONDS_DEFAULT);
     begin(&app, upgrade.host, Order { operation: Operation::Upgrade, timeout_seconds, force: false, dry_run: false })

@@ -59,7 +59,8 @@ async fn finalize_upgrade(_: Admin, app: App) -> ApiResult<Json<UpgradeStatus>> 
 
 /// Downloads the state of the cluster and the logs of its hosts, without keys or user data. It is audited.
 #[utoipa::path(get, path = "/support-bundle", tag = "cluster",
-    responses((status = 200, body = inline(FileBytes), content_type = "application/gzip")))]
+    responses((status = 200, body = inline(FileBytes), content_type = "application/gzip")),
+    extensions(("x-cairn" = json!(Rules::NONE.deed("download", "the support bundle")))))]
 async fn download_support_bundle(
     Admin(caller): Admin,
     app: App,
@@ -79,9 +80,10 @@ async fn download_support_bundle(
     download.send(&app, &format!("cairn-report-{}-{}.tgz", stat.name, today()), "application/gzip").await
 }
 
-/// Downloads the metadata as `cairn backup-metadata` writes it, with all names and stored secrets. It is audited.
+/// Downloads the metadata as `cairn metadata backup` writes it, with all names and stored secrets. It is audited.
 #[utoipa::path(get, path = "/metadata-backup", tag = "cluster",
-    responses((status = 200, body = inline(FileBytes), content_type = "application/octet-stream")))]
+    responses((status = 200, body = inline(FileBytes), content_type = "application/octet-stream")),
+    extensions(("x-cairn" = json!(Rules::NONE.deed("download", "a backup of the metadata")))))]
 async fn download_metadata_backup(
     Admin(caller): Admin,
     app: App,

@@ -147,6 +147,11 @@ pub fn root_routes() -> axum::Router<App> {
     axum::Router::new().route("/metrics", axum::routing::get(scrape))
 }
 
+/// Its rules. The OpenAPI document does not have it.
+pub fn root_rules() -> (String, Rules) {
+    ("GET /metrics".to_owned(), Rules::NONE.scoped())
+}
+
 async fn scrape(Viewer(caller): Viewer, app: App) -> ApiResult<impl IntoResponse> {
     let live = app.metrics.live().await;
     let only_volumes = caller.scope.is_limited();

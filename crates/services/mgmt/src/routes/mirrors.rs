@@ -26,7 +26,8 @@ async fn list_mirrors(_: Viewer, app: App, Query(page): Query<PageQuery>) -> Api
 
 /// Replicates a volume synchronously. The first copy runs in the background.
 #[utoipa::path(post, path = "/mirrors", tag = "replication", request_body = NewMirror,
-    responses((status = 201, body = Mirror)))]
+    responses((status = 201, body = Mirror)),
+    extensions(("x-cairn" = json!(Rules::NONE.records("to volume")))))]
 async fn create_mirror(_: Operator, app: App, Json(new): Json<NewMirror>) -> ApiResult<(StatusCode, Json<Mirror>)> {
     let created = app.run(async move |local| mirror::create(&Site::new(&local), new).await).await?;
     Ok((StatusCode::CREATED, Json(created)))
@@ -88,7 +89,8 @@ async fn get_manager(_: Viewer, app: App) -> ApiResult<Json<ManagerStatus>> {
 
 /// Registers this cluster with a manager, whose users can then manage it.
 #[utoipa::path(put, path = "/msm", tag = "msm", request_body = NewRegistration,
-    responses((status = 200, body = ManagerStatus)))]
+    responses((status = 200, body = ManagerStatus)),
+    extensions(("x-cairn" = json!(Rules::NONE.records("address name")))))]
 async fn register_with_manager(_: Admin, app: App, Json(new): Json<NewRegistration>) -> ApiResult<Json<ManagerStatus>> {
     app.run(async move |local| manager::register(&Site::new(&local), new).await).await.map(Json)
 }
@@ -110,7 +112,8 @@ struct WitnessSettings {
 
 /// Enables or disables the witness.
 #[utoipa::path(put, path = "/witness", tag = "msm", request_body = WitnessSettings,
-    responses((status = 200, body = ManagerStatus)))]
+    responses((status = 200, body = ManagerStatus)),
+    extensions(("x-cairn" = json!(Rules::NONE.records("enabled")))))]
 async fn set_witness(_: Admin, app: App, Json(it): Json<WitnessSettings>) -> ApiResult<Json<ManagerStatus>> {
     app.run(async move |local| manager::set_witness(&Site::new(&local), it.enabled).await).await.map(Json)
 }

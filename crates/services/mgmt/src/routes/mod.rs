@@ -113,9 +113,14 @@ fn api() -> OpenApiRouter<App> {
     OpenApiRouter::new().nest(BASE, areas.iter().fold(OpenApiRouter::new(), |all, area| all.merge(area())))
 }
 
+/// The routes as they are declared.
+pub(crate) fn declarations() -> utoipa::openapi::OpenApi {
+    api().into_openapi()
+}
+
 /// The OpenAPI document.
 pub fn openapi() -> serde_json::Value {
-    document::complete(&api().into_openapi())
+    document::complete(&declarations())
 }
 
 pub(crate) fn router(app: &App) -> Router {

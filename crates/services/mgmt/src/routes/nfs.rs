@@ -16,7 +16,8 @@ async fn list_nfs_exports(_: Viewer, app: App, Query(page): Query<PageQuery>) ->
 
 /// Exports a directory through NFS, or replaces the settings of its export.
 #[utoipa::path(post, path = "/nfs/exports", tag = "nfs", request_body = NewExport,
-    responses((status = 201, body = Export)))]
+    responses((status = 201, body = Export)),
+    extensions(("x-cairn" = json!(Rules::NONE.records("path read_only")))))]
 async fn add_nfs_export(_: Operator, app: App, Json(new): Json<NewExport>) -> ApiResult<(StatusCode, Json<Export>)> {
     Ok((StatusCode::CREATED, Json(config::add(&app.handle, &new).await?)))
 }

@@ -43,7 +43,8 @@ async fn get_link_security(_: Viewer, app: App) -> ApiResult<Json<LinkSecurity>>
 
 /// Switches TLS between nodes on or off while the cluster serves.
 #[utoipa::path(put, path = "/security/tls", tag = "security", request_body = TlsSetting,
-    responses((status = 200, body = LinkSecurity)))]
+    responses((status = 200, body = LinkSecurity)),
+    extensions(("x-cairn" = json!(Rules::NONE.records("enabled")))))]
 async fn set_link_tls(_: Admin, app: App, Json(setting): Json<TlsSetting>) -> ApiResult<Json<LinkSecurity>> {
     Ok(Json(app.run(async move |local| nodes::set_tls(&local, setting.enabled).await).await?))
 }
@@ -58,7 +59,8 @@ async fn set_cluster_password(_: Admin, app: App, Json(new): Json<ClusterPasswor
 /// Locks a host out, disables the cluster password, and cancels all invitations.
 #[utoipa::path(post, path = "/security/nodes/{node}/expel", tag = "security", request_body = Expulsion,
     params(("node" = String, Path, description = "The name, host id or key of the host")),
-    responses((status = 200, body = LinkSecurity)))]
+    responses((status = 200, body = LinkSecurity)),
+    extensions(("x-cairn" = json!(Rules::NONE.records("force")))))]
 async fn expel_node(
     _: Admin,
     app: App,
@@ -77,7 +79,8 @@ struct NewJoinToken {
 
 /// Creates a one-time token for `cairn node join`.
 #[utoipa::path(post, path = "/security/invitations", tag = "security", request_body = NewJoinToken,
-    responses((status = 201, body = JoinToken)))]
+    responses((status = 201, body = JoinToken)),
+    extensions(("x-cairn" = json!(Rules::NONE.records("expires_in_seconds")))))]
 async fn invite_node(_: Admin, app: App, Json(new): Json<NewJoinToken>) -> ApiResult<(StatusCode, Json<JoinToken>)> {
     let seconds = new.expires_in_seconds.unwrap_or(3600);
     let mut tokens = app.run(async move |local| invitations::invite(&local, 1, seconds).await).await?;

@@ -1,5 +1,6 @@
 //! NVMe/TCP subsystems, with their namespaces and allowed hosts.
 
+use crate::http::rules::Subject;
 use crate::prelude::*;
 use cairn_nvme::config::{self, Gateway, Namespace, NewNamespace, NewSubsystem, Subsystem, SubsystemChange};
 
@@ -58,7 +59,8 @@ async fn list_nvme_subsystems(_: Viewer, app: App, Query(page): Query<PageQuery>
 
 /// Creates an NVMe subsystem.
 #[utoipa::path(post, path = "/nvme/subsystems", tag = "nvme", request_body = NewSubsystem,
-    responses((status = 201, body = Subsystem)))]
+    responses((status = 201, body = Subsystem)),
+    extensions(("x-cairn" = json!(Rules::NONE.records("allow_any_host hosts name running")))))]
 async fn create_nvme_subsystem(
     _: Operator,
     app: App,
@@ -76,7 +78,8 @@ async fn get_nvme_subsystem(_: Viewer, app: App, Path(name): Path<String>) -> Ap
 
 /// Starts or stops an NVMe subsystem, or changes who may use it.
 #[utoipa::path(patch, path = "/nvme/subsystems/{name}", tag = "nvme", params(("name" = String, Path)),
-    request_body = SubsystemChange, responses((status = 200, body = Subsystem)))]
+    request_body = SubsystemChange, responses((status = 200, body = Subsystem)),
+    extensions(("x-cairn" = json!(Rules::NONE.records("allow_any_host hosts running")))))]
 async fn update_nvme_subsystem(
     _: Operator,
     app: App,
@@ -113,7 +116,8 @@ async fn list_nvme_namespaces(
 
 /// Adds a volume to an NVMe subsystem. To grow the namespace later, resize the volume.
 #[utoipa::path(post, path = "/nvme/subsystems/{name}/namespaces", tag = "nvme", params(("name" = String, Path)),
-    request_body = NewNamespace, responses((status = 201, body = Namespace)))]
+    request_body = NewNamespace, responses((status = 201, body = Namespace)),
+    extensions(("x-cairn" = json!(Rules::NONE.subject(Subject::Namespace).records("block_size id read_only volume")))))]
 async fn add_nvme_namespace(
     _: Operator,
     app: App,
@@ -146,7 +150,8 @@ async fn list_nvme_hosts(
 
 /// Allows a host to connect to an NVMe subsystem.
 #[utoipa::path(post, path = "/nvme/subsystems/{name}/hosts", tag = "nvme", params(("name" = String, Path)),
-    request_body = NvmeHost, responses((status = 201, body = NvmeHost)))]
+    request_body = NvmeHost, responses((status = 201, body = NvmeHost)),
+    extensions(("x-cairn" = json!(Rules::NONE.records("nqn")))))]
 async fn add_nvme_host(
     _: Operator,
     app: App,

@@ -1,5 +1,6 @@
 //! Peers, what is exported to them, moves, and the members of a multi-cluster.
 
+use crate::http::rules::Subject;
 use crate::prelude::*;
 use cairn_bridge::exports::{self, NewPeerExport, PeerExport};
 use cairn_bridge::moves::{self, Move, NewMove};
@@ -32,13 +33,15 @@ pub fn routes() -> OpenApiRouter<App> {
 }
 
 /// Lists the peers. Each is probed, which takes 3 s at most.
-#[utoipa::path(get, path = "/peers", tag = "peers", params(PageQuery), responses((status = 200, body = Page<PeerInfo>)))]
+#[utoipa::path(get, path = "/peers", tag = "peers", params(PageQuery), responses((status = 200, body = Page<PeerInfo>)),
+    extensions(("x-cairn" = json!(Rules::NONE.for_members()))))]
 async fn list_peers(_: Viewer, app: App, Query(page): Query<PageQuery>) -> ApiResult<Json<Page<PeerInfo>>> {
     page.of(app.run(async |local| peers::list(&Site::new(&local)).await).await?, |it| it.name.clone()).map(Json)
 }
 
 /// Accepts the invitation of another cluster.
-#[utoipa::path(post, path = "/peers", tag = "peers", request_body = NewPeer, responses((status = 201, body = PeerInfo)))]
+#[utoipa::path(post, path = "/peers", tag = "peers", request_body = NewPeer, responses((status = 201, body = PeerInfo)),
+    extensions(("x-cairn" = json!(Rules::NONE.records("member name")))))]
 async fn add_peer(_: Admin, app: App, Json(new): Json<NewPeer>) -> Created<PeerInfo> {
     app.run(async move |local| peers::add(&Site::new(&local), new).await).await.map(created)
 }
@@ -53,14 +56,16 @@ async fn remove_peer(_: Admin, app: App, Path(name): Path<String>) -> ApiResult<
 
 /// Creates a token with which one other cluster can become a peer.
 #[utoipa::path(post, path = "/peer-invitations", tag = "peers", request_body = NewInvitation,
-    responses((status = 201, body = CreatedInvitation)))]
+    responses((status = 201, body = CreatedInvitation)),
+    extensions(("x-cairn" = json!(Rules::NONE.records("expires_in_seconds member name")))))]
 async fn invite_peer(_: Admin, app: App, Json(new): Json<NewInvitation>) -> Created<CreatedInvitation> {
     app.run(async move |local| peers::invite(&Site::new(&local), new).await).await.map(created)
 }
 
 /// Lists the exports to and from peers.
 #[utoipa::path(get, path = "/peer-exports", tag = "peers", params(PageQuery),
-    responses((status = 200, body = Page<PeerExport>)))]
+    responses((status = 200, body = Page<PeerExport>)),
+    extensions(("x-cairn" = json!(Rules::NONE.for_members()))))]
 async fn list_peer_exports(_: Viewer, app: App, Query(page): Query<PageQuery>) -> ApiResult<Json<Page<PeerExport>>> {
     let all = app.run(async |local| exports::list(&Site::new(&local)).await).await?;
     page.of(all, |it| (it.name.clone(), it.peer.clone(), it.global_id.clone())).map(Json)
@@ -68,7 +73,8 @@ async fn list_peer_exports(_: Viewer, app: App, Query(page): Query<PageQuery>) -
 
 /// Lets a peer attach a volume or snapshot.
 #[utoipa::path(post, path = "/peer-exports", tag = "peers", request_body = NewPeerExport,
-    responses((status = 201, body = PeerExport)))]
+    responses((status = 201, body = PeerExport)),
+    extensions(("x-cairn" = json!(Rules::NONE.for_members().records("name read_only to")))))]
 async fn create_peer_export(_: Operator, app: App, Json(new): Json<NewPeerExport>) -> Created<PeerExport> {
     app.run(async move |local| exports::create(&Site::new(&local), new).await).await.map(created)
 }
@@ -84,7 +90,8 @@ struct ExportQuery {
 
 /// Withdraws an export, also from clients that use it.
 #[utoipa::path(delete, path = "/peer-exports", tag = "peers", params(ExportQuery),
-    responses((status = 200, body = PeerNotes)))]
+    responses((status = 200, body = PeerNotes)),
+    extensions(("x-cairn" = json!(Rules::NONE.for_members()))))]
 async fn delete_peer_export(_: Operator, app: App, Query(query): Query<ExportQuery>) -> ApiResult<Json<PeerNotes>> {
     let deleted =
         app.run(async move |local| exports::delete(&Site::new(&local), &query.name, query.to.as_deref()).await);
@@ -92,20 +99,24 @@ async fn delete_peer_export(_: Operator, app: App, Query(query): Query<ExportQue
 }
 
 /// Lists the moves out of this cluster.
-#[utoipa::path(get, path = "/moves", tag = "peers", params(PageQuery), responses((status = 200, body = Page<Move>)))]
+#[utoipa::path(get, path = "/moves", tag = "peers", params(PageQuery), responses((status = 200, body = Page<Move>)),
+    extensions(("x-cairn" = json!(Rules::NONE.for_members()))))]
 async fn list_moves(_: Viewer, app: App, Query(page): Query<PageQuery>) -> ApiResult<Json<Page<Move>>> {
     page.of(moves::list(&app.store).await?, |it| (it.started_ns, it.volume_id)).map(Json)
 }
 
 /// Starts to move a volume to a peer.
-#[utoipa::path(post, path = "/moves", tag = "peers", request_body = NewMove, responses((status = 201, body = Move)))]
+#[utoipa::path(post, path = "/moves", tag = "peers", request_body = NewMove, responses((status = 201, body = Move)),
+    extensions(("x-cairn" = json!(Rules::NONE.for_members().subject(Subject::InField("volume".into()))
+        .records("bandwidth_limit to volume")))))]
 async fn start_move(_: Operator, app: App, Json(new): Json<NewMove>) -> Created<Move> {
     app.run(async move |local| moves::start(&Site::new(&local), new).await).await.map(created)
 }
 
 /// Cancels a move that has not switched yet.
 #[utoipa::path(delete, path = "/moves/{volume}", tag = "peers", params(("volume" = String, Path)),
-    responses((status = 200, body = Move)))]
+    responses((status = 200, body = Move)),
+    extensions(("x-cairn" = json!(Rules::NONE.for_members().deed("cancel", "the move of volume $1")))))]
 async fn cancel_move(_: Operator, app: App, Path(volume): Path<String>) -> ApiResult<Json<Move>> {
     app.run(async move |local| moves::cancel(&Site::new(&local), &volume).await).await.map(Json)
 }
@@ -127,7 +138,8 @@ struct MemberCommand {
 
 /// Runs a command in a member of the multi-cluster.
 #[utoipa::path(post, path = "/peers/{name}/commands", tag = "peers", params(("name" = String, Path)),
-    request_body = MemberCommand, responses((status = 200, body = CommandOutput)))]
+    request_body = MemberCommand, responses((status = 200, body = CommandOutput)),
+    extensions(("x-cairn" = json!(Rules::NONE.records("words")))))]
 async fn run_member_command(
     _: Admin,
     app: App,

@@ -121,7 +121,8 @@ async fn get_s3_status(_: Viewer, app: App) -> ApiResult<Json<Status>> {
 /// Sets how objects are protected. The gateways convert existing ones; `shards_converting` falls to zero.
 ///
 /// Or has the gateways split shards; `shards` rises to `shards_wanted`.
-#[utoipa::path(patch, path = "/s3", tag = "s3", request_body = S3StoreUpdate, responses((status = 200, body = Status)))]
+#[utoipa::path(patch, path = "/s3", tag = "s3", request_body = S3StoreUpdate, responses((status = 200, body = Status)),
+    extensions(("x-cairn" = json!(Rules::NONE.records("encoding replicas").deed("change", "the S3 store")))))]
 async fn update_s3_store(_: Admin, app: App, Json(new): Json<S3StoreUpdate>) -> ApiResult<Json<Status>> {
     let catalog = catalog(&app);
     let scheme = match (new.encoding, new.replicas, new.shards) {
@@ -146,7 +147,8 @@ async fn list_s3_users(_: Viewer, app: App, Query(page): Query<PageQuery>) -> Ap
 
 /// Creates an S3 user with a key pair. The secret key is not shown again.
 #[utoipa::path(post, path = "/s3/users", tag = "s3", request_body = NewS3User,
-    responses((status = 201, body = Credentials)))]
+    responses((status = 201, body = Credentials)),
+    extensions(("x-cairn" = json!(Rules::NONE.records("name")))))]
 async fn create_s3_user(_: Admin, app: App, Json(new): Json<NewS3User>) -> ApiResult<(StatusCode, Json<Credentials>)> {
     let quota = QuotaChange { bytes: new.max_bytes, objects: new.max_objects };
     let key = NewKey { access_key: new.access_key, secret_key: new.secret_key, ..NewKey::default() };
@@ -193,7 +195,8 @@ async fn create_s3_key(_: Admin, app: App, Path(name): Path<String>) -> ApiResul
 
 /// Gives an S3 user a key pair that may be imported, limited or expiring. The secret key is not shown again.
 #[utoipa::path(post, path = "/s3/keys", tag = "s3", request_body = NewS3Key,
-    responses((status = 201, body = Credentials)))]
+    responses((status = 201, body = Credentials)),
+    extensions(("x-cairn" = json!(Rules::NONE.records("expires_in_seconds read_only user")))))]
 async fn add_s3_key(_: Admin, app: App, Json(new): Json<NewS3Key>) -> ApiResult<(StatusCode, Json<Credentials>)> {
     let NewS3Key { user, access_key, secret_key, bucket, prefix, read_only, policy, expires_in_seconds } = new;
     let read_only = read_only.unwrap_or(false);
@@ -218,7 +221,8 @@ async fn list_s3_buckets(_: Viewer, app: App, Query(page): Query<PageQuery>) -> 
 
 /// Creates a private bucket for an S3 user.
 #[utoipa::path(post, path = "/s3/buckets", tag = "s3", request_body = NewS3Bucket,
-    responses((status = 201, body = BucketInfo)))]
+    responses((status = 201, body = BucketInfo)),
+    extensions(("x-cairn" = json!(Rules::NONE.records("name")))))]
 async fn create_s3_bucket(
     _: Admin,
     app: App,

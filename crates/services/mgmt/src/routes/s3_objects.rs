@@ -175,7 +175,8 @@ fn admit(parts: &Parts) -> ApiResult<SemaphorePermit<'static>> {
 
 /// Lists the objects and folders of a bucket by key. It needs the role admin, and is audited.
 #[utoipa::path(get, path = "/s3/buckets/{name}/objects", tag = "s3",
-    params(("name" = String, Path), PageQuery, ListingQuery), responses((status = 200, body = Page<ListedObject>)))]
+    params(("name" = String, Path), PageQuery, ListingQuery), responses((status = 200, body = Page<ListedObject>)),
+    extensions(("x-cairn" = json!(Rules::NONE.deed("list", "the objects of S3 bucket $1")))))]
 async fn list_s3_objects(
     bucket: AdminBucket,
     app: App,
@@ -197,7 +198,8 @@ async fn list_s3_objects(
 #[utoipa::path(get, path = "/s3/buckets/{name}/object", tag = "s3", params(("name" = String, Path), DownloadQuery),
     responses((status = 200, body = inline(ObjectBytes), content_type = "application/octet-stream"),
     (status = 206, body = inline(ObjectBytes), content_type = "application/octet-stream"),
-    (status = 204, description = "The dry run has found no obstacle")))]
+    (status = 204, description = "The dry run has found no obstacle")),
+    extensions(("x-cairn" = json!(Rules::NONE.deed("download", "an object from S3 bucket $1")))))]
 async fn download_s3_object(
     bucket: AdminBucket,
     app: App,
@@ -235,7 +237,8 @@ async fn download_s3_object(
 /// Stores the body as an object of up to 5 TiB, or of up to 5 GiB without `Content-Length`. It needs the role admin.
 #[utoipa::path(put, path = "/s3/buckets/{name}/object", tag = "s3", params(("name" = String, Path), UploadQuery),
     request_body(content = inline(ObjectBytes), content_type = "application/octet-stream"),
-    responses((status = 201, body = StoredObject), (status = 204, description = "The dry run has found no obstacle")))]
+    responses((status = 201, body = StoredObject), (status = 204, description = "The dry run has found no obstacle")),
+    extensions(("x-cairn" = json!(Rules::NONE.upload().deed("upload", "an object to S3 bucket $1")))))]
 async fn upload_s3_object(
     bucket: AdminBucket,
     parts: Parts,
@@ -259,7 +262,8 @@ async fn upload_s3_object(
 
 /// Deletes an object, or one version for good. A bucket that keeps versions otherwise gets a delete marker.
 #[utoipa::path(delete, path = "/s3/buckets/{name}/object", tag = "s3", params(("name" = String, Path), ObjectQuery),
-    responses((status = 204)))]
+    responses((status = 204)),
+    extensions(("x-cairn" = json!(Rules::NONE.deed("delete", "an object in S3 bucket $1")))))]
 async fn delete_s3_object(
     bucket: AdminBucket,
     Query(ObjectQuery { key, version }): Query<ObjectQuery>,
@@ -270,7 +274,8 @@ async fn delete_s3_object(
 
 /// Makes a presigned URL of a gateway, with which anyone can download an object until it expires.
 #[utoipa::path(post, path = "/s3/buckets/{name}/links", tag = "s3", params(("name" = String, Path), ObjectQuery),
-    request_body = NewLink, responses((status = 201, body = Link)))]
+    request_body = NewLink, responses((status = 201, body = Link)),
+    extensions(("x-cairn" = json!(Rules::NONE.records("expires_in_seconds")))))]
 async fn share_s3_object(
     bucket: AdminBucket,
     Query(ObjectQuery { key, version }): Query<ObjectQuery>,

@@ -42,7 +42,8 @@ async fn get_s3_bucket_settings(bucket: AdminBucket) -> ApiResult<Json<Settings>
 
 /// Enables or suspends the versioning of a bucket.
 #[utoipa::path(put, path = "/s3/buckets/{name}/versioning", tag = "s3", params(("name" = String, Path)),
-    request_body = S3VersioningUpdate, responses((status = 200, body = Settings)))]
+    request_body = S3VersioningUpdate, responses((status = 200, body = Settings)),
+    extensions(("x-cairn" = json!(Rules::NONE.records("enabled")))))]
 async fn set_s3_versioning(bucket: AdminBucket, Json(new): Json<S3VersioningUpdate>) -> ApiResult<Json<Settings>> {
     Ok(Json(bucket.access.set_versioning(new.enabled).await?))
 }

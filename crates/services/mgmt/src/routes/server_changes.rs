@@ -45,7 +45,8 @@ async fn get_server_settings(_: Admin, app: App, Path(id): Path<u32>) -> ApiResu
 
 /// Sets the memory and the scrub period of a chunk server. It takes effect within seconds.
 #[utoipa::path(patch, path = "/servers/{id}/settings", tag = "servers", params(("id" = u32, Path)),
-    request_body = SettingsUpdate, responses((status = 200, body = ServerSettings)))]
+    request_body = SettingsUpdate, responses((status = 200, body = ServerSettings)),
+    extensions(("x-cairn" = json!(Rules::NONE.records("memory_bytes reset scrub_days")))))]
 async fn update_server_settings(
     _: Admin,
     app: App,
@@ -57,7 +58,8 @@ async fn update_server_settings(
 
 /// Enlarges the store file of a chunk server after its file system has grown. The server keeps running.
 #[utoipa::path(post, path = "/servers/{id}/grow", tag = "servers", params(("id" = u32, Path)),
-    request_body = NewStoreSize, responses((status = 200, body = StoreGrowth)))]
+    request_body = NewStoreSize, responses((status = 200, body = StoreGrowth)),
+    extensions(("x-cairn" = json!(Rules::NONE.records("size")))))]
 async fn grow_server(
     _: Admin,
     app: App,
@@ -69,7 +71,8 @@ async fn grow_server(
 
 /// Sets the rack, row, room and site of a chunk server. It takes effect at the next start of that server.
 #[utoipa::path(patch, path = "/servers/{id}/location", tag = "servers", params(("id" = u32, Path)),
-    request_body = ServerLocation, responses((status = 200, body = ServerLocation)))]
+    request_body = ServerLocation, responses((status = 200, body = ServerLocation)),
+    extensions(("x-cairn" = json!(Rules::NONE.records("rack room row site")))))]
 async fn update_server_location(
     _: Admin,
     app: App,
@@ -81,7 +84,8 @@ async fn update_server_location(
 
 /// Adds, moves or resizes the journal of a chunk server, which pauses meanwhile.
 #[utoipa::path(put, path = "/servers/{id}/journal", tag = "servers", params(("id" = u32, Path)),
-    request_body = NewServerJournal, responses((status = 200, body = ServerJournal)))]
+    request_body = NewServerJournal, responses((status = 200, body = ServerJournal)),
+    extensions(("x-cairn" = json!(Rules::NONE.records("directory size")))))]
 async fn set_server_journal(
     _: Admin,
     app: App,

@@ -97,7 +97,8 @@ async fn get_drain(_: Viewer, app: App, Path(id): Path<u32>) -> ApiResult<Json<D
 
 /// Stops a drain. The server keeps its remaining replicas.
 #[utoipa::path(delete, path = "/servers/{id}/drain", tag = "servers", params(("id" = u32, Path)),
-    responses((status = 200, body = Server)))]
+    responses((status = 200, body = Server)),
+    extensions(("x-cairn" = json!(Rules::NONE.deed("cancel", "the drain of disk $1")))))]
 async fn cancel_drain(_: Admin, app: App, Path(id): Path<u32>) -> ApiResult<Json<Server>> {
     app.run(async move |local| servers::cancel_drain(&local.client, CsId(id)).await).await?;
     current(&app, id).await
@@ -105,7 +106,8 @@ async fn cancel_drain(_: Admin, app: App, Path(id): Path<u32>) -> ApiResult<Json
 
 /// Drops a permanently lost server without draining it. A server that is reachable is refused.
 #[utoipa::path(delete, path = "/servers/{id}", tag = "servers", params(("id" = u32, Path), DropQuery),
-    responses((status = 200, body = RemovalPlan)))]
+    responses((status = 200, body = RemovalPlan)),
+    extensions(("x-cairn" = json!(Rules::NONE.deed("remove", "disk $1 by force")))))]
 async fn drop_server(
     _: Admin,
     app: App,

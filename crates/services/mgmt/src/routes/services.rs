@@ -28,7 +28,8 @@ async fn list_placed_services(_: Viewer, app: App, Query(page): Query<PageQuery>
 /// Places a service on a host, or replaces its options there. The host's agent starts it afterwards.
 #[utoipa::path(put, path = "/services/{service}/hosts/{host}", tag = "servers", request_body = Options,
     params(("service" = Kind, Path), ("host" = String, Path, description = "Name, address or id of the host, or `all`")),
-    responses((status = 204)))]
+    responses((status = 204)),
+    extensions(("x-cairn" = json!(Rules::NONE.records("port")))))]
 async fn place_service(
     _: Admin,
     app: App,

@@ -2,6 +2,7 @@
 
 use crate::http::auth::cookies;
 use crate::http::cookie::SetCookies;
+use crate::http::rules;
 use crate::http::server::Peer;
 use crate::prelude::*;
 use crate::sso::{self, SsoReturn, SsoStart};
@@ -96,7 +97,8 @@ async fn throttled<T>(core: &Core, peer: Peer, step: impl Future<Output = cairn_
 }
 
 /// Shows whether single sign-on is set up. It needs no login.
-#[utoipa::path(get, path = "/session/sso", tag = "session", responses((status = 200, body = SsoOffer)))]
+#[utoipa::path(get, path = "/session/sso", tag = "session", responses((status = 200, body = SsoOffer)),
+    extensions(("x-cairn" = json!(Rules::NONE.login(rules::Login::NotNeeded)))))]
 async fn get_sso_offer(app: App) -> ApiResult<Json<SsoOffer>> {
     let provider = cairn_admin::access::sso::read(&app.store).await?;
     Ok(Json(SsoOffer { label: provider.map(|it| it.value.settings.label) }))
@@ -104,7 +106,8 @@ async fn get_sso_offer(app: App) -> ApiResult<Json<SsoOffer>> {
 
 /// Starts a login through the provider. `POST /session` ends it.
 #[utoipa::path(post, path = "/session/sso", tag = "session", request_body = NewSsoLogin,
-    responses((status = 200, body = SsoStart)))]
+    responses((status = 200, body = SsoStart)),
+    extensions(("x-cairn" = json!(Rules::NONE.login(rules::Login::NotNeeded)))))]
 async fn start_sso_login(
     app: App,
     Extension(peer): Extension<Peer>,
@@ -114,7 +117,9 @@ async fn start_sso_login(
 }
 
 /// Logs in. The session is a cookie that every instance accepts for 12 hours.
-#[utoipa::path(post, path = "/session", tag = "session", request_body = Login, responses((status = 200, body = Session)))]
+#[utoipa::path(post, path = "/session", tag = "session", request_body = Login,
+    responses((status = 200, body = Session)),
+    extensions(("x-cairn" = json!(Rules::NONE.login(rules::Login::Begins).deed("log in", "")))))]
 async fn log_in(
     app: App,
     Extension(peer): Extension<Peer>,
@@ -140,13 +145,15 @@ async fn log_in(
 }
 
 /// Shows who is logged in, or whose token this is.
-#[utoipa::path(get, path = "/session", tag = "session", responses((status = 200, body = Session)))]
+#[utoipa::path(get, path = "/session", tag = "session", responses((status = 200, body = Session)),
+    extensions(("x-cairn" = json!(Rules::NONE.scoped()))))]
 async fn get_session(Viewer(caller): Viewer) -> Json<Session> {
     Json(caller.into())
 }
 
 /// Logs out.
-#[utoipa::path(delete, path = "/session", tag = "session", responses((status = 204)))]
+#[utoipa::path(delete, path = "/session", tag = "session", responses((status = 204)),
+    extensions(("x-cairn" = json!(Rules::NONE.login(rules::Login::Ends).scoped().deed("log out", "")))))]
 async fn log_out(_: Viewer, app: App, headers: HeaderMap) -> ApiResult<(StatusCode, SetCookies, ())> {
     let cookies = cookies(&app, &headers);
     for value in cookies.values() {
@@ -156,7 +163,9 @@ async fn log_out(_: Viewer, app: App, headers: HeaderMap) -> ApiResult<(StatusCo
 }
 
 /// Changes the caller's own password. All sessions that were opened with the old one end.
-#[utoipa::path(put, path = "/session/password", tag = "session", request_body = PasswordChange, responses((status = 204)))]
+#[utoipa::path(put, path = "/session/password", tag = "session", request_body = PasswordChange,
+    responses((status = 204)),
+    extensions(("x-cairn" = json!(Rules::NONE.login(rules::Login::Changes).deed("change", "their own password")))))]
 async fn change_password(
     Viewer(caller): Viewer,
     app: App,

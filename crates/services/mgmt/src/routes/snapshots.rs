@@ -2,6 +2,7 @@
 
 use super::volumes::{VolumePath, with_volume};
 use crate::http::page::cursor;
+use crate::http::rules::Subject;
 use crate::prelude::*;
 use cairn_admin::access::Scope;
 use cairn_admin::snapshot_protection::{self, Protected};
@@ -93,7 +94,9 @@ async fn with_clones(app: &App, scope: &Scope, found: Vec<SnapshotInfo>) -> ApiR
 }
 
 /// Lists the snapshots of all volumes, by volume id and name.
-#[utoipa::path(get, path = "/snapshots", tag = "snapshots", params(PageQuery), responses((status = 200, body = Page<Snapshot>)))]
+#[utoipa::path(get, path = "/snapshots", tag = "snapshots", params(PageQuery),
+    responses((status = 200, body = Page<Snapshot>)),
+    extensions(("x-cairn" = json!(Rules::NONE.scoped().for_members()))))]
 async fn list_snapshots(
     Viewer(caller): Viewer,
     app: App,
@@ -123,7 +126,9 @@ async fn list_snapshots(
 
 /// Takes a snapshot of several volumes at one instant.
 #[utoipa::path(post, path = "/snapshots", tag = "snapshots", request_body = NewGroupSnapshot,
-    responses((status = 201, body = GroupSnapshot)))]
+    responses((status = 201, body = GroupSnapshot)),
+    extensions(("x-cairn" = json!(Rules::NONE.scoped().for_members().subject(Subject::InField("volumes".into()))
+        .records("name volumes").deed("take", "a group snapshot")))))]
 async fn create_group_snapshot(
     Operator(caller): Operator,
     app: App,
@@ -139,7 +144,8 @@ async fn create_group_snapshot(
 
 /// Lists the snapshots of a volume, oldest first, with their parents and clones.
 #[utoipa::path(get, path = "/volumes/{volume}/snapshots", tag = "snapshots", params(VolumePath, PageQuery),
-    responses((status = 200, body = Page<SnapshotNode>)))]
+    responses((status = 200, body = Page<SnapshotNode>)),
+    extensions(("x-cairn" = json!(Rules::NONE.scoped().for_members()))))]
 async fn list_volume_snapshots(
     Viewer(caller): Viewer,
     app: App,
@@ -155,7 +161,8 @@ async fn list_volume_snapshots(
 
 /// Takes a crash-consistent snapshot, also of a volume in use.
 #[utoipa::path(post, path = "/volumes/{volume}/snapshots", tag = "snapshots", params(VolumePath),
-    request_body = SnapshotName, responses((status = 201, body = Snapshot)))]
+    request_body = SnapshotName, responses((status = 201, body = Snapshot)),
+    extensions(("x-cairn" = json!(Rules::NONE.scoped().for_members().records("name")))))]
 async fn create_snapshot(
     Operator(caller): Operator,
     app: App,
@@ -169,7 +176,8 @@ async fn create_snapshot(
 
 /// Shows one snapshot.
 #[utoipa::path(get, path = "/volumes/{volume}/snapshots/{name}", tag = "snapshots", params(SnapshotPath),
-    responses((status = 200, body = SnapshotNode)))]
+    responses((status = 200, body = SnapshotNode)),
+    extensions(("x-cairn" = json!(Rules::NONE.scoped().for_members()))))]
 async fn get_snapshot(
     Viewer(caller): Viewer,
     app: App,
@@ -183,7 +191,8 @@ async fn get_snapshot(
 
 /// Renames a snapshot.
 #[utoipa::path(patch, path = "/volumes/{volume}/snapshots/{name}", tag = "snapshots", params(SnapshotPath),
-    request_body = SnapshotName, responses((status = 200, body = Snapshot)))]
+    request_body = SnapshotName, responses((status = 200, body = Snapshot)),
+    extensions(("x-cairn" = json!(Rules::NONE.scoped().for_members().records("name")))))]
 async fn rename_snapshot(
     Operator(caller): Operator,
     app: App,
@@ -203,7 +212,8 @@ async fn rename_snapshot(
 
 /// Deletes a snapshot that is not protected. Its clones are not affected. An agent frees the space.
 #[utoipa::path(delete, path = "/volumes/{volume}/snapshots/{name}", tag = "snapshots", params(SnapshotPath),
-    responses((status = 204)))]
+    responses((status = 204)),
+    extensions(("x-cairn" = json!(Rules::NONE.scoped().for_members()))))]
 async fn delete_snapshot(
     Operator(caller): Operator,
     app: App,
@@ -219,7 +229,8 @@ async fn delete_snapshot(
 
 /// Protects a snapshot from deletion, and so also its volume.
 #[utoipa::path(put, path = "/volumes/{volume}/snapshots/{name}/protection", tag = "snapshots", params(SnapshotPath),
-    responses((status = 204)))]
+    responses((status = 204)),
+    extensions(("x-cairn" = json!(Rules::NONE.scoped().for_members().deed("protect", "snapshot $2 of volume $1")))))]
 async fn protect_snapshot(
     Operator(caller): Operator,
     app: App,
@@ -234,7 +245,8 @@ async fn protect_snapshot(
 
 /// Lifts the protection of a snapshot, if it has one.
 #[utoipa::path(delete, path = "/volumes/{volume}/snapshots/{name}/protection", tag = "snapshots", params(SnapshotPath),
-    responses((status = 204)))]
+    responses((status = 204)),
+    extensions(("x-cairn" = json!(Rules::NONE.scoped().for_members().deed("unprotect", "snapshot $2 of volume $1")))))]
 async fn unprotect_snapshot(
     Operator(caller): Operator,
     app: App,

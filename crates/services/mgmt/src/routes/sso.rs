@@ -15,13 +15,17 @@ async fn get_sso(_: Admin, app: App) -> ApiResult<Json<Sso>> {
 }
 
 /// Sets up single sign-on, or changes its settings.
-#[utoipa::path(patch, path = "/sso", tag = "users", request_body = SsoChange, responses((status = 200, body = Sso)))]
+#[utoipa::path(patch, path = "/sso", tag = "users", request_body = SsoChange, responses((status = 200, body = Sso)),
+    extensions(("x-cairn" = json!(Rules::NONE
+        .records("admin_groups client_id end_sessions groups_claim issuer name_claim operator_groups viewer_groups")
+        .deed("change", "single sign-on")))))]
 async fn update_sso(_: Admin, app: App, Json(change): Json<SsoChange>) -> ApiResult<Json<Sso>> {
     app.run(async move |local| crate::sso::set(&local, change).await).await.map(Json)
 }
 
 /// Switches single sign-on off, and ends the sessions of all who came from the provider.
-#[utoipa::path(delete, path = "/sso", tag = "users", responses((status = 204)))]
+#[utoipa::path(delete, path = "/sso", tag = "users", responses((status = 204)),
+    extensions(("x-cairn" = json!(Rules::NONE.deed("switch off", "single sign-on")))))]
 async fn delete_sso(_: Admin, app: App) -> ApiResult<StatusCode> {
     sso::delete(&app.store, Batch::new()).await?;
     Ok(StatusCode::NO_CONTENT)

@@ -152,7 +152,8 @@ fn topics(list: Option<&str>) -> ApiResult<Vec<&'static str>> {
 /// changes were missed and everything must be read again.
 #[utoipa::path(get, path = "/events/stream", tag = "events",
     params(StreamQuery, ("Last-Event-ID" = Option<u64>, Header, nullable = false, description = "Resumes after this id.")),
-    responses((status = 200, content_type = "text/event-stream", body = String)))]
+    responses((status = 200, content_type = "text/event-stream", body = String)),
+    extensions(("x-cairn" = json!(Rules::NONE.scoped()))))]
 async fn stream_events(
     Viewer(caller): Viewer,
     app: App,

@@ -24,7 +24,8 @@ async fn check_not_of_s3(app: &App, caller: &Caller, name: &str) -> ApiResult<()
 
 /// Lists the templates. A tag-limited token sees those that it was given.
 #[utoipa::path(get, path = "/templates", tag = "templates", params(PageQuery),
-    responses((status = 200, body = Page<Template>)))]
+    responses((status = 200, body = Page<Template>)),
+    extensions(("x-cairn" = json!(Rules::NONE.scoped().reading_grants().for_members()))))]
 async fn list_templates(
     Viewer(caller): Viewer,
     app: App,
@@ -39,7 +40,9 @@ async fn list_templates(
 
 /// Creates a template.
 #[utoipa::path(post, path = "/templates", tag = "templates", request_body = NewTemplate,
-    responses((status = 201, body = Template)))]
+    responses((status = 201, body = Template)),
+    extensions(("x-cairn" = json!(Rules::NONE.for_members()
+        .records("bandwidth_limit chunk_size encoding failure_domain iops_limit name replicas tier")))))]
 async fn create_template(
     _: Operator,
     app: App,
@@ -52,7 +55,8 @@ async fn create_template(
 
 /// Shows one template.
 #[utoipa::path(get, path = "/templates/{name}", tag = "templates", params(("name" = String, Path)),
-    responses((status = 200, body = Template)))]
+    responses((status = 200, body = Template)),
+    extensions(("x-cairn" = json!(Rules::NONE.scoped().reading_grants().for_members()))))]
 async fn get_template(Viewer(caller): Viewer, app: App, Path(name): Path<String>) -> ApiResult<Json<Template>> {
     caller.scope.check_template(&name)?;
     Ok(Json(Template::from(&app.run(async move |local| templates::get(&local.cluster, &name).await).await?)))
@@ -60,7 +64,9 @@ async fn get_template(Viewer(caller): Viewer, app: App, Path(name): Path<String>
 
 /// Changes a template. Existing volumes keep their settings.
 #[utoipa::path(patch, path = "/templates/{name}", tag = "templates", params(("name" = String, Path)),
-    request_body = TemplateUpdate, responses((status = 200, body = Template)))]
+    request_body = TemplateUpdate, responses((status = 200, body = Template)),
+    extensions(("x-cairn" = json!(Rules::NONE.for_members()
+        .records("bandwidth_limit chunk_size encoding failure_domain iops_limit replicas tier")))))]
 async fn update_template(
     Operator(caller): Operator,
     app: App,
@@ -75,7 +81,8 @@ async fn update_template(
 
 /// Deletes a template. Volumes keep their settings.
 #[utoipa::path(delete, path = "/templates/{name}", tag = "templates", params(("name" = String, Path)),
-    responses((status = 204)))]
+    responses((status = 204)),
+    extensions(("x-cairn" = json!(Rules::NONE.for_members()))))]
 async fn delete_template(Operator(caller): Operator, app: App, Path(name): Path<String>) -> ApiResult<StatusCode> {
     check_not_of_s3(&app, &caller, &name).await?;
     app.run(async move |local| templates::delete(&local.cluster, &name).await).await?;

@@ -33,7 +33,8 @@ struct VolumeRestore {
 
 /// Lists the volumes in the trash, in the order of their deletion.
 #[utoipa::path(get, path = "/trash", tag = "volumes", params(PageQuery),
-    responses((status = 200, body = Page<TrashedVolume>)))]
+    responses((status = 200, body = Page<TrashedVolume>)),
+    extensions(("x-cairn" = json!(Rules::NONE.scoped().for_members()))))]
 async fn list_trash(
     Viewer(caller): Viewer,
     app: App,
@@ -47,7 +48,9 @@ async fn list_trash(
 
 /// Brings a volume back from the trash, with its snapshots, tags and settings.
 #[utoipa::path(post, path = "/trash/{volume}/restore", tag = "volumes", params(TrashPath), request_body = VolumeRestore,
-    responses((status = 200, body = Volume)))]
+    responses((status = 200, body = Volume)),
+    extensions(("x-cairn" = json!(Rules::NONE.scoped().for_members().records("name")
+        .deed("restore", "volume $1 from the trash")))))]
 async fn restore_volume(
     Operator(caller): Operator,
     app: App,
@@ -65,7 +68,8 @@ async fn restore_volume(
 }
 
 /// Deletes a volume of the trash and its snapshots for good.
-#[utoipa::path(delete, path = "/trash/{volume}", tag = "volumes", params(TrashPath), responses((status = 204)))]
+#[utoipa::path(delete, path = "/trash/{volume}", tag = "volumes", params(TrashPath), responses((status = 204)),
+    extensions(("x-cairn" = json!(Rules::NONE.scoped().for_members().deed("purge", "volume $1 from the trash")))))]
 async fn purge_volume(Operator(caller): Operator, app: App, Path(path): Path<TrashPath>) -> ApiResult<StatusCode> {
     app.run(async move |local| {
         let entry = trash::find(&local, &caller.scope, &path.volume).await?;

@@ -42,14 +42,16 @@ async fn list_users(_: Admin, app: App, Query(page): Query<PageQuery>) -> ApiRes
 }
 
 /// Creates a user.
-#[utoipa::path(post, path = "/users", tag = "users", request_body = NewUser, responses((status = 201, body = User)))]
+#[utoipa::path(post, path = "/users", tag = "users", request_body = NewUser, responses((status = 201, body = User)),
+    extensions(("x-cairn" = json!(Rules::NONE.records("name role")))))]
 async fn create_user(_: Admin, app: App, Json(new): Json<NewUser>) -> ApiResult<(StatusCode, Json<User>)> {
     Ok((StatusCode::CREATED, Json(users::create(&app.store, Batch::new(), &new.name, new.role, &new.password).await?)))
 }
 
 /// Changes the role or the password of a user.
 #[utoipa::path(patch, path = "/users/{name}", tag = "users", params(("name" = String, Path)),
-    request_body = UserUpdate, responses((status = 200, body = User)))]
+    request_body = UserUpdate, responses((status = 200, body = User)),
+    extensions(("x-cairn" = json!(Rules::NONE.records("role")))))]
 async fn update_user(
     _: Admin,
     app: App,
@@ -74,7 +76,8 @@ async fn list_tokens(_: Admin, app: App, Query(page): Query<PageQuery>) -> ApiRe
 
 /// Creates a token. Its value is in this response only.
 #[utoipa::path(post, path = "/tokens", tag = "users", request_body = NewToken,
-    responses((status = 201, body = CreatedToken)))]
+    responses((status = 201, body = CreatedToken)),
+    extensions(("x-cairn" = json!(Rules::NONE.records("expires_in_seconds keys name role tag templates user")))))]
 async fn create_token(
     Admin(caller): Admin,
     app: App,
@@ -92,7 +95,8 @@ async fn check_given(app: &App, keys: Vec<String>, templates: Vec<String>) -> Ap
 
 /// Changes the keys and the templates that a tag-limited token may use.
 #[utoipa::path(patch, path = "/tokens/{id}", tag = "users", params(("id" = String, Path)), request_body = TokenUpdate,
-    responses((status = 200, body = Token)))]
+    responses((status = 200, body = Token)),
+    extensions(("x-cairn" = json!(Rules::NONE.records("keys templates")))))]
 async fn update_token(
     _: Admin,
     app: App,

@@ -63,7 +63,8 @@ struct ServerVolume {
 
 /// Shows the health of a volume, and the chunk servers that hold it.
 #[utoipa::path(get, path = "/volumes/{volume}/disks", tag = "volumes", params(VolumePath),
-    responses((status = 200, body = VolumeDisks)))]
+    responses((status = 200, body = VolumeDisks)),
+    extensions(("x-cairn" = json!(Rules::NONE.scoped().for_members()))))]
 async fn get_volume_disks(
     Viewer(caller): Viewer,
     app: App,

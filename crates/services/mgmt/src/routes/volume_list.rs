@@ -108,7 +108,8 @@ fn select(
 #[utoipa::path(get, path = "/volumes", tag = "volumes", responses((status = 200, body = Page<Volume>)), params(
     PageQuery, VolumeQuery,
     ("tag" = Option<Vec<String>>, Query, description = "Only volumes with this tag, as `KEY` or `KEY=VALUE`; may be repeated."),
-))]
+),
+    extensions(("x-cairn" = json!(Rules::NONE.scoped().for_members()))))]
 async fn list_volumes(
     Viewer(caller): Viewer,
     app: App,
@@ -145,7 +146,8 @@ async fn list_volumes(
 
 /// Sums the volumes by the value of a tag, for billing. Snapshots count with their volume.
 #[utoipa::path(get, path = "/usage", tag = "volumes", params(UsageQuery, PageQuery),
-    responses((status = 200, body = Page<TagUsage>)))]
+    responses((status = 200, body = Page<TagUsage>)),
+    extensions(("x-cairn" = json!(Rules::NONE.scoped().for_members()))))]
 async fn list_usage(
     Viewer(caller): Viewer,
     app: App,

@@ -66,7 +66,8 @@ struct VolumeProtection {
 
 /// Shows what exports a volume, and to whom.
 #[utoipa::path(get, path = "/volumes/{volume}/exports", tag = "volumes", params(VolumePath),
-    responses((status = 200, body = VolumeExports)))]
+    responses((status = 200, body = VolumeExports)),
+    extensions(("x-cairn" = json!(Rules::NONE.for_members()))))]
 async fn get_volume_exports(
     Viewer(caller): Viewer,
     app: App,
@@ -123,7 +124,8 @@ fn clients(sessions: &[SessionInfo], info: &VolumeInfo, holder: Option<ClientId>
 
 /// Shows the snapshot policy, the backup policies, the replications and the mirror of a volume.
 #[utoipa::path(get, path = "/volumes/{volume}/protection", tag = "volumes", params(VolumePath),
-    responses((status = 200, body = VolumeProtection)))]
+    responses((status = 200, body = VolumeProtection)),
+    extensions(("x-cairn" = json!(Rules::NONE.for_members()))))]
 async fn get_volume_protection(
     Viewer(caller): Viewer,
     app: App,

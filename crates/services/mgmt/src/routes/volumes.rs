@@ -2,6 +2,7 @@
 
 use super::jobs::QueuedJobs;
 use crate::cache::CachedVolume;
+use crate::http::rules::Subject;
 use crate::prelude::*;
 use cairn_admin::access::{Scope, tokens};
 use cairn_admin::dependents::{self, Operation, VM_TAG};
@@ -182,7 +183,11 @@ pub(super) fn is_placing(scope: &Scope, change: &VolumeChange) -> bool {
 }
 
 /// Creates a thin-provisioned volume, or clones a snapshot. A tag-limited token gives the volume its tag.
-#[utoipa::path(post, path = "/volumes", tag = "volumes", request_body = NewVolume, responses((status = 201, body = Volume)))]
+#[utoipa::path(post, path = "/volumes", tag = "volumes", request_body = NewVolume,
+    responses((status = 201, body = Volume)),
+    extensions(("x-cairn" = json!(Rules::NONE.scoped().for_members().subject(Subject::InField("snapshot".into()))
+        .records("bandwidth_limit chunk_size encoding encryption_key failure_domain iops_limit name replicas size")
+        .records("snapshot tags template tier")))))]
 async fn create_volume(
     Operator(caller): Operator,
     app: App,
@@ -221,7 +226,9 @@ async fn create_volume(
 }
 
 /// Shows one volume.
-#[utoipa::path(get, path = "/volumes/{volume}", tag = "volumes", params(VolumePath), responses((status = 200, body = Volume)))]
+#[utoipa::path(get, path = "/volumes/{volume}", tag = "volumes", params(VolumePath),
+    responses((status = 200, body = Volume)),
+    extensions(("x-cairn" = json!(Rules::NONE.scoped().for_members()))))]
 async fn get_volume(Viewer(caller): Viewer, app: App, Path(path): Path<VolumePath>) -> ApiResult<Json<Volume>> {
     let volume =
         with_volume(&app, &caller.scope, path.volume, async |local, info| volumes::get(&local, info.volume).await);
@@ -230,7 +237,9 @@ async fn get_volume(Viewer(caller): Viewer, app: App, Path(path): Path<VolumePat
 
 /// Changes the name, placement, limits or tags of a volume, also while it is in use. The name is changed first.
 #[utoipa::path(patch, path = "/volumes/{volume}", tag = "volumes", params(VolumePath), request_body = VolumeUpdate,
-    responses((status = 200, body = Volume)))]
+    responses((status = 200, body = Volume)),
+    extensions(("x-cairn" = json!(Rules::NONE.scoped().for_members()
+        .records("bandwidth_limit chunk_size encoding failure_domain iops_limit name replicas tags template tier")))))]
 async fn update_volume(
     Operator(caller): Operator,
     app: App,
@@ -260,7 +269,9 @@ async fn update_volume(
 }
 
 /// Deletes a volume that is not in use and its data, or moves it to the trash.
-#[utoipa::path(delete, path = "/volumes/{volume}", tag = "volumes", params(VolumePath, DeleteQuery), responses((status = 204)))]
+#[utoipa::path(delete, path = "/volumes/{volume}", tag = "volumes", params(VolumePath, DeleteQuery),
+    responses((status = 204)),
+    extensions(("x-cairn" = json!(Rules::NONE.scoped().for_members()))))]
 async fn delete_volume(
     Operator(caller): Operator,
     app: App,
@@ -281,7 +292,8 @@ async fn delete_volume(
 
 /// Grows or shrinks a volume. Shrinking asks its holder to give it back.
 #[utoipa::path(post, path = "/volumes/{volume}/resize", tag = "volumes", params(VolumePath), request_body = Resize,
-    responses((status = 200, body = Volume)))]
+    responses((status = 200, body = Volume)),
+    extensions(("x-cairn" = json!(Rules::NONE.scoped().for_members().records("shrink size")))))]
 async fn resize_volume(
     Operator(caller): Operator,
     app: App,
@@ -309,7 +321,8 @@ async fn resize_volume(
 /// Returns a volume that is not in use to one of its snapshots. What was written since its last snapshot is lost,
 /// unless `keep_as` is given.
 #[utoipa::path(post, path = "/volumes/{volume}/rollback", tag = "volumes", params(VolumePath), request_body = Rollback,
-    responses((status = 200, body = Volume)))]
+    responses((status = 200, body = Volume)),
+    extensions(("x-cairn" = json!(Rules::NONE.scoped().for_members().records("snapshot")))))]
 async fn roll_back_volume(
     Operator(caller): Operator,
     app: App,
@@ -330,7 +343,8 @@ async fn roll_back_volume(
 
 /// Queues the jobs that make a clone independent of its origin, and that free what deleted snapshots have left.
 #[utoipa::path(post, path = "/volumes/{volume}/flatten", tag = "volumes", params(VolumePath),
-    responses((status = 202, body = QueuedJobs)))]
+    responses((status = 202, body = QueuedJobs)),
+    extensions(("x-cairn" = json!(Rules::NONE.scoped().for_members()))))]
 async fn flatten_volume(
     Operator(caller): Operator,
     app: App,
@@ -345,7 +359,8 @@ async fn flatten_volume(
 
 /// Queues the job that erasure-codes what a volume with an encoding holds now, and frees overwritten data.
 #[utoipa::path(post, path = "/volumes/{volume}/seal", tag = "volumes", params(VolumePath),
-    responses((status = 202, body = QueuedJobs)))]
+    responses((status = 202, body = QueuedJobs)),
+    extensions(("x-cairn" = json!(Rules::NONE.scoped().for_members()))))]
 async fn seal_volume(
     Operator(caller): Operator,
     app: App,
@@ -360,7 +375,8 @@ async fn seal_volume(
 
 /// Counts the space that a volume and each of its snapshots use.
 #[utoipa::path(get, path = "/volumes/{volume}/space", tag = "volumes", params(VolumePath),
-    responses((status = 200, body = VolumeSpace)))]
+    responses((status = 200, body = VolumeSpace)),
+    extensions(("x-cairn" = json!(Rules::NONE.scoped().for_members()))))]
 async fn get_volume_space(
     Viewer(caller): Viewer,
     app: App,
