@@ -5,7 +5,7 @@ use crate::{Bound, Seeds, Shape, Target, seed, unsealed};
 use cairn_cli::Cli;
 use cairn_fuse::{MountOptions, parse_mount_args};
 use cairn_types::{FailureDomain, Redundancy, format_size, parse_size};
-use clap::Parser;
+use clap::{CommandFactory, Parser};
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
 
@@ -16,7 +16,7 @@ pub const TARGET: Target = Target {
     entry: "cairn_cli::Cli::try_parse_from, cairn_fuse::parse_mount_args, cairn_types::parse_size",
     shape: Shape::Text,
     bound: Bound {
-        base: 2 << 20,
+        base: 2560 << 10,
         factor: 64,
         why: "clap builds the description of all commands before it reads the first word; the words are the caller's own",
     },
@@ -32,7 +32,9 @@ fn run(bytes: &[u8]) {
         0 => {
             let words = text.split(|byte| *byte == b'\n').map(|word| OsString::from_vec(word.to_vec()));
             let words = std::iter::once("cairn".into()).chain(words);
-            if let Err(error) = Cli::try_parse_from(cairn_cli::verbs::mount::with_mount_options(words)) {
+            let words =
+                cairn_cli::aliases::expand(&cairn_cli::verbs::mount::with_mount_options(words), &Cli::command());
+            if let Err(error) = Cli::try_parse_from(words) {
                 let _ = error.to_string();
             }
         }

@@ -10,7 +10,7 @@ use cairn_stdx::checksum::crc64;
 
 pub const TARGET: Target = Target {
     name: "backup",
-    covers: "the file of `backup-metadata` with its checksums corrected, and a recovery that goes by what it says",
+    covers: "the file of `metadata backup` with its checksums corrected, and a recovery that goes by what it says",
     entry: "cairn_mds::backup_file::read, cairn_meta::recover::recover",
     shape: Shape::Bytes,
     bound: Bound {

@@ -1,4 +1,4 @@
-//! What `cs scan` wrote on one machine and `recover-metadata` reads on another.
+//! What `cs scan` wrote on one machine and `metadata recover` reads on another.
 
 use crate::alloc::measured;
 use crate::{Bound, Seeds, Shape, Target, samples, seed};

@@ -181,6 +181,8 @@ fn things_are_created_listed_shown_changed_and_deleted_under_their_nouns() {
     assert!(text("cs show 1025").starts_with("id  "));
     assert_eq!(text("snapshot show v@a"), text("snapshot info v@a"));
     assert_eq!(text("config list"), text("get-config"));
+    let is_offered = || text("complete -- volume show").lines().any(|name| name == "w").then_some(());
+    process::poll("the completion offers volumes", HANGS, is_offered);
     let missing = run("-o json cs show 7");
     missing.must_fail("no such server", 1, "no chunk server matches `7`");
     assert_eq!(one_value("cs show", &missing)["error"]["kind"], "failed");

@@ -41,6 +41,7 @@ use baseline::RawFile;
 use cairn_admin::dependents::{self, Operation};
 use cairn_command::context::Context as Cluster;
 use cairn_command::exit::usage;
+use cairn_command::facts::{Api, Mark};
 use cairn_env::block::BlockDevice;
 use cairn_wire::mds::layers::ChainOf;
 use clap::Args;
@@ -64,7 +65,7 @@ const SIZE_DEFAULT: u64 = 1 << 30;
 #[derive(Args, Debug)]
 pub struct BenchArgs {
     /// Volume to benchmark; its contents are overwritten. Default: a temporary volume.
-    #[arg(long)]
+    #[arg(long, add = Mark::Changes(Api::Lacks("it measures the disks and the network as this host sees them")))]
     volume: Option<String>,
     /// I/O pattern: randread, randwrite, randrw, read, write or rw.
     #[arg(long, default_value = "randwrite")]

@@ -1,40 +1,45 @@
 //! `cairn --help` and `cairn help --all`: the commands under headings.
 
-use crate::spelling::{self, names::ALIASES};
-use clap::{Arg, ArgAction, Command};
+use crate::aliases::{self, ALIASES};
+use crate::{Cli, tree};
+use clap::builder::CommandExt;
+use clap::{Arg, ArgAction, Command, CommandFactory};
 use std::ffi::OsString;
 
 const WIDTH: usize = 80;
 const COMMON_HEADING: &str = "Common commands";
-const COMMON: [(&str, &str); 10] = [
-    ("stat", "Shows health, space and servers"),
-    ("explain", "Explains what is wrong, and which commands help"),
-    ("top", "Shows the I/O of the cluster on a live screen"),
-    ("volume", "Manages block volumes"),
-    ("snapshot", "Manages snapshots of volumes"),
-    ("backup", "Backs volumes up, and restores them"),
-    ("mount", "Mounts the cluster's file system"),
-    ("node", "Sets up a cluster, and adds and removes hosts"),
-    ("disk", "Adds, replaces and removes disks"),
-    ("quickstart", "Starts a test cluster on this machine"),
-];
-/// The other commands. A test fails for one that is missing here.
-const HEADINGS: [(&str, &str); 8] = [
-    ("Data", "template policy directory file damage key job kv usage"),
-    ("Protocols", "iscsi nvme nbd vhost nfs s3 csi"),
-    ("Monitoring", "alert silence event metrics client preflight make-report"),
-    ("Cluster", "cluster config service ha upgrade metadata license discover"),
-    ("Servers", "cs mds drive agent mgmt list-services doctor"),
-    ("Access", "user token sso"),
-    ("Other clusters", "peer replication export bridge witness msm"),
-    ("Tools", "bench sim completions man-pages"),
-];
+/// These come first in the help of a noun.
+const VERBS: [&str; 5] = ["list", "show", "create", "set", "delete"];
 const FOOTER: &str = "Most nouns take list, show, create, set and delete: `cairn volume list`.\n\
                       `cairn help COMMAND` describes one command, and `cairn help --all` lists all.";
 
+/// Where the overview has a command of the top level. Each declares it, and they are listed in their order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Heading {
+    /// Among the common commands, with this short description.
+    Common(&'static str),
+    /// Under this heading.
+    More(&'static str),
+}
+
+impl CommandExt for Heading {}
+
+/// The tree of commands as the help shows it.
+pub fn tree() -> Command {
+    aliases::mention(verbs_first(Cli::command()))
+}
+
+fn verbs_first(command: Command) -> Command {
+    command.mut_subcommands(|inner| {
+        let rank = VERBS.iter().position(|verb| *verb == inner.get_name());
+        let order = rank.unwrap_or(VERBS.len() + inner.get_display_order());
+        verbs_first(inner.display_order(order))
+    })
+}
+
 /// Replaces the help of the root with one that fits a screen and a half.
 pub fn with_overview(root: Command) -> Command {
-    let common = COMMON.iter().map(|(name, about)| Command::new(*name).about(*about));
+    let common = common(&root).map(|(it, about)| it.clone().about(about).long_about(None));
     let names = |commands: &[&Command]| commands.iter().map(|it| it.get_name()).collect::<Vec<_>>().join(", ");
     let more = groups(&root).into_iter().map(|(heading, commands)| Command::new(heading).about(names(&commands)));
     let options = Command::new("cairn").version(env!("CARGO_PKG_VERSION")).args(root.get_arguments().cloned());
@@ -56,16 +61,13 @@ pub fn with_overview(root: Command) -> Command {
 /// True for `cairn help --all`. The parser's own `help` takes no options.
 pub fn is_request_for_all(words: &[OsString]) -> bool {
     let [before @ .., help, all] = words else { return false };
-    help == "help" && all == "--all" && {
-        let globals: Vec<_> = spelling::tree().get_arguments().cloned().collect();
-        spelling::operands(words, &globals).next() == Some(before.len())
-    }
+    help == "help" && all == "--all" && tree::operands(words, &Cli::command()).next() == Some(before.len())
 }
 
 /// Prints every command with its verbs, and then the aliases.
 pub fn print_all() {
-    let root = spelling::listed_tree();
-    let common = COMMON.iter().filter_map(|(name, _)| root.find_subcommand(name)).collect();
+    let root = tree();
+    let common = common(&root).map(|(command, _)| command).collect();
     let entry = |command: &Command| {
         let about = command.get_about().map(ToString::to_string).unwrap_or_default();
         command.clone().about([about, verbs(command).join(", ")].join("\n").trim_end().to_owned())
@@ -82,14 +84,23 @@ pub fn print_all() {
 
 /// The listed commands that are not common, by heading.
 fn groups(root: &Command) -> Vec<(&'static str, Vec<&Command>)> {
-    let named = |names: &str| names.split(' ').filter_map(|name| root.find_subcommand(name)).collect();
-    let others = root.get_subcommands().filter(|it| !it.is_hide_set() && !has_heading(it.get_name())).collect();
-    let all = HEADINGS.iter().map(|(heading, names)| (*heading, named(names))).chain([("Other", others)]);
-    all.filter(|(_, commands): &(_, Vec<_>)| !commands.is_empty()).collect()
+    let mut groups: Vec<(&'static str, Vec<&Command>)> = Vec::new();
+    for command in root.get_subcommands().filter(|it| !it.is_hide_set()) {
+        let Heading::More(heading) = *command.get().unwrap_or(&Heading::More("Other")) else { continue };
+        match groups.iter_mut().find(|(other, _)| *other == heading) {
+            Some((_, commands)) => commands.push(command),
+            None => groups.push((heading, vec![command])),
+        }
+    }
+    groups
 }
 
-fn has_heading(name: &str) -> bool {
-    COMMON.iter().map(|it| it.0).chain(HEADINGS.iter().flat_map(|it| it.1.split(' '))).any(|it| it == name)
+/// The common commands, with their short descriptions.
+fn common(root: &Command) -> impl Iterator<Item = (&Command, &'static str)> {
+    root.get_subcommands().filter_map(|command| match command.get()? {
+        Heading::Common(about) => Some((command, *about)),
+        Heading::More(_) => None,
+    })
 }
 
 /// The listed verbs of a noun. A noun below it has its own in parentheses.
@@ -121,14 +132,14 @@ mod tests {
 
     #[test]
     fn every_command_has_a_heading() {
-        for command in spelling::listed_tree().get_subcommands().filter(|it| !it.is_hide_set()) {
-            assert!(has_heading(command.get_name()), "add `{}` to HEADINGS", command.get_name());
+        for command in tree().get_subcommands().filter(|it| !it.is_hide_set()) {
+            assert!(command.get::<Heading>().is_some(), "`{}` needs a heading", command.get_name());
         }
     }
 
     #[test]
     fn a_command_without_a_heading_is_listed_all_the_same() {
-        let help = with_overview(spelling::listed_tree().subcommand(Command::new("novel"))).render_help().to_string();
+        let help = with_overview(tree().subcommand(Command::new("novel"))).render_help().to_string();
         assert!(help.lines().any(|line| line.split_whitespace().eq(["Other", "novel"])), "{help}");
     }
 }

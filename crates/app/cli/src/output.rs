@@ -1,16 +1,15 @@
-//! Runs a command with its standard output in the form that was asked for.
+//! Runs a command, and prints its report in the form that was asked for.
 
-use crate::spelling::{self, Invocation};
-use crate::{daemon, exit, verbs};
+use crate::invocation::Invocation;
+use crate::report::Report;
+use crate::{Output, exit};
 use anyhow::{Context, Result};
+use cairn_command::facts::{Life, Stdout};
 use cairn_command::json::{self, Failure, Mode};
 use std::ffi::OsString;
 
-/// The names under which an argument can make standard output a file of data.
-const STDOUT_PATHS: [&str; 3] = ["/dev/stdout", "/dev/fd/1", "/proc/self/fd/1"];
-
 /// Runs `command`, and returns the exit code.
-pub fn run(invocation: &Invocation, command: impl FnOnce() -> Result<i32>) -> i32 {
+pub fn run(invocation: &Invocation, command: impl FnOnce() -> Result<Report>) -> i32 {
     let result = capture(invocation, command);
     cairn_command::audit::finish(&result);
     let failure = Failure::of(&result);
@@ -33,40 +32,21 @@ pub fn print_parser_error(error: &clap::Error, words: &[OsString]) -> i32 {
     exit::USAGE
 }
 
-fn capture(invocation: &Invocation, command: impl FnOnce() -> Result<i32>) -> Result<i32> {
+fn capture(invocation: &Invocation, command: impl FnOnce() -> Result<Report>) -> Result<i32> {
     if let Some(mode) = mode(invocation) {
         json::begin(mode).context("take over standard output")?;
     }
-    let result = command();
-    let Some(view) = &invocation.view else { return result };
-    let values = if matches!(result, Ok(exit::DONE)) { Some(json::take()) } else { None };
-    if !invocation.is_json {
-        json::release();
-    }
-    values.map_or(result, |values| view.print(values, invocation.is_json).map(|()| exit::DONE))
+    command()?.print(invocation.cli.output == Output::Json)
 }
 
 /// None where standard output is text or data.
-fn mode(Invocation { words, matches, cli, view, is_json }: &Invocation) -> Option<Mode> {
-    let (command, arguments) = spelling::command_of(matches);
-    let raw = |id: &str| arguments.try_get_raw(id).ok().flatten().and_then(|mut values| values.next());
-    let names_stdout = |word: &OsString| STDOUT_PATHS.iter().any(|it| word.as_encoded_bytes().ends_with(it.as_bytes()));
-    match command.as_str() {
-        _ if view.is_some() => Some(Mode::Value),
-        // The option may be among the words for the other cluster.
-        "cluster cmd" if asks_for_json(words) => Some(Mode::Value),
-        _ if !is_json => None,
-        "completions" | "ha supervisor" => None,
-        "backup-metadata" | "make-report" | "volume export" if words.iter().any(names_stdout) => None,
-        "s3 object download" | "volume export" if raw("file").is_some_and(|file| file == "-") => None,
-        "snapshot send" if raw("file").is_none() => None,
-        "quickstart" if raw("command").is_some() => None,
-        // It reports to the process that has started it.
-        "mount" if std::env::var_os(verbs::mount::BACKGROUND).is_some() => None,
-        "get-event" | "snapshot diff" => Some(Mode::Direct),
-        "quickstart" => Some(Mode::Lines),
-        _ if daemon::is_daemon(&cli.verb) => Some(Mode::Lines),
-        _ => Some(Mode::Value),
+fn mode(Invocation { words, cli, facts, writes_data, .. }: &Invocation) -> Option<Mode> {
+    match facts.stdout {
+        Stdout::Forwarded if asks_for_json(words) => Some(Mode::Value),
+        _ if cli.output != Output::Json || *writes_data => None,
+        Stdout::Stream => Some(Mode::Direct),
+        _ if facts.life == Life::Ends => Some(Mode::Value),
+        _ => Some(Mode::Lines),
     }
 }
 

@@ -120,7 +120,7 @@ impl Context {
         Ok(name)
     }
 
-    /// Key of the cluster, as `auth-node` or `make-mds -I` left it.
+    /// Key of the cluster, as `node auth` or `mds create -I` left it.
     pub fn key(&self) -> Result<ClusterKey> {
         key_of(&self.files()?)
     }
@@ -297,8 +297,8 @@ pub fn key_of(files: &ClusterFiles) -> Result<ClusterKey> {
 fn with_advice(files: &ClusterFiles, error: ClusterFileError) -> anyhow::Error {
     let name = files.name();
     let how = match files.bs_list_path().exists() {
-        true => format!("run `cairn -c {name} auth-node`"),
-        false => format!("run `cairn -c {name} auth-node -b ADDRESS` with the address of one of its metadata servers"),
+        true => format!("run `cairn -c {name} node auth`"),
+        false => format!("run `cairn -c {name} node auth -b ADDRESS` with the address of one of its metadata servers"),
     };
     match error {
         ClusterFileError::Unknown { path, .. } => {
@@ -320,7 +320,7 @@ fn told_once(error: ConnectError) -> ConnectError {
         ConnectError::Unreachable { cluster, refused: refused @ Some(AuthError::Password), .. } => {
             let reason = format!(
                 "authentication failed: the key stored on this host is not that of the cluster; run `cairn -c \
-                 {cluster} auth-node` with the right password. If this host was expelled, it needs `cairn node join` \
+                 {cluster} node auth` with the right password. If this host was expelled, it needs `cairn node join` \
                  with a new token instead"
             );
             ConnectError::Unreachable { cluster, reason, refused }
@@ -386,9 +386,9 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let files = ClusterFiles::under(root.path(), "try").unwrap();
         let told = || key_of(&files).unwrap_err().to_string();
-        assert!(told().contains("run `cairn -c try auth-node -b ADDRESS`"), "{}", told());
+        assert!(told().contains("run `cairn -c try node auth -b ADDRESS`"), "{}", told());
         files.write_servers(&["127.0.0.1:9".parse().unwrap()]).unwrap();
-        assert!(told().ends_with("run `cairn -c try auth-node`"), "{}", told());
+        assert!(told().ends_with("run `cairn -c try node auth`"), "{}", told());
         std::fs::write(files.key_path(), b"\xff\xfe\x00").unwrap();
         assert!(told().contains("does not hold a cluster key; run"), "{}", told());
     }

@@ -58,12 +58,6 @@ pub fn is_active() -> bool {
     capture().is_some()
 }
 
-/// Removes the values that are held in [`Mode::Value`], and returns them.
-pub fn take() -> Vec<Value> {
-    let pieces = capture().as_mut().map(|it| std::mem::take(&mut it.pieces)).unwrap_or_default();
-    pieces.iter().filter_map(|piece| serde_json::from_str(piece).ok()).collect()
-}
-
 /// Gives standard output back and prints nothing, as before an `exec`.
 pub fn release() {
     drop(end());

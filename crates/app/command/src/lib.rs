@@ -10,6 +10,7 @@ pub mod audit;
 pub mod context;
 mod discovery;
 pub mod exit;
+pub mod facts;
 pub mod json;
 pub mod lists;
 pub mod operations;

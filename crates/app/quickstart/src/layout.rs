@@ -358,7 +358,7 @@ impl Layout {
         self.dir.join("log").join(format!("{label}.log"))
     }
 
-    /// Draws a password and derives the cluster key from it. The password is kept beside the key, for `auth-node`
+    /// Draws a password and derives the cluster key from it. The password is kept beside the key, for `node auth`
     /// elsewhere.
     pub fn new_key(&self) -> Result<ClusterKey> {
         let random: [u8; 16] = cairn_env_real::random_bytes();

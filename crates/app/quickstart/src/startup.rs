@@ -208,7 +208,7 @@ impl Startup<'_, '_> {
         if !self.fresh && members == 1 && mds == 0 {
             bail!(
                 "mds1 has the only copy of the metadata, so no new server can replace it; fix the error above, or if \
-                 it is lost, see `cairn recover-metadata --help` or start a new cluster with another --dir"
+                 it is lost, see `cairn metadata recover --help` or start a new cluster with another --dir"
             );
         }
         if !self.fresh && (mds < quorum || cs < CS_MIN) {
@@ -232,8 +232,8 @@ fn repair_advice(layout: &Layout, label: &str, stat: &ClusterStat) -> Vec<String
             format!("The cluster runs without {label}; the other metadata servers have all its data."),
             "To recreate it, run in another terminal:".to_owned(),
             environment,
-            format!("  cairn rm-mds {id}; rm -r {dir}"),
-            format!("  cairn make-mds -a {addr} -r {dir} && cairn mds run -r {dir}"),
+            format!("  cairn mds delete {id}; rm -r {dir}"),
+            format!("  cairn mds create -a {addr} -r {dir} && cairn mds run -r {dir}"),
         ];
     }
     let (dir, addr) = (quote::shell(layout.cs_dir(number)), layout.cs_addr(number));
@@ -246,7 +246,7 @@ fn repair_advice(layout: &Layout, label: &str, stat: &ClusterStat) -> Vec<String
         format!("To check its store: cairn doctor cs {dir}"),
         "To recreate it, run in another terminal:".to_owned(),
         environment,
-        format!("  cairn rm-cs -f {id} && rm -r {dir}"),
-        format!("  cairn make-cs -a {addr} -r {dir} --size {size}M --host-id {host} && cairn cs run -r {dir}"),
+        format!("  cairn cs delete -f {id} && rm -r {dir}"),
+        format!("  cairn cs create -a {addr} -r {dir} --size {size}M --host-id {host} && cairn cs run -r {dir}"),
     ]
 }

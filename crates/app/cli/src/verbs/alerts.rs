@@ -76,7 +76,7 @@ impl Details {
     pub fn alerts(&self, stat: &ClusterStat) -> Vec<String> {
         let mut lines = Vec::new();
         if !has_chunk_servers(stat) {
-            lines.push("No chunk servers: the cluster cannot store data. Add some with `cairn make-cs`".to_owned());
+            lines.push("No chunk servers: the cluster cannot store data. Add some with `cairn cs create`".to_owned());
         }
         let (offline, blocked) = (stat.chunks.offline, stat.chunks.blocked);
         if offline > 0 {

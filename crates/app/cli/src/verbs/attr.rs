@@ -1,21 +1,38 @@
-//! `get-attr` and `set-attr`: replication, placement, encoding, encryption and quotas of files and directories. Of
-//! block volumes: `volume set`.
+//! `cairn file`: replication, placement, encoding, encryption and quotas of files and directories. Of block volumes:
+//! `volume set`.
 
 use super::directory;
 use crate::context::{Context, unexpected};
 use crate::exit::usage;
+use crate::report::Report;
 use anyhow::{Context as _, Result, bail};
 use cairn_admin::attributes::{self, AttributeChange};
 use cairn_admin::quotas;
 use cairn_client::LocalClient;
+use cairn_command::facts::Facts;
 use cairn_fuse::MountEntry;
 use cairn_types::InodeId;
 use cairn_wire::mds::{MdsReply, MdsRequest};
-use clap::Args;
+use clap::{Args, Subcommand};
+use serde_json::json;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-/// Options of `get-attr`.
+/// Commands for files and directories.
+#[derive(Subcommand, Debug)]
+pub enum FileCommand {
+    /// Shows the attributes of a file or directory on a mount.
+    #[command(add = Facts::READS)]
+    Show(GetAttrArgs),
+    /// Sets attributes of a file or directory, such as `replicas=3:2` or `failure-domain=host`.
+    #[command(add = Facts::changes("PATCH /files/attributes"))]
+    Set(SetAttrArgs),
+    /// Copies a file instantly, also while it is in use; the two share their data until they are written.
+    #[command(add = Facts::changes("POST /files/clones"))]
+    Clone(super::clone::CloneArgs),
+}
+
+/// Options of `file show`.
 #[derive(Args, Debug)]
 pub struct GetAttrArgs {
     /// File or directory on a mount, or with -p a path inside the cluster.
@@ -25,7 +42,7 @@ pub struct GetAttrArgs {
     in_cluster: bool,
 }
 
-/// Options of `set-attr`.
+/// Options of `file set`.
 #[derive(Args, Debug)]
 pub struct SetAttrArgs {
     /// Also changes all files and directories below the path.
@@ -49,7 +66,7 @@ pub struct SetAttrArgs {
 /// When one is not `key=value`.
 pub fn parse(words: &[String]) -> Result<Vec<(String, String)>> {
     let pair = |word: &String| match word.split_once('=') {
-        // The guide also writes the path and the attribute as one word: `set-attr -p /failure-domain=host`.
+        // The guide also writes the path and the attribute as one word: `file set -p /failure-domain=host`.
         Some((key, value)) => {
             Ok(super::placement::normalize((key.trim_start_matches('/').to_owned(), value.to_owned())))
         }
@@ -100,26 +117,30 @@ pub(super) async fn inode_of(client: &LocalClient, known: Option<InodeId>, path:
     }
 }
 
-/// Runs `get-attr`.
-pub fn get(context: &Context, args: &GetAttrArgs) -> Result<()> {
+/// Runs the command.
+pub fn run(context: &Context, command: &FileCommand) -> Result<Report> {
+    match command {
+        FileCommand::Show(args) => get(context, args),
+        FileCommand::Set(args) => Ok(Report::json(json!(set_all(context, args)?))),
+        FileCommand::Clone(args) => super::clone::run(context, args),
+    }
+}
+
+fn get(context: &Context, args: &GetAttrArgs) -> Result<Report> {
     let Target { context, inode } = target_of(context, &args.path, args.in_cluster)?;
     let pairs = context.with_local(async |local| {
         Ok(attributes::get(local, inode_of(&local.client, inode, &args.path).await?).await?)
     })?;
-    if context.json() {
-        let map: std::collections::BTreeMap<_, _> = pairs.into_iter().collect();
-        println!("{}", serde_json::to_string_pretty(&map)?);
-        return Ok(());
-    }
-    println!("Cluster {}, {}:", context.name()?, crate::quote::escape(&args.path.to_string_lossy()));
-    pairs.iter().for_each(|(key, value)| println!("  {key}={}", crate::quote::escape(value)));
-    Ok(())
+    let title = format!("Cluster {}, {}:", context.name()?, crate::quote::escape(&args.path.to_string_lossy()));
+    Ok(Report::new(std::collections::BTreeMap::from_iter(pairs.clone()), move |_| {
+        println!("{title}");
+        pairs.iter().for_each(|(key, value)| println!("  {key}={}", crate::quote::escape(value)));
+    }))
 }
 
-/// Runs `set-attr`.
-pub fn set(context: &Context, args: &SetAttrArgs) -> Result<()> {
-    super::print_if_json(context, serde_json::json!(set_all(context, args)?));
-    Ok(())
+/// Runs `directory set`.
+pub(super) fn set_in_cluster(context: &Context, path: PathBuf, pairs: Vec<String>, recursive: bool) -> Result<Report> {
+    Ok(Report::json(json!(set_all(context, &SetAttrArgs { recursive, in_cluster: true, path, pairs })?)))
 }
 
 fn set_all(context: &Context, args: &SetAttrArgs) -> Result<AttributeChange> {

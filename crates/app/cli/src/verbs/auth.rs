@@ -1,4 +1,4 @@
-//! `auth-node`: checks the cluster password with the cluster, then keeps the key on this node.
+//! `node auth`: checks the cluster password with the cluster, then keeps the key on this node.
 
 use crate::context::Context;
 use crate::password::Password;
@@ -6,7 +6,7 @@ use anyhow::Result;
 use clap::Args;
 use std::path::PathBuf;
 
-/// Options of `auth-node`.
+/// Options of `node auth`.
 #[derive(Args, Debug)]
 pub struct AuthNodeArgs {
     /// Reads the password from the first line of a file instead of prompting.
@@ -17,7 +17,7 @@ pub struct AuthNodeArgs {
     bootstrap: Vec<String>,
 }
 
-/// Runs `auth-node`.
+/// Runs `node auth`.
 pub fn run(context: &Context, args: &AuthNodeArgs) -> Result<()> {
     let name = context.name()?;
     let context = &context.with_bootstrap(&args.bootstrap)?;

@@ -1,26 +1,46 @@
-//! `backup-metadata`: the state of a running cluster at one moment, in a file.
+//! `cairn metadata`, and its `backup`: the state of a running cluster at one moment, in a file.
 
 use crate::context::Context;
 use crate::exit::usage;
+use crate::report::Report;
 use anyhow::{Context as _, Result, bail};
 use cairn_backup::metadata_file;
+use cairn_command::facts::{Facts, file_is_stdout};
 use cairn_mds::backup_file;
 use cairn_types::ClusterId;
-use clap::Args;
+use clap::{Args, Subcommand};
 use std::fs::File;
 use std::io::ErrorKind;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-/// Options of `backup-metadata`.
+/// Commands for the metadata as a whole.
+#[derive(Subcommand, Debug)]
+pub enum MetadataCommand {
+    /// Writes the metadata of the running cluster to a file.
+    #[command(add = Facts::READS.data_if(file_is_stdout))]
+    Backup(BackupArgs),
+    /// Recovers the metadata from the chunk servers after all metadata servers were lost.
+    #[command(add = Facts::changes_without_route("it runs while there is no cluster, and so no API"))]
+    Recover(Box<super::recover::RecoverArgs>),
+}
+
+/// Options of `metadata backup`.
 #[derive(Args, Debug)]
 pub struct BackupArgs {
     /// File to write. An existing file is replaced once the new backup is complete.
     file: PathBuf,
 }
 
-/// Runs `backup-metadata`.
-pub fn run(context: &Context, args: &BackupArgs) -> Result<()> {
+/// Runs the command.
+pub fn run(context: &Context, command: &MetadataCommand) -> Result<Report> {
+    match command {
+        MetadataCommand::Backup(args) => back_up(context, args),
+        MetadataCommand::Recover(args) => super::recover::run(context, args),
+    }
+}
+
+fn back_up(context: &Context, args: &BackupArgs) -> Result<Report> {
     let name = context.name()?.to_owned();
     let file = target(&args.file)?;
     let temporary = file.with_extension(format!("new.{}", std::process::id()));
@@ -43,9 +63,7 @@ pub fn run(context: &Context, args: &BackupArgs) -> Result<()> {
         let _ = std::fs::remove_file(&temporary);
     })?;
     eprintln!("the metadata of {name} at index {index} ({count} records) was written to {}", args.file.display());
-    let result = serde_json::json!({"file": args.file.to_string_lossy(), "index": index, "records": count});
-    super::print_if_json(context, result);
-    Ok(())
+    Ok(Report::json(serde_json::json!({"file": args.file.to_string_lossy(), "index": index, "records": count})))
 }
 
 /// The file to write or replace. A link stays what it is: `/dev/stdout` is one, to a file or to something that cannot

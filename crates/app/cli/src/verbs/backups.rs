@@ -4,29 +4,35 @@ mod policy;
 mod target;
 mod verification;
 
-use super::clusters::{or_dash, print_json};
+use super::clusters::or_dash;
 use super::diagnose::print_table;
 use super::job;
 use crate::context::Context;
+use crate::report::Report;
+use crate::thing::Thing;
 use crate::units::format_time;
-use anyhow::{Result, bail};
+use anyhow::{Result, anyhow, bail};
 use cairn_admin::Local;
 use cairn_backup::catalog::{self, Backup};
 use cairn_backup::requests::{self, Deletion, NewBackup, NewRestore};
 use cairn_backup::targets;
+use cairn_command::facts::{Facts, Mark};
 use cairn_command::lists;
 use cairn_service::Handle;
 use cairn_types::format_size;
 use clap::{Args, Subcommand};
 use verification::Verifications;
 
+const BACKUP: Thing = Thing::new("backup", "backup").by(&["id"]);
+
 /// Commands for backups to S3 buckets and directories. `cairn agent` does the work.
 #[derive(Subcommand, Debug)]
 pub enum BackupCommand {
     /// Backs up volumes, all cut at one instant, or snapshots. After the first time only changes are sent.
+    #[command(add = Facts::changes("POST /backup-targets/{name}/backups"))]
     Create {
         /// Volumes and snapshots.
-        #[arg(value_name = "VOLUME[@SNAPSHOT]", required_unless_present_any = ["tag", "metadata"])]
+        #[arg(value_name = "VOLUME[@SNAPSHOT]", required_unless_present_any = ["tag", "metadata"], add = Mark::Volume)]
         volumes: Vec<String>,
         /// Adds the volumes with this tag; may be repeated.
         #[arg(long, value_name = "KEY[=VALUE]", value_parser = lists::tag)]
@@ -45,14 +51,26 @@ pub enum BackupCommand {
         run: RunArgs,
     },
     /// Lists the backups on a target, also those of other clusters.
+    #[command(add = Facts::READS)]
     List {
         /// Lists only the backups of volumes with this name.
+        #[arg(add = Mark::Volume)]
         volume: Option<String>,
         /// The target.
         #[command(flatten)]
         target: TargetName,
     },
+    /// Shows one backup.
+    #[command(add = Facts::READS)]
+    Show {
+        /// Id of the backup.
+        id: String,
+        /// The target.
+        #[command(flatten)]
+        target: TargetName,
+    },
     /// Creates volumes from backups, with their names, tags and settings. No existing volume is changed.
+    #[command(add = Facts::changes("POST /backup-targets/{name}/restore"))]
     Restore {
         /// Ids of backups, `VOLUME@SNAPSHOT`, or names of volumes for their newest backups.
         #[arg(value_name = "BACKUP", required_unless_present_any = ["tag", "all"])]
@@ -80,6 +98,7 @@ pub enum BackupCommand {
         run: RunArgs,
     },
     /// Reads backups back, and names the objects that are missing or damaged.
+    #[command(add = Facts::changes("POST /backup-targets/{name}/backups/{id}/verify"))]
     Verify {
         /// Ids of backups, `VOLUME@SNAPSHOT`, or names of volumes for their newest backups.
         #[arg(value_name = "BACKUP", required = true)]
@@ -89,6 +108,7 @@ pub enum BackupCommand {
         run: RunArgs,
     },
     /// Deletes backups, and frees the space that no other backup needs.
+    #[command(add = Facts::changes("DELETE /backup-targets/{name}/backups/{id}"))]
     Delete {
         /// Ids of backups.
         #[arg(value_name = "BACKUP", required = true)]
@@ -112,7 +132,8 @@ pub enum BackupCommand {
     /// Manages schedules of backups, with their retention.
     #[command(subcommand)]
     Policy(policy::PolicyCommand),
-    /// Downloads a backup of the metadata for `recover-metadata`. It needs no running cluster.
+    /// Downloads a backup of the metadata for `metadata recover`. It needs no running cluster.
+    #[command(add = Facts::READS)]
     FetchMetadata(target::FetchArgs),
 }
 
@@ -145,19 +166,19 @@ pub struct RunArgs {
 }
 
 /// Runs the command.
-pub fn run(context: &Context, command: &BackupCommand) -> Result<()> {
+pub fn run(context: &Context, command: &BackupCommand) -> Result<Report> {
     match command {
         BackupCommand::Target(command) => target::run(context, command),
         BackupCommand::Policy(command) => policy::run(context, command),
-        BackupCommand::FetchMetadata(args) => target::fetch_metadata(args),
+        BackupCommand::FetchMetadata(args) => target::fetch_metadata(args).map(Report::from),
         BackupCommand::List { volume, target } => {
-            let (mut all, verified) = context.with_local(async |local| {
-                let all = catalog::list(local, &target.resolve(local).await?, None).await?;
-                Ok((all, Verifications::new(cairn_admin::jobs::list(&local.cluster, false).await?)))
-            })?;
-            all.retain(|it| volume.as_ref().is_none_or(|name| it.volume == *name || it.error.is_some()));
-            print(context, &all, &verified)
+            let mut all = list(context, target)?;
+            all.retain(|Listed { backup, .. }| {
+                volume.as_ref().is_none_or(|name| backup.volume == *name || backup.error.is_some())
+            });
+            Ok(Report::new(all, |all| print(&all)))
         }
+        BackupCommand::Show { id, target } => BACKUP.show(list(context, target)?, id),
         BackupCommand::Create { volumes, tag, metadata, full, encrypt, run } => context.with_local(async |local| {
             let new = NewBackup {
                 volumes: volumes.clone(),
@@ -168,7 +189,7 @@ pub fn run(context: &Context, command: &BackupCommand) -> Result<()> {
                 bandwidth_limit: run.bandwidth_limit,
             };
             let jobs = requests::create(local, &run.target.resolve(local).await?, &new).await?;
-            job::follow(context, local, jobs, !run.no_wait).await
+            job::follow(local, jobs, !run.no_wait).await
         }),
         BackupCommand::Restore { backups, tag, all, name, replicas, failure_domain, tier, run } => {
             let new = NewRestore {
@@ -185,16 +206,16 @@ pub fn run(context: &Context, command: &BackupCommand) -> Result<()> {
                 let begun = requests::restore(local, &run.target.resolve(local).await?, &new).await?;
                 begun.warnings.iter().for_each(|text| eprintln!("warning: {}", crate::quote::escape(text)));
                 begun.skipped.iter().for_each(|text| eprintln!("skipped: {}", crate::quote::escape(text)));
-                job::follow(context, local, begun.jobs, !run.no_wait).await?;
-                if !begun.skipped.is_empty() {
-                    bail!("{} volume(s) were skipped; restore them by the id of a backup", begun.skipped.len());
-                }
-                Ok(())
+                let report = job::follow(local, begun.jobs, !run.no_wait).await?;
+                Ok(report.checked(match begun.skipped.len() {
+                    0 => Ok(()),
+                    count => Err(anyhow!("{count} volume(s) were skipped; restore them by the id of a backup")),
+                }))
             })
         }
         BackupCommand::Verify { backups, run } => context.with_local(async |local| {
             let (target, limit) = (run.target.resolve(local).await?, run.bandwidth_limit.unwrap_or(0));
-            job::follow(context, local, requests::verify(local, &target, backups, limit).await?, !run.no_wait).await
+            job::follow(local, requests::verify(local, &target, backups, limit).await?, !run.no_wait).await
         }),
         BackupCommand::Delete { backups, foreign, yes, no_wait, target } => {
             let plan = context.with_local(async |local| {
@@ -204,13 +225,29 @@ pub fn run(context: &Context, command: &BackupCommand) -> Result<()> {
             {
                 bail!("nothing was deleted");
             }
-            context.with_local(async |local| job::follow(context, local, plan.submit(local).await?, !no_wait).await)
+            context.with_local(async |local| job::follow(local, plan.submit(local).await?, !no_wait).await)
         }
     }
 }
 
-fn print(context: &Context, all: &[Backup], verified: &Verifications) -> Result<()> {
-    let row = |it: &Backup| {
+/// A backup, and how its last verification ended.
+#[derive(serde::Serialize)]
+struct Listed {
+    #[serde(flatten)]
+    backup: Backup,
+    verified: Option<&'static str>,
+}
+
+fn list(context: &Context, target: &TargetName) -> Result<Vec<Listed>> {
+    context.with_local(async |local| {
+        let all = catalog::list(local, &target.resolve(local).await?, None).await?;
+        let verified = Verifications::new(cairn_admin::jobs::list(&local.cluster, false).await?);
+        Ok(all.into_iter().map(|backup| Listed { verified: verified.of(&backup.id), backup }).collect())
+    })
+}
+
+fn print(all: &[Listed]) {
+    let row = |Listed { backup: it, verified }: &Listed| {
         let snapshot = it.snapshot.as_ref().filter(|name| cairn_admin::backup_jobs::target_of_snapshot(name).is_none());
         let size = |bytes: u64| or_dash(it.error.is_none().then(|| format_size(bytes)));
         [
@@ -226,23 +263,13 @@ fn print(context: &Context, all: &[Backup], verified: &Verifications) -> Result<
             size(it.sent_bytes),
             or_dash(it.encryption_key.as_ref().map(|_| "yes")),
             or_dash(it.policy.as_ref()),
-            or_dash(verified.of(&it.id)),
+            or_dash(*verified),
         ]
     };
-    if context.json() {
-        #[derive(serde::Serialize)]
-        struct Listed<'a> {
-            #[serde(flatten)]
-            backup: &'a Backup,
-            verified: Option<&'static str>,
-        }
-        let all: Vec<_> = all.iter().map(|backup| Listed { backup, verified: verified.of(&backup.id) }).collect();
-        return print_json(&all);
-    }
+
     let header = ["ID", "VOLUME", "CLUSTER", "TIME", "SIZE", "SENT", "ENCRYPTED", "POLICY", "VERIFIED"];
     print_table(header, all.iter().map(row));
-    for error in all.iter().filter_map(|it| it.error.as_ref()) {
+    for error in all.iter().filter_map(|it| it.backup.error.as_ref()) {
         eprintln!("warning: {}", crate::quote::escape(error));
     }
-    Ok(())
 }

@@ -1,9 +1,10 @@
-//! `clone`: an instant copy of a file, or of a directory tree.
+//! `file clone`: an instant copy of a file, or of a directory tree.
 
 use super::attr::{Target, inode_of, target_of};
 use crate::context::Context;
 use crate::exit::usage;
 use crate::quote::escape;
+use crate::report::Report;
 use anyhow::Result;
 use cairn_admin::file_clones::{self, CloneRequest};
 use clap::Args;
@@ -14,7 +15,7 @@ use std::path::{Path, PathBuf};
 const LOOKS_MAX: usize = 40;
 const LOOK_PAUSE: std::time::Duration = std::time::Duration::from_millis(50);
 
-/// Options of `clone`.
+/// Options of `file clone`.
 #[derive(Args, Debug)]
 pub struct CloneArgs {
     /// Clones a directory with everything below it, one file after the other.
@@ -29,8 +30,8 @@ pub struct CloneArgs {
     target: PathBuf,
 }
 
-/// Runs `clone`.
-pub fn run(context: &Context, args: &CloneArgs) -> Result<()> {
+/// Runs `file clone`.
+pub fn run(context: &Context, args: &CloneArgs) -> Result<Report> {
     let (Some(directory), Some(name)) = (args.target.parent(), args.target.file_name()) else {
         return Err(usage(format!("{} does not end in the name of the clone", shown(&args.target))));
     };
@@ -53,12 +54,10 @@ pub fn run(context: &Context, args: &CloneArgs) -> Result<()> {
         }
         Ok(clone)
     })?;
-    if context.json() {
-        println!("{:#}", serde_json::json!(clone));
-    } else if args.recursive {
+    if args.recursive && !context.json() {
         eprintln!("{} files and directories cloned", clone.cloned);
     }
-    Ok(())
+    Ok(Report::json(serde_json::json!(clone)))
 }
 
 fn shown(path: &Path) -> String {

@@ -1,18 +1,14 @@
-//! Verbs about the cluster as a whole: services, health, configuration, fencing.
+//! `cairn list-services`, and the words for the states of servers.
 
-pub use super::events::{GetEventArgs, get_event};
-pub use super::stat::stat;
-
+use crate::report::Report;
 pub use cairn_admin::cluster::{health_word, state_word};
 pub(super) use cairn_admin::cluster::{mds_condition, mds_word};
 
-use super::placement;
 use crate::context::Context;
-use crate::exit::usage;
 use crate::table::print_table;
 use anyhow::Result;
 use cairn_admin::cluster::{MetadataServer, Server};
-use cairn_types::{ClientId, HostId, InodeId};
+use cairn_types::HostId;
 use cairn_wire::mds::{ClusterStat, CsInfo, MdsInfo};
 use clap::Args;
 use serde_json::json;
@@ -27,22 +23,6 @@ pub struct ListServicesArgs {
     /// Lists only the chunk servers on this host, with their directories.
     #[arg(short = 'C')]
     cs: bool,
-}
-
-/// Options of `set-config`.
-#[derive(Args, Debug)]
-pub struct SetConfigArgs {
-    /// One or more `key=value` pairs. Durations take a unit, such as 300s or 5m.
-    #[arg(required = true)]
-    pairs: Vec<String>,
-}
-
-/// Options of `revoke`.
-#[derive(Args, Debug)]
-pub struct RevokeArgs {
-    /// Id of the client, as `stat` shows it.
-    #[arg(value_parser = |text: &str| super::id::<u64>(text, "CL#", "client"))]
-    client: u64,
 }
 
 fn stat_of(context: &Context) -> Result<ClusterStat> {
@@ -76,15 +56,11 @@ fn services<'a>(stat: &'a ClusterStat, args: &ListServicesArgs, host: HostId) ->
 }
 
 /// Runs `list-services`.
-pub fn list_services(context: &Context, args: &ListServicesArgs) -> Result<()> {
+pub fn list_services(context: &Context, args: &ListServicesArgs) -> Result<Report> {
     let stat = stat_of(context)?;
     let (mds, cs) = services(&stat, args, context.host()?);
-    if context.json() {
-        let mds: Vec<_> = mds.iter().map(|server| MetadataServer::new(&stat, server)).collect();
-        let cs: Vec<_> = cs.iter().map(|c| cs_json(c)).collect();
-        println!("{}", serde_json::to_string_pretty(&json!({"mds": mds, "cs": cs}))?);
-        return Ok(());
-    }
+    let described: Vec<_> = mds.iter().map(|server| MetadataServer::new(&stat, server)).collect();
+    let value = json!({"mds": described, "cs": Vec::from_iter(cs.iter().map(|it| cs_json(it)))});
     let mds = mds.iter().map(|it| ("MDS", it.mds.0, it.addr, mds_label(&stat, it), String::new(), &it.repository));
     let cs = cs.iter().map(|it| {
         ("CS", u64::from(it.cs.0), it.addr, state_word(it.state), it.stats.flags.to_string(), &it.repository)
@@ -92,78 +68,14 @@ pub fn list_services(context: &Context, args: &ListServicesArgs) -> Result<()> {
     let rows = mds.chain(cs).map(|(kind, id, addr, state, flags, repository)| {
         [kind.to_owned(), id.to_string(), addr.to_string(), state.to_owned(), flags, repository.clone()]
     });
-    print_table(["TYPE", "ID", "ADDRESS", "STATE", "FLAGS", "REPOSITORY"], rows);
-    Ok(())
-}
-
-/// Runs `get-config`.
-pub fn get_config(context: &Context) -> Result<()> {
-    let pairs = context.block_on(async |client| Ok(cairn_admin::config::values(&client).await?))?;
-    if context.json() {
-        let map: std::collections::BTreeMap<_, _> = pairs.into_iter().collect();
-        println!("{}", serde_json::to_string_pretty(&map)?);
-    } else {
-        pairs.iter().for_each(|(key, value)| println!("{key}={value}"));
-    }
-    Ok(())
-}
-
-/// Runs `set-config`.
-pub fn set_config(context: &Context, args: &SetConfigArgs) -> Result<()> {
-    let pairs: Vec<(String, String)> = args
-        .pairs
-        .iter()
-        .map(|pair| {
-            let (key, value) = pair.split_once('=').ok_or_else(|| usage(format!("`{pair}` is not key=value")))?;
-            Ok((key.trim().to_owned(), parameter_value(key.trim(), value.trim())))
-        })
-        .collect::<Result<_>>()?;
-    cairn_command::lists::warn_of_repeats(&args.pairs);
-    let affects_placement = pairs.iter().any(|(key, _)| key.starts_with("mds.alloc.strict_"));
-    context.block_on(async |client| {
-        cairn_admin::config::set(&client, pairs).await?;
-        if affects_placement {
-            placement::warn_if_unmet(&client, InodeId::ROOT).await;
-        }
-        Ok(())
-    })
-}
-
-/// The plain number for a value with a unit. What cannot be read is passed on, and the metadata servers refuse it.
-fn parameter_value(key: &str, value: &str) -> String {
-    match key {
-        "mds.wd.offline_tout" => crate::units::seconds(value).map_or_else(|_| value.to_owned(), |s| s.to_string()),
-        cairn_admin::trash::TRASH_RETENTION => crate::units::period(value, cairn_admin::trash::RETENTION_SECONDS_MAX)
-            .map_or_else(|_| value.to_owned(), |seconds| seconds.to_string()),
-        cairn_admin::license::QUOTA => {
-            crate::units::quota(value).map_or_else(|_| value.to_owned(), |size| size.to_string())
-        }
-        "mds.alloc.fill_margin" | "mds.rebalance.gap" => value.trim_end_matches('%').trim_end().to_owned(),
-        _ => value.to_owned(),
-    }
+    let rows = Vec::from_iter(rows);
+    Ok(Report::new(value, |_| print_table(["TYPE", "ID", "ADDRESS", "STATE", "FLAGS", "REPOSITORY"], rows)))
 }
 
 /// `YYYY-MM-DD hh:mm:ss` in UTC.
 pub(super) fn utc(wall_ns: u64) -> String {
     let text = cairn_env_real::log::utc(wall_ns);
     format!("{} {}", &text[..10], &text[11..19])
-}
-
-/// Runs `revoke`.
-pub fn revoke(context: &Context, args: &RevokeArgs) -> Result<()> {
-    let client = ClientId(args.client);
-    let waiting = || eprintln!("{client} is revoked; waiting up to 15 seconds until its leases are released");
-    let silent =
-        context.block_on(async |session| Ok(cairn_admin::clients::revoke(&session, client, waiting).await?))?;
-    let silent: Vec<String> = silent.iter().map(|cs| format!("chunk server {}", cs.0)).collect();
-    if !silent.is_empty() {
-        eprintln!(
-            "warning: {} could not be reached and did not fence the client. Chunks with a replica elsewhere are safe \
-             from {client}; it could still write to chunks whose only replica is there, if it reaches that server",
-            silent.join(", ")
-        );
-    }
-    Ok(())
 }
 
 #[cfg(test)]

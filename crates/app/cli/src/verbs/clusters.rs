@@ -1,47 +1,33 @@
 //! Commands for other clusters: the bridge, peers and exports.
 
-mod bridge;
+pub mod bridge;
 pub(crate) mod mirrors;
 pub(crate) mod moves;
 pub(crate) mod multi;
-mod replication;
+pub mod replication;
 
-use super::diagnose::print_table;
 use crate::context::Context;
-use crate::exit::DONE;
+use crate::report::Report;
+use crate::thing::Thing;
 use crate::units::{format_time, seconds};
 use anyhow::{Context as _, Result};
 use cairn_bridge::exports::{self, NewPeerExport, PeerExport};
 use cairn_bridge::peers::{self, NewInvitation, NewPeer, PeerInfo};
+use cairn_command::facts::{Facts, Mark, Stdout};
 pub(crate) use cairn_command::operations::with_site;
 use clap::Subcommand;
 use std::io::Read;
 
-const TOKEN_SIZE_MAX: u64 = 64 << 10;
+const PEER: Thing = Thing::new("peer", "peer");
+const EXPORT: Thing = Thing::new("export", "export").shared();
 
-/// Commands for other clusters.
-#[derive(Subcommand, Debug)]
-pub enum ClustersCommand {
-    /// Links this cluster to its peers, and runs replication and moves. Further instances stand by.
-    Bridge(bridge::BridgeArgs),
-    /// Manages the peers of this cluster.
-    #[command(subcommand)]
-    Peer(PeerCommand),
-    /// Replicates volumes to peers, and recovers from disasters.
-    #[command(subcommand)]
-    Replication(replication::ReplicationCommand),
-    /// Lets peers attach volumes and snapshots of this cluster.
-    #[command(subcommand)]
-    Export(ExportCommand),
-    /// Stops or starts the whole cluster, or runs a command in another one.
-    #[command(subcommand)]
-    Cluster(ClusterCommand),
-}
+const TOKEN_SIZE_MAX: u64 = 64 << 10;
 
 /// Commands for peers.
 #[derive(Subcommand, Debug)]
 pub enum PeerCommand {
     /// Prints a token with which one other cluster can become a peer.
+    #[command(add = Facts::changes("POST /peer-invitations"))]
     Invite {
         /// Makes the two clusters members of one multi-cluster. Each can then administer the other's volumes.
         #[arg(long)]
@@ -54,8 +40,10 @@ pub enum PeerCommand {
         expires: u64,
     },
     /// Accepts the invitation of another cluster.
-    Add {
+    #[command(add = Facts::changes("POST /peers"))]
+    Create {
         /// The token, or `-` to read it from standard input.
+        #[arg(add = Mark::Secret)]
         token: String,
         /// Agrees to an invitation as a member.
         #[arg(long)]
@@ -65,9 +53,17 @@ pub enum PeerCommand {
         name: Option<String>,
     },
     /// Lists the peers with their location, state and round trip.
+    #[command(add = Facts::READS.for_viewers())]
     List,
+    /// Shows one peer.
+    #[command(add = Facts::READS.for_viewers())]
+    Show {
+        /// Name of the peer.
+        name: String,
+    },
     /// Revokes a peer, and ends what is exported or replicated to it. Replicas stay on both sides.
-    Remove {
+    #[command(add = Facts::changes("DELETE /peers/{name}"))]
+    Delete {
         /// Name of the peer.
         name: String,
     },
@@ -77,8 +73,10 @@ pub enum PeerCommand {
 #[derive(Subcommand, Debug)]
 pub enum ExportCommand {
     /// Exports a volume or snapshot. The peer gets a volume of the same name, whose I/O is forwarded here.
+    #[command(add = Facts::changes("POST /peer-exports").for_operators())]
     Create {
         /// A volume, or a snapshot as VOLUME@NAME.
+        #[arg(add = Mark::Volume)]
         name: String,
         /// The peer.
         #[arg(long, value_name = "CLUSTER")]
@@ -88,10 +86,20 @@ pub enum ExportCommand {
         read_only: bool,
     },
     /// Lists the exports to and from peers.
+    #[command(add = Facts::READS.for_viewers())]
     List,
+    /// Shows each export that matches.
+    #[command(add = Facts::READS.for_viewers())]
+    Show {
+        /// The volume or snapshot.
+        #[arg(add = Mark::Volume)]
+        name: String,
+    },
     /// Withdraws an export at once, also from clients that use it.
+    #[command(add = Facts::changes("DELETE /peer-exports").for_operators())]
     Delete {
         /// The volume or snapshot.
+        #[arg(add = Mark::Volume)]
         name: String,
         /// The peer. Default: all.
         #[arg(long, value_name = "CLUSTER")]
@@ -103,6 +111,7 @@ pub enum ExportCommand {
 #[derive(Subcommand, Debug)]
 pub enum ClusterCommand {
     /// Runs a command in a member, such as `cairn cluster cmd stor2 volume list`.
+    #[command(add = Facts::changes("POST /peers/{name}/commands").stdout(Stdout::Forwarded))]
     Cmd {
         /// Name of the member, or of this cluster.
         name: String,
@@ -115,49 +124,29 @@ pub enum ClusterCommand {
     Power(super::ha::cluster::PowerCommand),
 }
 
-pub(super) fn print_json(value: &impl serde::Serialize) -> Result<()> {
-    println!("{}", serde_json::to_string_pretty(value)?);
-    Ok(())
-}
-
 pub(super) fn or_dash(value: Option<impl ToString>) -> String {
     value.map_or("-".to_owned(), |value| value.to_string())
 }
 
-/// Prints `json` or a table of `items`.
-fn show<T, const N: usize>(
-    context: &Context,
-    (json, items): (&impl serde::Serialize, &[T]),
-    header: [&str; N],
-    row: impl Fn(&T) -> [String; N],
-) -> Result<()> {
-    if context.json() {
-        return print_json(json);
-    }
-    print_table(header, items.iter().map(row));
-    Ok(())
+/// The report of a command whose only result are notes.
+fn noted(notes: impl IntoIterator<Item = String>) -> Report {
+    Report::done().remarks("note", notes)
 }
 
 pub(super) fn print_notes(notes: impl IntoIterator<Item = String>) {
     notes.into_iter().for_each(|note| eprintln!("note: {note}"));
 }
 
-/// Runs one of them, and returns the exit code.
-pub fn run(context: &Context, command: &ClustersCommand) -> Result<i32> {
+/// Runs a `cluster` command.
+pub fn run(context: &Context, command: &ClusterCommand) -> Result<Report> {
     match command {
-        ClustersCommand::Bridge(args) => bridge::run(context, args)?,
-        ClustersCommand::Peer(command) => peer(context, command)?,
-        ClustersCommand::Replication(command) => replication::run(context, command)?,
-        ClustersCommand::Export(command) => export(context, command)?,
-        ClustersCommand::Cluster(ClusterCommand::Power(command)) => super::ha::cluster::run(context, command)?,
-        ClustersCommand::Cluster(ClusterCommand::Cmd { name, words }) => {
-            return multi::forward(context, name, words.clone());
-        }
+        ClusterCommand::Power(command) => super::ha::cluster::run(context, command).map(Report::from),
+        ClusterCommand::Cmd { name, words } => multi::forward(context, name, words.clone()),
     }
-    Ok(DONE)
 }
 
-fn peer(context: &Context, command: &PeerCommand) -> Result<()> {
+/// Runs a `peer` command.
+pub fn peer(context: &Context, command: &PeerCommand) -> Result<Report> {
     let header = ["NAME", "KIND", "LOCATION", "STATE", "ROUND TRIP", "ADDRESS"];
     let row = |peer: &PeerInfo| {
         [
@@ -173,33 +162,38 @@ fn peer(context: &Context, command: &PeerCommand) -> Result<()> {
         PeerCommand::Invite { member, name, expires } => {
             let new = NewInvitation { name: name.clone(), member: *member, expires_in_seconds: Some(*expires) };
             let invitation = with_site(context, async |site| peers::invite(site, new).await)?;
-            if context.json() {
-                return print_json(&invitation);
-            }
-            println!("{}", invitation.token);
-            let (flag, until) = (if *member { " --member" } else { "" }, format_time(invitation.expires_ns));
-            eprintln!("In the other cluster, run `cairn peer add{flag} TOKEN`. The token works once, until {until}.");
+            let flag = if *member { " --member" } else { "" };
+            Ok(Report::new(invitation, move |invitation| {
+                println!("{}", invitation.token);
+                let until = format_time(invitation.expires_ns);
+                eprintln!(
+                    "In the other cluster, run `cairn peer create{flag} TOKEN`. The token works once, \
+                     until {until}."
+                );
+            }))
         }
-        PeerCommand::Add { token, member, name } => {
+        PeerCommand::Create { token, member, name } => {
             let mut new = NewPeer { token: token.clone(), name: name.clone(), member: *member };
             if token == "-" {
                 new.token.clear();
                 std::io::stdin().take(TOKEN_SIZE_MAX).read_to_string(&mut new.token).context("read the token")?;
             }
             let peer = with_site(context, async |site| peers::add(site, new).await)?;
-            show(context, (&peer, std::slice::from_ref(&peer)), header, row)?;
+            Ok(Report::row(peer, header, row))
         }
         PeerCommand::List => {
             let all = with_site(context, async |site| peers::list(site).await)?;
-            show(context, (&all, &all), header, row)?;
-            print_notes(all.iter().filter_map(|peer| Some(format!("{}: {}", peer.name, peer.error.as_ref()?))));
+            let notes =
+                Vec::from_iter(all.iter().filter_map(|peer| Some(format!("{}: {}", peer.name, peer.error.as_ref()?))));
+            Ok(Report::table(all, header, row).remarks("note", notes))
         }
-        PeerCommand::Remove { name } => print_notes(with_site(context, async |site| peers::remove(site, name).await)?),
+        PeerCommand::Show { name } => PEER.show(with_site(context, async |site| peers::list(site).await)?, name),
+        PeerCommand::Delete { name } => with_site(context, async |site| peers::remove(site, name).await).map(noted),
     }
-    Ok(())
 }
 
-fn export(context: &Context, command: &ExportCommand) -> Result<()> {
+/// Runs an `export` command.
+pub fn export(context: &Context, command: &ExportCommand) -> Result<Report> {
     let header = ["NAME", "DIRECTION", "PEER", "ACCESS", "GLOBAL ID"];
     let row = |it: &PeerExport| {
         let access = format!(
@@ -213,14 +207,15 @@ fn export(context: &Context, command: &ExportCommand) -> Result<()> {
         ExportCommand::Create { name, to, read_only } => {
             let new = NewPeerExport { name: name.clone(), to: to.clone(), read_only: *read_only };
             let export = with_site(context, async |site| exports::create(site, new).await)?;
-            show(context, (&export, std::slice::from_ref(&export)), header, row)
+            Ok(Report::row(export, header, row))
         }
         ExportCommand::List => {
             let all = with_site(context, async |site| exports::list(site).await)?;
-            show(context, (&all, &all), header, row)
+            Ok(Report::table(all, header, row))
         }
+        ExportCommand::Show { name } => EXPORT.show(with_site(context, async |site| exports::list(site).await)?, name),
         ExportCommand::Delete { name, to } => {
-            with_site(context, async |site| exports::delete(site, name, to.as_deref()).await).map(print_notes)
+            with_site(context, async |site| exports::delete(site, name, to.as_deref()).await).map(noted)
         }
     }
 }

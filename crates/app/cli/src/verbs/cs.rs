@@ -1,12 +1,15 @@
-//! Verbs of chunk servers: `make-cs`, `rm-cs`, `replace-cs`, `cs run`.
+//! `cairn cs`: chunk servers.
 
 use crate::context::{Context, key_of, topology};
-use crate::exit::{self, usage};
+use crate::exit::usage;
 use crate::quote;
+use crate::report::Report;
+use crate::thing::Thing;
 use crate::verbs::{cluster, removal};
 use anyhow::{Context as _, Result, bail};
 use cairn_admin::servers;
 pub use cairn_command::chunk_server::{CsOptions, Place, free_space, make_with_options};
+use cairn_command::facts::{Facts, Mark};
 use cairn_cs::journal::JournalFileError;
 use cairn_cs::{CsRunConfig, CsRunError, RepositoryError};
 use cairn_hosts::procedures::stores::{self, Role, StoreSpec, begin_drain, server};
@@ -22,7 +25,17 @@ use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// Where a chunk server keeps its chunks and how it serves them: `make-cs`, `replace-cs`.
+pub(crate) const CHUNK_SERVER: Thing = Thing::new("cs", "chunk server").by(&["id"]).listed(&[
+    ("ID", "id"),
+    ("HOST", "host"),
+    ("ADDRESS", "addr"),
+    ("STATE", "state"),
+    ("TIER", "tier"),
+    ("USED", "used"),
+    ("SIZE", "capacity"),
+]);
+
+/// Where a chunk server keeps its chunks and how it serves them: `cs create`, `cs replace`.
 #[derive(Args, Debug, Default)]
 pub struct StoreArgs {
     /// Directory on the disk to use; created if missing.
@@ -88,7 +101,7 @@ impl StoreArgs {
     }
 }
 
-/// Options of `make-cs`.
+/// Options of `cs create`.
 #[derive(Args, Debug)]
 pub struct MakeCsArgs {
     #[command(flatten)]
@@ -100,7 +113,7 @@ pub struct MakeCsArgs {
     place: PlaceArgs,
 }
 
-/// Options of `replace-cs`.
+/// Options of `cs replace`.
 #[derive(Args, Debug)]
 pub struct ReplaceCsArgs {
     /// Id of the server, as `cs list` shows it.
@@ -161,7 +174,7 @@ impl PlaceArgs {
     }
 }
 
-/// Options of `rm-cs`.
+/// Options of `cs delete`.
 #[derive(Args, Debug)]
 pub struct RmCsArgs {
     /// Id of the server, as `cs list` shows it.
@@ -181,14 +194,39 @@ pub struct RmCsArgs {
     #[arg(long, requires = "force")]
     lose_data: bool,
     /// Changes nothing; shows what would be moved or lost, and whether the removal would be refused.
-    #[arg(long, conflicts_with_all = ["wait", "cancel"])]
+    #[arg(long, conflicts_with_all = ["wait", "cancel"], add = Mark::DryRun)]
     dry_run: bool,
 }
 
-/// Commands for a server on this host.
+/// Commands for chunk servers.
 #[derive(Subcommand, Debug)]
 pub enum CsVerb {
+    /// Lists the chunk servers.
+    #[command(add = Facts::READS.for_viewers())]
+    List,
+    /// Shows one chunk server.
+    #[command(add = Facts::READS.for_viewers())]
+    Show {
+        /// Id of the server.
+        id: String,
+    },
+    /// Creates a chunk server in a directory.
+    #[command(add = Facts::changes("POST /hosts/{host}/disks"))]
+    Create(MakeCsArgs),
+    /// Drains a chunk server and removes it.
+    #[command(add = Facts::changes("POST /servers/{id}/drain"))]
+    Delete(RmCsArgs),
+    /// Replaces the disk of a chunk server. The server keeps its id and its location.
+    #[command(add = Facts::changes("POST /hosts/{host}/disks"))]
+    Replace(ReplaceCsArgs),
+    /// Adds, moves, resizes or removes the journal of a chunk server on this host, also while it runs.
+    #[command(add = Facts::changes("PUT /servers/{id}/journal"))]
+    SetJournal(super::journal::ConfigureCsArgs),
+    /// Keeps what is left of a stopped chunk server whose journal or log is damaged or gone, or that was rejected.
+    #[command(add = Facts::changes_without_route("it changes the store of a stopped chunk server"))]
+    Salvage(super::damage::SalvageArgs),
     /// Runs a chunk server in the foreground.
+    #[command(add = Facts::DAEMON)]
     Run {
         /// Directory of the server.
         #[arg(short = 'r', value_name = "DIR")]
@@ -197,6 +235,7 @@ pub enum CsVerb {
     /// Sets the rack, row, room and site of a chunk server. It takes effect at the next start.
     ///
     /// Levels that are not given keep their name; an empty name clears the level.
+    #[command(add = Facts::changes("PATCH /servers/{id}/location"))]
     SetLocation {
         /// Directory of the server.
         #[arg(short = 'r', value_name = "DIR")]
@@ -206,21 +245,23 @@ pub enum CsVerb {
         place: PlaceArgs,
     },
     /// Sets the memory and the scrub period of a chunk server, and shows them. It takes effect within seconds.
+    #[command(add = Facts::changes("PATCH /servers/{id}/settings"))]
     Set(super::cs_settings::SetArgs),
     /// Enlarges the store file of a chunk server after its file system has grown. The server keeps running.
     ///
     /// A store on a block device needs no command: it grows with the device.
+    #[command(add = Facts::changes("POST /servers/{id}/grow"))]
     Grow(super::cs_settings::GrowArgs),
-    /// Writes the replicas of stopped chunk servers on this host to a file, for `recover-metadata` on another host.
+    /// Writes the replicas of stopped chunk servers on this host to a file, for `metadata recover` on another host.
+    #[command(add = Facts::READS)]
     Scan(super::recover::ScanArgs),
 }
 
-/// Runs `make-cs`.
-pub fn make(context: &Context, args: &MakeCsArgs) -> Result<()> {
+/// Runs `cs create`.
+pub fn make(context: &Context, args: &MakeCsArgs) -> Result<Report> {
     create(context, args)?;
     eprintln!("run it with: cairn cs run -r {}", quote::shell(&args.store.repository));
-    super::print_if_json(context, json!({"repository": args.store.repository.to_string_lossy(), "tier": args.tier}));
-    Ok(())
+    Ok(Report::json(json!({"repository": args.store.repository.to_string_lossy(), "tier": args.tier})))
 }
 
 /// Creates a chunk server.
@@ -235,11 +276,10 @@ fn create(context: &Context, args: &MakeCsArgs) -> Result<()> {
     Ok(())
 }
 
-/// Runs `replace-cs`: a new, empty store for a server, under its id.
-pub fn replace(context: &Context, args: &ReplaceCsArgs) -> Result<()> {
+/// Runs `cs replace`: a new, empty store for a server, under its id.
+pub fn replace(context: &Context, args: &ReplaceCsArgs) -> Result<Report> {
     replace_store(context, args)?;
-    super::print_if_json(context, json!({"id": args.id, "repository": args.store.repository.to_string_lossy()}));
-    Ok(())
+    Ok(Report::json(json!({"id": args.id, "repository": args.store.repository.to_string_lossy()})))
 }
 
 fn replace_store(context: &Context, args: &ReplaceCsArgs) -> Result<()> {
@@ -253,8 +293,8 @@ fn replace_store(context: &Context, args: &ReplaceCsArgs) -> Result<()> {
     Ok(())
 }
 
-/// Runs `rm-cs`; the exit code is 1 when it would be refused, with `--dry-run` too.
-pub fn remove(context: &Context, args: &RmCsArgs) -> Result<i32> {
+/// Runs `cs delete`; the exit code is 1 when it would be refused, with `--dry-run` too.
+pub fn remove(context: &Context, args: &RmCsArgs) -> Result<Report> {
     let cs = server(context, CsId(args.id))?.cs;
     if args.dry_run {
         return removal::show(context, cs, args.force, args.lose_data);
@@ -277,15 +317,21 @@ pub fn remove(context: &Context, args: &RmCsArgs) -> Result<i32> {
             "{cs} is being drained: its replicas are moved to other servers first; `cairn stat` shows the progress"
         );
     }
-    if context.json() {
-        println!("{:#}", cluster::cs_json(&server(context, cs)?));
-    }
-    Ok(exit::DONE)
+    // Only the JSON needs the cluster once more.
+    Ok(if context.json() { Report::json(cluster::cs_json(&server(context, cs)?)) } else { Report::done() })
 }
 
-/// Runs a verb of the daemon.
-pub fn run(context: &Context, verb: &CsVerb) -> Result<()> {
+/// Runs the command.
+pub fn run(context: &Context, verb: &CsVerb) -> Result<Report> {
+    let all = || super::stat::fetch(context).map(|(status, details)| super::stat::chunk_servers(&status, &details));
     match verb {
+        CsVerb::List => Ok(CHUNK_SERVER.list(all()?)),
+        CsVerb::Show { id } => CHUNK_SERVER.show(all()?, id),
+        CsVerb::Create(args) => make(context, args),
+        CsVerb::Delete(args) => remove(context, args),
+        CsVerb::Replace(args) => replace(context, args),
+        CsVerb::SetJournal(args) => super::journal::configure(args).map(Report::from),
+        CsVerb::Salvage(args) => super::damage::salvage(context, args),
         CsVerb::Run { repository } => {
             let served = serve(repository);
             let cause = served.as_ref().err().and_then(|error| error.downcast_ref::<CsRunError>());
@@ -296,16 +342,16 @@ pub fn run(context: &Context, verb: &CsVerb) -> Result<()> {
             if let Some(CsRunError::Journal(JournalFileError::Lost { .. })) = cause {
                 tell_missing(repository, Some(cairn_cs::journal::LINK));
             }
-            served
+            served.map(Report::from)
         }
         CsVerb::Set(args) => super::cs_settings::set(context, args),
         CsVerb::Grow(args) => super::cs_settings::grow(context, args),
-        CsVerb::Scan(args) => super::recover::scan(context, args),
-        CsVerb::SetLocation { repository, place } => set_location(context, repository, place),
+        CsVerb::Scan(args) => super::recover::scan(context, args).map(Report::from),
+        CsVerb::SetLocation { repository, place } => set_location(repository, place),
     }
 }
 
-fn set_location(context: &Context, repository: &Path, place: &PlaceArgs) -> Result<()> {
+fn set_location(repository: &Path, place: &PlaceArgs) -> Result<Report> {
     if place.is_empty() {
         return Err(usage("give at least one of --rack, --row, --room and --site"));
     }
@@ -316,8 +362,7 @@ fn set_location(context: &Context, repository: &Path, place: &PlaceArgs) -> Resu
     let change = ServerLocation { rack: rack.clone(), row: row.clone(), room: room.clone(), site: site.clone() };
     let location = server_changes::locate(repository, &change)?;
     eprintln!("the location takes effect at the next start of this chunk server; existing replicas are not moved");
-    super::print_if_json(context, json!(location));
-    Ok(())
+    Ok(Report::json(json!(location)))
 }
 
 /// Tells the clusters this machine knows that the directory of a chunk server is not there: one of them may miss it. It

@@ -1,6 +1,7 @@
 //! `cs set` and `cs grow`: changes to a chunk server while it runs.
 
 use crate::context::Context;
+use crate::report::Report;
 use anyhow::Result;
 use cairn_hosts::server_changes::{ServerChange, ServerSettings, SettingsUpdate, StoreGrowth};
 use cairn_types::{CsId, format_size};
@@ -73,30 +74,26 @@ fn new_size(text: &str) -> Result<u64, String> {
 }
 
 /// Runs `cs set`.
-pub fn set(context: &Context, args: &SetArgs) -> Result<()> {
+pub fn set(context: &Context, args: &SetArgs) -> Result<Report> {
     let update = SettingsUpdate { memory_bytes: args.memory, scrub_days: args.scrub_days, reset: args.reset };
     let new: ServerSettings = args.target.change(context, ServerChange::Set(update))?;
     let (memory, days) = (new.memory_bytes, new.scrub_days);
-    if context.json() {
-        println!("{:#}", json!({"memory_bytes": memory, "scrub_days": days}));
-        return Ok(());
-    }
-    let origin = |is_default: bool| if is_default { " (default)" } else { "" };
-    println!("memory      {}{}", format_size(memory), origin(new.is_memory_default));
-    println!("scrub days  {days}{}", origin(new.is_scrub_default));
-    Ok(())
+    Ok(Report::new(json!({"memory_bytes": memory, "scrub_days": days}), move |_| {
+        let origin = |is_default: bool| if is_default { " (default)" } else { "" };
+        println!("memory      {}{}", format_size(memory), origin(new.is_memory_default));
+        println!("scrub days  {days}{}", origin(new.is_scrub_default));
+    }))
 }
 
 /// Runs `cs grow`.
-pub fn grow(context: &Context, args: &GrowArgs) -> Result<()> {
+pub fn grow(context: &Context, args: &GrowArgs) -> Result<Report> {
     let StoreGrowth { old_size: old, size: new } = args.target.change(context, ServerChange::Grow(args.size))?;
     eprintln!(
         "the store has grown from {} to {}; the server uses the new space within seconds, or from its next start",
         format_size(old),
         format_size(new)
     );
-    super::print_if_json(context, json!({"old_size": old, "size": new}));
-    Ok(())
+    Ok(Report::json(json!({"old_size": old, "size": new})))
 }
 
 #[cfg(test)]

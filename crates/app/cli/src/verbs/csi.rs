@@ -4,6 +4,7 @@ use crate::context::{Context, block_on_config};
 use crate::exit::usage;
 use anyhow::{Context as _, Result};
 use cairn_client::{LocalClient, PATIENCE_MAX};
+use cairn_command::facts::Facts;
 use cairn_csi::{controller, devices, node};
 use cairn_service::{Handle, Local};
 use cairn_wire::mds::catalog::VolumeChange;
@@ -23,6 +24,7 @@ const FILES_DIR_SIZE_MAX: usize = 56;
 #[derive(Subcommand, Debug)]
 pub enum CsiCommand {
     /// Serves the CSI Controller service: volumes, snapshots and fencing.
+    #[command(add = Facts::DAEMON)]
     Controller {
         /// The Unix socket to serve gRPC on.
         #[arg(long, value_name = "PATH")]
@@ -35,6 +37,7 @@ pub enum CsiCommand {
         accept_unknown_nodes: bool,
     },
     /// Serves the CSI Node service: formatting and mounting. Volumes keep working while it restarts.
+    #[command(add = Facts::DAEMON)]
     Node {
         /// The Unix socket to serve gRPC on.
         #[arg(long, value_name = "PATH")]
@@ -44,6 +47,7 @@ pub enum CsiCommand {
         node: NodeArgs,
     },
     /// Serves the block devices of a node, which stall while it restarts, and mounts its file volumes.
+    #[command(add = Facts::DAEMON)]
     Devices {
         /// The options that `csi node` has too.
         #[command(flatten)]
@@ -59,6 +63,7 @@ pub enum CsiCommand {
         cgroups: Option<PathBuf>,
     },
     /// Succeeds if a process of the driver answers.
+    #[command(add = Facts::READS)]
     Probe {
         /// The socket of the controller or of the node plug-in.
         #[arg(long, value_name = "PATH", required_unless_present = "state_dir")]
@@ -71,6 +76,7 @@ pub enum CsiCommand {
         ready: bool,
     },
     /// Takes a volume from its nodes and fences them, when Kubernetes is gone and cannot do that.
+    #[command(add = Facts::changes("DELETE /csi/publications/{handle}"))]
     Unpublish {
         /// The volume handle of its PersistentVolume, usually its global id.
         handle: String,

@@ -3,10 +3,13 @@
 use crate::confirm;
 use crate::context::Context;
 use crate::quote::escape;
+use crate::report::Report;
 use crate::table::print_table;
+use crate::thing::Thing;
 use anyhow::{Context as _, Result, bail};
 use cairn_admin::damage::{self, Damaged, DamagedKind, Remedy};
 use cairn_admin::servers::Removal;
+use cairn_command::facts::Facts;
 use cairn_cs::{Repository, RepositoryError};
 use cairn_objects::Node;
 use cairn_wire::mds::SessionKind;
@@ -14,14 +17,26 @@ use cairn_wire::mds::damage::Loss;
 use serde_json::json;
 use std::path::PathBuf;
 
+const DAMAGED: Thing = Thing::new("damage", "lost data of").by(&["name", "id"]).shared();
+
 /// What is done about lost data.
 #[derive(clap::Subcommand, Debug)]
 pub enum DamageCommand {
     /// Lists the volumes, snapshots, files and objects that have lost data, with the ranges.
+    #[command(add = Facts::READS)]
     List,
+    /// Shows the lost data of each volume, snapshot, file or object that matches.
+    #[command(add = Facts::READS)]
+    Show {
+        /// Its name or id.
+        #[arg(value_name = "NAME|ID")]
+        name: String,
+    },
     /// Takes lost blocks from an older replica. They may have been written since, and then read as their old content.
+    #[command(add = Facts::changes("POST /damage/{id}/accept-older"))]
     AcceptOlder(Repair),
     /// Makes a volume or file readable whose header is lost. What was discarded there may show its older data again.
+    #[command(add = Facts::changes("POST /damage/{id}/reset-header"))]
     ResetHeader(Repair),
 }
 
@@ -50,29 +65,24 @@ pub struct SalvageArgs {
 }
 
 /// Runs the verb.
-pub fn run(context: &Context, command: &DamageCommand) -> Result<()> {
+pub fn run(context: &Context, command: &DamageCommand) -> Result<Report> {
     match command {
-        DamageCommand::List => list(context),
+        DamageCommand::List => Ok(Report::new(list(context)?, |all| print(&all))),
+        DamageCommand::Show { name } => DAMAGED.show(list(context)?, name),
         DamageCommand::AcceptOlder(repair) => {
             apply(context, repair, Remedy::AcceptOlder, "lost blocks")?;
-            done(context, "the older blocks are being taken back; `cairn damage list` shows what is left")
+            eprintln!("the older blocks are being taken back; `cairn damage list` shows what is left");
+            Ok(Report::done())
         }
         DamageCommand::ResetHeader(repair) => {
             let losses = apply(context, repair, Remedy::ResetHeader, "discarded ranges")?;
             if losses.iter().any(|loss| loss.is_sealed) {
                 eprintln!("warning: until it is encoded again, a recovery of the metadata finds it only with a backup");
             }
-            done(context, "the header is reset; check the file system on it")
+            eprintln!("the header is reset; check the file system on it");
+            Ok(Report::done())
         }
     }
-}
-
-fn done(context: &Context, text: &str) -> Result<()> {
-    eprintln!("{text}");
-    if context.json() {
-        println!("{}", json!({"ok": true}));
-    }
-    Ok(())
 }
 
 fn agree(yes: bool, risk: &str) -> Result<()> {
@@ -90,22 +100,20 @@ fn apply(context: &Context, repair: &Repair, remedy: Remedy, at_risk: &str) -> R
     Ok(losses)
 }
 
-fn list(context: &Context) -> Result<()> {
+fn list(context: &Context) -> Result<Vec<Damaged>> {
     let config = context.client_config(SessionKind::Client, "command line")?;
-    let all = context.with_local(async |local| {
+    context.with_local(async |local| {
         let mut all = damage::describe(&local.client, &damage::losses(&local.client).await?).await;
         if all.iter().any(|it| it.kind == DamagedKind::Objects) {
             Node::guest(local, &config).await?.name_damaged(&mut all).await;
         }
         Ok(all)
-    })?;
-    if context.json() {
-        println!("{}", serde_json::to_string_pretty(&all)?);
-        return Ok(());
-    }
+    })
+}
+
+fn print(all: &[Damaged]) {
     if all.is_empty() {
-        println!("no data is known to be lost");
-        return Ok(());
+        return println!("no data is known to be lost");
     }
     let rows = all.iter().flat_map(|it| {
         let kind = json!(it.kind).as_str().unwrap_or_default().to_owned();
@@ -117,7 +125,6 @@ fn list(context: &Context) -> Result<()> {
     });
     print_table(["KIND", "NAME", "OFFSET", "LENGTH", "CAUSE"], rows);
     all.iter().for_each(advise);
-    Ok(())
 }
 
 fn advise(it: &Damaged) {
@@ -146,7 +153,7 @@ fn advise(it: &Damaged) {
 }
 
 /// Runs `cs salvage`.
-pub fn salvage(context: &Context, args: &SalvageArgs) -> Result<()> {
+pub fn salvage(context: &Context, args: &SalvageArgs) -> Result<Report> {
     let dir = args.repository.display();
     let mut repository = Repository::open(&args.repository, context.name()?).map_err(|error| match error {
         RepositoryError::InUse { .. } => anyhow::anyhow!("the chunk server in {dir} is running; stop it first"),
@@ -175,8 +182,6 @@ pub fn salvage(context: &Context, args: &SalvageArgs) -> Result<()> {
     let replicas = cairn_cs::salvage::salvage(&mut repository).with_context(again)?;
     context.with_local(async |local| Ok(damage::readmit(&local.client, cs).await?)).with_context(again)?;
     eprintln!("{cs} has {replicas} replicas, and {outdated} will be brought up to date from others; start it now");
-    if context.json() {
-        println!("{}", json!({"ok": true, "cs": cs.0, "replicas": replicas, "outdated": outdated, "alone": alone}));
-    }
-    Ok(())
+    Ok(Report::json(json!({"ok": true, "cs": cs.0, "replicas": replicas, "outdated": outdated, "alone": alone}))
+        .compact())
 }

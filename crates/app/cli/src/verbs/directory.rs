@@ -3,19 +3,21 @@
 use crate::context::Context;
 use crate::exit::usage;
 use crate::quote::escape;
+use crate::report::Report;
 use crate::{confirm, units};
 use anyhow::{Result, bail};
 use cairn_admin::Local;
 use cairn_admin::directories::{self, Directory, NewDirectory};
 use cairn_admin::quotas::{self, Quota, QuotaChange};
+use cairn_command::facts::Facts;
 use cairn_types::{InodeId, format_size};
 use clap::Subcommand;
-use serde_json::json;
 
-/// Commands for directories. Paths start at the root of the cluster. `set-attr` changes a quota.
+/// Commands for directories. Paths start at the root of the cluster.
 #[derive(Subcommand, Clone, Debug)]
 pub enum DirectoryVerb {
     /// Creates a directory.
+    #[command(add = Facts::changes("POST /directories"))]
     Create {
         /// Path inside the cluster.
         path: String,
@@ -39,13 +41,28 @@ pub enum DirectoryVerb {
         quota_files: Option<u64>,
     },
     /// Shows a directory with its quota.
-    Info {
+    #[command(add = Facts::READS)]
+    Show {
         /// Path inside the cluster.
         path: String,
     },
     /// Lists the directories that have a quota, with their usage.
-    Quotas,
+    #[command(add = Facts::READS)]
+    List,
+    /// Sets the quota or other attributes of a directory.
+    #[command(add = Facts::changes("PATCH /files/attributes"))]
+    Set {
+        /// Also changes all files and directories below the path.
+        #[arg(short = 'R')]
+        recursive: bool,
+        /// Path of the directory inside the cluster.
+        path: std::path::PathBuf,
+        /// `quota-bytes=SIZE|none`, `quota-files=N|none`, or the other attributes of `file set`.
+        #[arg(required = true)]
+        pairs: Vec<String>,
+    },
     /// Deletes a directory.
+    #[command(add = Facts::changes("DELETE /directories"))]
     Delete {
         /// Path inside the cluster.
         path: String,
@@ -59,34 +76,29 @@ pub enum DirectoryVerb {
 }
 
 /// Runs the command.
-pub fn run(context: &Context, verb: &DirectoryVerb) -> Result<()> {
+pub fn run(context: &Context, verb: &DirectoryVerb) -> Result<Report> {
     match verb.clone() {
         DirectoryVerb::Create { path, parents, mode, uid, gid, quota_bytes, quota_files } => {
             let new = NewDirectory { path, parents, mode, uid, gid, quota_bytes, quota_files };
-            show(context, &context.with_local(async |local| Ok(directories::create(local, &new).await?))?);
+            context.with_local(async |local| Ok(show(directories::create(local, &new).await?)))
         }
-        DirectoryVerb::Info { path } => {
-            show(context, &context.with_local(async |local| Ok(directories::get(local, &path).await?))?);
+        DirectoryVerb::Show { path } => {
+            context.with_local(async |local| Ok(show(directories::get(local, &path).await?)))
         }
-        DirectoryVerb::Quotas => list(context, &context.with_local(async |local| Ok(quotas::list(local).await?))?),
-        DirectoryVerb::Delete { path, recursive, yes } => delete(context, &path, recursive, yes)?,
+        DirectoryVerb::List => context.with_local(async |local| Ok(list(quotas::list(local).await?))),
+        DirectoryVerb::Set { recursive, path, pairs } => super::attr::set_in_cluster(context, path, pairs, recursive),
+        DirectoryVerb::Delete { path, recursive, yes } => delete(context, &path, recursive, yes),
     }
-    Ok(())
 }
 
-fn show(context: &Context, directory: &Directory) {
-    if context.json() {
-        return println!("{:#}", json!(directory));
-    }
-    let Directory { path, inode, mode, uid, gid, quota } = directory;
-    println!("{}:\n  inode={inode}\n  mode={mode}\n  uid={uid}\n  gid={gid}", escape(path));
-    quota.iter().flat_map(Quota::pairs).for_each(|(key, value)| println!("  {key}={value}"));
+fn show(directory: Directory) -> Report {
+    Report::new(directory, |Directory { path, inode, mode, uid, gid, quota }| {
+        println!("{}:\n  inode={inode}\n  mode={mode}\n  uid={uid}\n  gid={gid}", escape(&path));
+        quota.iter().flat_map(Quota::pairs).for_each(|(key, value)| println!("  {key}={value}"));
+    })
 }
 
-fn list(context: &Context, quotas: &[Quota]) {
-    if context.json() {
-        return println!("{:#}", json!(quotas));
-    }
+fn list(quotas: Vec<Quota>) -> Report {
     let row = |quota: &Quota| {
         let used = format_size(quota.used_bytes).to_string();
         let bytes = quota.quota_bytes.map_or("-".into(), |limit| format_size(limit).to_string());
@@ -94,10 +106,10 @@ fn list(context: &Context, quotas: &[Quota]) {
         let note = if quota.counting { " (still being counted)" } else { "" };
         [used, bytes, quota.used_files.to_string(), files, format!("{}{note}", quota.path)]
     };
-    crate::table::print_table(["USED", "QUOTA", "FILES", "FILE QUOTA", "PATH"], quotas.iter().map(row));
+    Report::table(quotas, ["USED", "QUOTA", "FILES", "FILE QUOTA", "PATH"], row)
 }
 
-fn delete(context: &Context, path: &str, recursive: bool, yes: bool) -> Result<()> {
+fn delete(context: &Context, path: &str, recursive: bool, yes: bool) -> Result<Report> {
     if recursive && !yes {
         let Directory { path, quota, .. } =
             context.with_local(async |local| Ok(directories::get(local, path).await?))?;
@@ -112,12 +124,11 @@ fn delete(context: &Context, path: &str, recursive: bool, yes: bool) -> Result<(
         true => Ok(directories::remove_tree(local, path).await?),
         false => Ok(directories::remove(local, path).await?),
     })?;
-    if context.json() {
-        println!("{:#}", json!(outcome));
-    } else if recursive {
-        eprintln!("{} files and directories deleted", outcome.removed);
-    }
-    Ok(())
+    Ok(Report::new(outcome, move |outcome| {
+        if recursive {
+            eprintln!("{} files and directories deleted", outcome.removed);
+        }
+    }))
 }
 
 fn limit(text: &str, parse: fn(&str) -> Result<u64, String>) -> Result<u64, String> {
@@ -141,7 +152,7 @@ fn files_limit(text: &str) -> Result<u64, String> {
     })
 }
 
-/// Takes the limits out of the words of `set-attr`. Returns them, if there are any, and the other words.
+/// Takes the limits out of the words of `file set`. Returns them, if there are any, and the other words.
 pub(super) fn split_limits(words: &[String]) -> Result<(Option<QuotaChange>, Vec<String>)> {
     let (mut change, mut others, mut own) = (QuotaChange::default(), Vec::new(), Vec::new());
     for word in words {
@@ -165,7 +176,7 @@ pub(super) fn split_limits(words: &[String]) -> Result<(Option<QuotaChange>, Vec
     Ok(((change != QuotaChange::default()).then_some(change), others))
 }
 
-/// Sets limits for `set-attr`, and warns when the directory already holds more.
+/// Sets limits for `file set`, and warns when the directory already holds more.
 pub(super) async fn set_limits(local: &Local, inode: InodeId, path: &str, change: QuotaChange) -> Result<()> {
     let Some(quota) = quotas::set(local, inode, path, change).await? else { return Ok(()) };
     let is_over = |limit: Option<u64>, used| limit.is_some_and(|limit| used > limit);
@@ -176,7 +187,7 @@ pub(super) async fn set_limits(local: &Local, inode: InodeId, path: &str, change
         );
     }
     if quota.counting {
-        eprintln!("note: what the directory holds is being counted; `cairn directory quotas` shows when that is done");
+        eprintln!("note: what the directory holds is being counted; `cairn directory list` shows when that is done");
     }
     Ok(())
 }

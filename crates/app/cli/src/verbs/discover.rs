@@ -1,7 +1,7 @@
 //! `cairn discover`, and the announcement of a metadata server.
 
-use crate::context::Context;
-use anyhow::{Result, bail};
+use crate::report::Report;
+use anyhow::{Result, anyhow, bail};
 use cairn_client::cluster;
 use cairn_discovery::{Announcement, Method, Settings};
 use serde_json::json;
@@ -12,7 +12,7 @@ const ZEROCONF_WARNING: &str =
     "warning: zeroconf is on; any host on this network can answer it, so use DNS in production";
 
 /// Runs `discover`.
-pub fn run(context: &Context) -> Result<()> {
+pub fn run() -> Result<Report> {
     let root = cluster::config_dir();
     let settings = Settings::load(&root)?;
     if settings.methods.is_empty() {
@@ -36,14 +36,9 @@ pub fn run(context: &Context) -> Result<()> {
         methods.push(json!({"method": method.name(), "clusters": found, "error": error}));
         names.extend(found);
     }
-    match context.json() {
-        true => println!("{:#}", json!({"clusters": names, "methods": methods})),
-        false => names.iter().for_each(|name| println!("{name}")),
-    }
-    if names.is_empty() {
-        bail!("no cluster was found");
-    }
-    Ok(())
+    let check = if names.is_empty() { Err(anyhow!("no cluster was found")) } else { Ok(()) };
+    let value = json!({"clusters": names, "methods": methods});
+    Ok(Report::new(value, move |_| names.iter().for_each(|name| println!("{name}"))).checked(check))
 }
 
 /// `dd-mm-yy hh:mm:ss.mmm` in UTC.

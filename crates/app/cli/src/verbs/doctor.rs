@@ -1,8 +1,8 @@
 //! `cairn doctor`: reads and explains what is on a disk, without a daemon.
 
-use crate::context::Context;
 use crate::exit;
 use anyhow::{Context as _, Result};
+use cairn_command::facts::Facts;
 use cairn_cs::RepositoryError;
 use cairn_cs::journal::OfflineStore;
 use cairn_env::{Buf, BufMut, DiskError, DiskErrorKind, DiskOp, DiskRequest, IoId};
@@ -14,6 +14,7 @@ use std::path::PathBuf;
 #[derive(Subcommand, Debug)]
 pub enum DoctorVerb {
     /// The store of a stopped chunk server.
+    #[command(add = Facts::READS)]
     Cs {
         /// Directory of the chunk server, or the store itself.
         dir: PathBuf,
@@ -24,7 +25,7 @@ pub enum DoctorVerb {
 }
 
 /// Runs the verb; the exit code is 0 for a healthy store, 1 otherwise.
-pub fn run(_context: &Context, verb: &DoctorVerb) -> Result<i32> {
+pub fn run(verb: &DoctorVerb) -> Result<i32> {
     let DoctorVerb::Cs { dir, deep } = verb;
     // What a running server writes meanwhile would look like damage. A copy on a read-only disk cannot be locked.
     let _lock = match cairn_cs::repository::lock(dir) {

@@ -1,9 +1,12 @@
-//! Commands for physical drives: `prepare-drive`, `hwflush-check`, `send-diskinfo` and `drives`.
+//! `cairn drive`: physical drives.
 
 use crate::context::Context;
 use crate::exit::usage;
+use crate::report::Report;
+use crate::thing::Thing;
 use anyhow::{Context as _, Result, bail};
 use cairn_client::cluster::host_name;
+use cairn_command::facts::Facts;
 use cairn_hardware::flush_check::{self, PORT_DEFAULT, Writer};
 use cairn_hardware::prepare::Candidate;
 use cairn_hardware::{health, smart};
@@ -14,23 +17,36 @@ use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+const DRIVE: Thing = Thing::new("drive", "drive").by(&["name", "serial"]).shared();
+
 const MOUNT_PARENT: &str = "/srv";
 const MOUNT_OPTIONS: &str = "defaults,nofail,lazytime,noatime";
 
 /// Commands for physical drives.
 #[derive(Subcommand, Debug)]
-pub enum DrivesCommand {
+pub enum DriveCommand {
     /// Erases an unused drive, and creates one partition with ext4 on it.
-    PrepareDrive(PrepareArgs),
+    #[command(add = Facts::changes_without_route("it formats a local drive, which is then mounted by hand"))]
+    Prepare(PrepareArgs),
     /// Tests whether a drive keeps flushed data through a power cut.
-    HwflushCheck(FlushArgs),
+    #[command(add = Facts::DAEMON)]
+    CheckFlush(FlushArgs),
     /// Reads the health of this host's drives with smartctl, and stores it in the cluster.
-    SendDiskinfo,
+    #[command(add = Facts::READS)]
+    Report,
     /// Shows the health of the drives of all hosts.
-    Drives,
+    #[command(add = Facts::READS)]
+    List,
+    /// Shows each drive that matches.
+    #[command(add = Facts::READS)]
+    Show {
+        /// Name or serial number of the drive.
+        #[arg(value_name = "NAME|SERIAL")]
+        name: String,
+    },
 }
 
-/// Options of `prepare-drive`.
+/// Options of `drive prepare`.
 #[derive(Args, Debug)]
 pub struct PrepareArgs {
     /// The whole drive, such as /dev/sdb. Everything on it is lost.
@@ -49,7 +65,7 @@ pub struct PrepareArgs {
     yes: bool,
 }
 
-/// Options of `hwflush-check`.
+/// Options of `drive check-flush`.
 #[derive(Args, Debug)]
 #[command(group = clap::ArgGroup::new("role").required(true).args(["listen", "server"]))]
 pub struct FlushArgs {
@@ -71,24 +87,25 @@ pub struct FlushArgs {
 }
 
 /// Runs one of the commands.
-pub fn run(context: &Context, command: &DrivesCommand) -> Result<()> {
+pub fn run(context: &Context, command: &DriveCommand) -> Result<Report> {
     match command {
-        DrivesCommand::PrepareDrive(args) => prepare(context, args),
-        DrivesCommand::HwflushCheck(FlushArgs { server: Some(server), dir: Some(dir), threads, time, .. }) => {
-            check_flushes(context, server, dir, *threads, time.map(Duration::from_secs))
+        DriveCommand::Prepare(args) => prepare(context, args),
+        DriveCommand::CheckFlush(FlushArgs { server: Some(server), dir: Some(dir), threads, time, .. }) => {
+            check_flushes(context, server, dir, *threads, time.map(Duration::from_secs)).map(Report::from)
         }
-        DrivesCommand::HwflushCheck(FlushArgs { listen, .. }) => {
+        DriveCommand::CheckFlush(FlushArgs { listen, .. }) => {
             let addr = crate::address::listen(listen.as_deref().unwrap_or_default(), PORT_DEFAULT)?;
             let listener = TcpListener::bind(addr).with_context(|| format!("listen on {addr}"))?;
             eprintln!("listening on {}; the counters are kept in memory", listener.local_addr()?);
-            Ok(flush_check::serve(&listener)?)
+            Ok(flush_check::serve(&listener)?.into())
         }
-        DrivesCommand::SendDiskinfo => send(context),
-        DrivesCommand::Drives => list(context),
+        DriveCommand::Report => send(context).map(Report::from),
+        DriveCommand::List => list(context),
+        DriveCommand::Show { name } => DRIVE.show(read(context)?, name),
     }
 }
 
-fn prepare(context: &Context, args: &PrepareArgs) -> Result<()> {
+fn prepare(context: &Context, args: &PrepareArgs) -> Result<Report> {
     let (candidate, device) = (Candidate::examine(&args.device)?, args.device.display());
     // blkid does not know a store, and a stopped server does not hold its device.
     for node in candidate.nodes.iter().filter(|_| !args.force) {
@@ -112,11 +129,7 @@ fn prepare(context: &Context, args: &PrepareArgs) -> Result<()> {
     let place = format!("{MOUNT_PARENT}/{cluster}-{kind}-{:.8}", prepared.uuid);
     let fstab = format!("UUID={} {place} ext4 {MOUNT_OPTIONS} 0 0", prepared.uuid);
     eprintln!("Done. Add this line to /etc/fstab, then run `mkdir {place} && mount {place}`:");
-    match context.json() {
-        true => println!("{:#}", json!({"partition": prepared.partition, "uuid": prepared.uuid, "fstab": fstab})),
-        false => println!("{fstab}"),
-    }
-    Ok(())
+    Ok(Report::text(json!({"partition": prepared.partition, "uuid": prepared.uuid, "fstab": fstab}), fstab))
 }
 
 fn check_flushes(context: &Context, server: &str, dir: &Path, threads: u32, time: Option<Duration>) -> Result<()> {
@@ -127,12 +140,10 @@ fn check_flushes(context: &Context, server: &str, dir: &Path, threads: u32, time
     let describe = || format!("test {} with the server at {server}", dir.display());
     let writers = (0..threads).map(|index| Writer::open(server, &host, &dir, index));
     let writers = writers.collect::<Result<Vec<_>, _>>().with_context(describe)?;
-    if context.json() {
-        let counters = writers.iter().map(|it| json!({"disk": it.on_disk, "server": it.on_server}));
-        println!("{:#}", counters.collect::<serde_json::Value>());
-    } else {
-        (0..).zip(&writers).for_each(|(id, it): (u32, _)| println!("id{id}:{} -> {}", it.on_disk, it.on_server));
-    }
+    let counters = Vec::from_iter(writers.iter().map(|it| json!({"disk": it.on_disk, "server": it.on_server})));
+    let lines = writers.iter().enumerate().map(|(id, it)| format!("id{id}:{} -> {}", it.on_disk, it.on_server));
+    // The test goes on until the power is cut.
+    Report::text(counters, Vec::from_iter(lines).join("\n")).print(context.json())?;
     match writers.iter().filter(|writer| writer.has_lost_data()).count() {
         0 if writers.iter().all(|it| it.on_server == 0) => {
             eprintln!("the server has no counters yet: nothing is proven")
@@ -163,18 +174,16 @@ fn send(context: &Context) -> Result<()> {
     Ok(())
 }
 
-fn list(context: &Context) -> Result<()> {
-    let drives = context
-        .with_cluster(async |client, cluster| Ok(health::list(&Handle::attach(client, cluster).store()).await?))?;
-    if context.json() {
-        println!("{:#}", json!(drives));
-    } else if drives.is_empty() {
-        eprintln!(
-            "no host has reported its drives; each needs smartmontools and cairn-send-diskinfo@{}.timer",
-            context.name()?
-        );
-    } else {
-        crate::table::print_screen_table(cairn_top::drives::table(&drives));
-    }
-    Ok(())
+fn read(context: &Context) -> Result<Vec<health::Drive>> {
+    context.with_cluster(async |client, cluster| Ok(health::list(&Handle::attach(client, cluster).store()).await?))
+}
+
+fn list(context: &Context) -> Result<Report> {
+    let (drives, name) = (read(context)?, context.name()?.to_owned());
+    Ok(Report::new(drives, move |drives| match drives.is_empty() {
+        true => {
+            eprintln!("no host has reported its drives; each needs smartmontools and cairn-send-diskinfo@{name}.timer")
+        }
+        false => crate::table::print_screen_table(cairn_top::drives::table(&drives)),
+    }))
 }

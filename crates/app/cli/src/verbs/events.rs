@@ -1,19 +1,39 @@
-//! `cairn get-event`: shows and follows the event log.
+//! `cairn event`: shows and follows the event log.
 
 use super::cluster::utc;
 use crate::context::{Context, block_on_config, unexpected};
 use crate::quote::escape;
+use crate::report::Report;
+use crate::thing::Thing;
 use anyhow::Result;
+use cairn_admin::events::severity_word;
 use cairn_client::LocalClient;
+use cairn_command::facts::{Facts, Stdout};
 use cairn_wire::mds::{ClusterEvent, MdsError, MdsReply, MdsRequest, SessionKind};
-use clap::Args;
+use clap::{Args, Subcommand};
 use serde_json::json;
 use std::collections::VecDeque;
+
+const EVENT: Thing = Thing::new("event", "event").by(&["number"]);
 
 /// How often a follower asks. Unlike the change feed, asking works on a cluster of any level.
 const FOLLOW_PERIOD: std::time::Duration = std::time::Duration::from_millis(250);
 
-/// Options of `get-event`.
+/// Commands for the event log.
+#[derive(Subcommand, Debug)]
+pub enum EventCommand {
+    /// Shows the event log.
+    #[command(add = Facts::READS.stdout(Stdout::Stream))]
+    List(GetEventArgs),
+    /// Shows one event.
+    #[command(add = Facts::READS)]
+    Show {
+        /// Number of the event.
+        number: String,
+    },
+}
+
+/// Options of `event list`.
 #[derive(Args, Debug)]
 pub struct GetEventArgs {
     /// Shows only events after this event number.
@@ -30,8 +50,20 @@ pub struct GetEventArgs {
     follow: bool,
 }
 
-/// Runs `get-event`.
-pub fn get_event(context: &Context, args: &GetEventArgs) -> Result<()> {
+/// Runs the command.
+pub fn run(context: &Context, command: &EventCommand) -> Result<Report> {
+    match command {
+        EventCommand::List(args) => list(context, args).map(Report::from),
+        EventCommand::Show { number } => {
+            let after = crate::thing::number_in(number).unwrap_or(0).saturating_sub(1);
+            let events = context.block_on(async |client| page(&client, after).await)?;
+            EVENT.show(events.iter().take(1).map(describe), number)
+        }
+    }
+}
+
+/// Prints one line for each event, since with `--follow` it does not end.
+fn list(context: &Context, args: &GetEventArgs) -> Result<()> {
     // Printing may block for longer than a session lasts, and a follower must not hold up an upgrade.
     let kind = if args.follow { SessionKind::Admin } else { SessionKind::Client };
     let events = block_on_config(context.client_config(kind, "command line")?, async |client| {
@@ -86,18 +118,23 @@ fn print_heading(context: &Context) {
     }
 }
 
+fn system(event: &ClusterEvent) -> &str {
+    event.code.split('-').next().unwrap_or_default()
+}
+
+fn describe(event: &ClusterEvent) -> serde_json::Value {
+    json!({
+        "number": event.number, "wall_ns": event.wall_ns, "sys": system(event),
+        "severity": severity_word(event.severity), "code": event.code, "text": event.text,
+    })
+}
+
 fn print(context: &Context, event: &ClusterEvent) {
-    let sys = event.code.split('-').next().unwrap_or_default();
-    let severity = cairn_admin::events::severity_word(event.severity);
     if context.json() {
-        let line = json!({
-            "number": event.number, "wall_ns": event.wall_ns, "sys": sys, "severity": severity, "code": event.code,
-            "text": event.text,
-        });
-        println!("{line}");
-    } else {
-        println!("{} {sys:<3} {severity:<7} {:<8} {}", utc(event.wall_ns), event.code, escape(&event.text));
+        return println!("{}", describe(event));
     }
+    let (sys, severity) = (system(event), severity_word(event.severity));
+    println!("{} {sys:<3} {severity:<7} {:<8} {}", utc(event.wall_ns), event.code, escape(&event.text));
 }
 
 async fn page(client: &LocalClient, after: u64) -> Result<Vec<ClusterEvent>> {

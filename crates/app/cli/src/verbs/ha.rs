@@ -4,12 +4,15 @@ mod accept;
 mod add;
 pub mod cluster;
 mod join;
-mod node;
+pub mod node;
 mod show;
 
 use crate::context::Context;
 use crate::exit::usage;
+use crate::report::Report;
+use crate::thing::Thing;
 use anyhow::{Result, bail};
+use cairn_command::facts::Facts;
 use cairn_ha::host::Host;
 use cairn_ha::operations::{self, Move};
 use cairn_ha::status::{GroupStatus, Status};
@@ -17,18 +20,10 @@ use cairn_service::{Handle, Store};
 use clap::{Args, Subcommand};
 use std::time::Duration;
 
-const LOOK_PERIOD: Duration = Duration::from_millis(250);
+const GROUP: Thing = Thing::new("ha", "group");
+const SETTING: Thing = Thing::new("ha config", "setting");
 
-/// Commands for high availability.
-#[derive(Subcommand, Debug)]
-pub enum HaCommand {
-    /// Keeps virtual machines, portals, addresses and scripts running when a host fails.
-    #[command(subcommand)]
-    Ha(Ha),
-    /// Adds, moves and removes hosts, secures their connections, and prepares them for maintenance.
-    #[command(subcommand)]
-    Node(node::NodeCommand),
-}
+const LOOK_PERIOD: Duration = Duration::from_millis(250);
 
 /// The group that a command is about.
 #[derive(Args, Debug)]
@@ -44,28 +39,38 @@ pub struct Subject {
 #[derive(Subcommand, Debug)]
 pub enum Ha {
     /// Lets this host's agent run resources. Run it again to change the options.
+    #[command(add = Facts::changes("PUT /hosts/{host}/ha-node"))]
     Join(join::JoinArgs),
     /// Takes this host, or one that is gone, out of high availability.
+    #[command(add = Facts::changes("DELETE /ha/nodes/{name}"))]
     Leave {
         /// Name of another node.
         #[arg(long)]
         node: Option<String>,
     },
     /// Shows the nodes and resources.
+    #[command(add = Facts::READS)]
     Status,
-    /// Shows the settings.
-    GetConfig,
-    /// Changes settings, such as LOCK_TIMEOUT=30.
-    SetConfig {
-        /// One or more KEY=value pairs.
-        #[arg(required = true)]
-        pairs: Vec<String>,
+    /// Lists the nodes and resources, as `status` does.
+    #[command(add = Facts::READS)]
+    List,
+    /// Shows one group.
+    #[command(add = Facts::READS)]
+    Show {
+        /// Name of the group.
+        name: String,
     },
+    /// Shows and changes the settings.
+    #[command(subcommand)]
+    Config(HaConfigCommand),
     /// Adds a resource and starts it.
-    Add(Box<add::AddArgs>),
+    #[command(add = Facts::changes("POST /ha/resources"))]
+    Create(Box<add::AddArgs>),
     /// Stops a resource or a whole group, and removes it.
-    Remove(Subject),
+    #[command(add = Facts::changes("DELETE /ha/resources/{name}"))]
+    Delete(Subject),
     /// Moves a group to another node. A domain migrates while it runs.
+    #[command(add = Facts::changes("POST /ha/resources/{name}/move"))]
     Move {
         /// The group.
         #[command(flatten)]
@@ -77,14 +82,38 @@ pub enum Ha {
         restart: bool,
     },
     /// Starts a group, also one that has failed too often.
+    #[command(add = Facts::changes("POST /ha/resources/{name}/start"))]
     Start(Subject),
     /// Stops a group and leaves it stopped.
+    #[command(add = Facts::changes("POST /ha/resources/{name}/stop"))]
     Stop(Subject),
     /// Lets a peer copy its resources here, to run on these hosts after a failover. Lists the accepted peers.
+    #[command(add = Facts::changes("PUT /ha/peers/{name}"))]
     Accept(accept::AcceptArgs),
     /// Runs the resources for an agent, which starts this process itself.
-    #[command(hide = true)]
+    #[command(hide = true, add = Facts::DAEMON.data_if(|_| true))]
     Supervisor,
+}
+
+/// The subcommands of `cairn ha config`.
+#[derive(Subcommand, Debug)]
+pub enum HaConfigCommand {
+    /// Shows the settings.
+    #[command(add = Facts::READS)]
+    List,
+    /// Shows one setting.
+    #[command(add = Facts::READS)]
+    Show {
+        /// Key of the setting.
+        key: String,
+    },
+    /// Changes settings, such as LOCK_TIMEOUT=30.
+    #[command(add = Facts::changes("PATCH /ha/config"))]
+    Set {
+        /// One or more KEY=value pairs.
+        #[arg(required = true)]
+        pairs: Vec<String>,
+    },
 }
 
 /// This host's files for the cluster.
@@ -96,48 +125,45 @@ fn with_store<T>(context: &Context, work: impl AsyncFnOnce(&Store) -> Result<T>)
     context.with_cluster(async |client, cluster| work(&Handle::attach(client, cluster).store()).await)
 }
 
-/// Runs one of them.
-pub fn run(context: &Context, command: &HaCommand) -> Result<()> {
+/// Runs the command.
+pub fn run(context: &Context, command: &Ha) -> Result<Report> {
+    let status = || with_store(context, async |store| Ok(Status::read(store).await?));
     match command {
-        HaCommand::Node(command) => node::run(context, command),
-        HaCommand::Ha(command) => run_ha(context, command),
-    }
-}
-
-fn run_ha(context: &Context, command: &Ha) -> Result<()> {
-    match command {
-        Ha::Supervisor => Ok(host(context)?.supervise()?),
+        Ha::Supervisor => Ok(host(context)?.supervise()?.into()),
         Ha::Join(args) => join::join(context, args),
-        Ha::Leave { node } => join::leave(context, node.as_deref()),
+        Ha::Leave { node } => join::leave(context, node.as_deref()).map(Report::from),
         Ha::Accept(args) => accept::run(context, args),
-        Ha::Add(args) => add::run(context, args),
-        Ha::Status => with_store(context, async |store| show::status(context, &Status::read(store).await?)),
-        Ha::GetConfig => with_store(context, async |store| show::config(context, &Status::read(store).await?)),
-        Ha::SetConfig { pairs } => {
+        Ha::Create(args) => add::run(context, args),
+        Ha::Status | Ha::List => Ok(Report::new(status()?, show::status)),
+        Ha::Show { name } => GROUP.show(status()?.groups, name),
+        Ha::Config(HaConfigCommand::List) => {
+            Ok(Report::new(status()?.config, |all| all.iter().for_each(|(key, value)| println!("{key}={value}"))))
+        }
+        Ha::Config(HaConfigCommand::Show { key }) => SETTING.show_pair(status()?.config, key),
+        Ha::Config(HaConfigCommand::Set { pairs }) => {
             let split = |pair: &String| match pair.split_once('=') {
                 Some((key, value)) => Ok((key.to_owned(), value.to_owned())),
                 None => Err(usage(format!("{pair:?} is not KEY=value"))),
             };
             cairn_command::lists::warn_of_repeats(pairs);
             let pairs = pairs.iter().map(split).collect::<Result<_>>()?;
-            with_store(context, async |store| Ok(operations::set_config(store, &pairs).await?))
+            with_store(context, async |store| Ok(operations::set_config(store, &pairs).await?.into()))
         }
-        Ha::Remove(Subject { name, wait }) => with_store(context, async |store| {
+        Ha::Delete(Subject { name, wait }) => with_store(context, async |store| {
             operations::remove(store, name).await?;
             let is_removing = |group: &GroupStatus| group.resources.iter().any(|it| it.removing);
-            conclude(context, store, name, *wait, |group| unless_blocked(group, !is_removing(group))).await
+            conclude(store, name, *wait, |group| unless_blocked(group, !is_removing(group))).await
         }),
         Ha::Start(Subject { name, wait }) => with_store(context, async |store| {
             let group = operations::set_enabled(store, name, true).await?;
             if Status::read(store).await?.stage.is_some() {
                 eprintln!("note: the cluster is stopped, so {group} starts only after `cairn cluster start`");
             }
-            conclude(context, store, &group, *wait, has_started).await
+            conclude(store, &group, *wait, has_started).await
         }),
         Ha::Stop(Subject { name, wait }) => with_store(context, async |store| {
             let group = operations::set_enabled(store, name, false).await?;
-            conclude(context, store, &group, *wait, |it| unless_blocked(it, matches!(it.state, "stopped" | "standby")))
-                .await
+            conclude(store, &group, *wait, |it| unless_blocked(it, matches!(it.state, "stopped" | "standby"))).await
         }),
         Ha::Move { subject: Subject { name, wait }, node, restart } => with_store(context, async |store| {
             let to = Move { node: node.clone(), restart: *restart };
@@ -147,7 +173,7 @@ fn run_ha(context: &Context, command: &Ha) -> Result<()> {
                 (None, Some(owner)) if *owner == node => Ok(!it.enabled || has_started(it)?),
                 _ => bail!("{group} did not move to {node}: {}", it.error.as_deref().unwrap_or("that node is gone")),
             };
-            conclude(context, store, &group, *wait, has_moved).await
+            conclude(store, &group, *wait, has_moved).await
         }),
     }
 }
@@ -170,18 +196,19 @@ fn has_started(group: &GroupStatus) -> Result<bool> {
     }
 }
 
-/// Prints a group if it still exists, and with `wait` only once `is_done`.
+/// Reports a group if it still exists, and with `wait` only once `is_done`.
 async fn conclude(
-    context: &Context,
     store: &Store,
     name: &str,
     wait: bool,
     is_done: impl Fn(&GroupStatus) -> Result<bool>,
-) -> Result<()> {
+) -> Result<Report> {
     loop {
         match Status::read(store).await?.group(name) {
             Some(group) if wait && !is_done(group)? => tokio::time::sleep(LOOK_PERIOD).await,
-            group => return show::group(context, group),
+            group => {
+                return Ok(Report::new(group.cloned(), |group| group.into_iter().for_each(|it| show::groups(&[it]))));
+            }
         }
     }
 }

@@ -1,38 +1,32 @@
-//! The routine tasks on hosts: `cairn disk`, `cairn service`, and `cairn node remove`, `address` and `new-id`.
+//! The routine tasks on hosts: `cairn disk`, `cairn service`, and `cairn node delete`, `address` and `new-id`.
 
-pub(super) mod disk;
+pub mod disk;
 mod leaving;
 pub(super) mod maintenance;
 pub(super) mod plan;
 mod requested;
-pub(super) mod service;
+pub mod service;
 
 use crate::context::Context;
+use crate::report::Report;
 use anyhow::Result;
+use cairn_command::facts::Facts;
 use cairn_hosts::procedures::{address, identity};
 use clap::{Args, Subcommand};
-use plan::{DryRun, runner};
+use plan::DryRun;
 use std::path::PathBuf;
-
-/// Commands for disks and services.
-#[derive(Subcommand, Debug)]
-pub enum HostsCommand {
-    /// Adds, replaces and removes disks, with their chunk servers and units.
-    #[command(subcommand)]
-    Disk(disk::DiskCommand),
-    /// Places the console, gateways and bridges on hosts.
-    #[command(subcommand)]
-    Service(service::ServiceCommand),
-}
 
 /// The subcommands of `cairn node` that change a host.
 #[derive(Subcommand, Debug)]
 pub enum ChangeCommand {
     /// Removes a host that is alive or lost, with its servers, services and units.
-    Remove(leaving::RemoveArgs),
+    #[command(add = Facts::changes("DELETE /hosts/{host}"))]
+    Delete(leaving::RemoveArgs),
     /// Moves this host's servers and services to its new address, or to a renumbered network.
+    #[command(add = Facts::changes("PUT /hosts/{host}/address"))]
     Address(AddressArgs),
     /// Gives a cloned host an id and a key of its own, and disables its copies of servers.
+    #[command(add = Facts::changes_without_route("the cluster cannot ask a clone apart from its original"))]
     NewId(NewIdArgs),
 }
 
@@ -61,22 +55,14 @@ pub struct NewIdArgs {
 }
 
 /// Runs one of them.
-pub fn run(context: &Context, command: &HostsCommand) -> Result<()> {
+pub fn change(context: &Context, command: &ChangeCommand) -> Result<Report> {
     match command {
-        HostsCommand::Disk(command) => disk::run(&context.patient(), command),
-        HostsCommand::Service(command) => service::run(context, command),
-    }
-}
-
-/// Runs one of them.
-pub fn change(context: &Context, command: &ChangeCommand) -> Result<()> {
-    match command {
-        ChangeCommand::Remove(args) => leaving::remove_host(&context.patient(), args),
+        ChangeCommand::Delete(args) => leaving::remove_host(&context.patient(), args),
         ChangeCommand::Address(args) => {
             let change = address::Change::examine(context, &args.words, &args.directories)?;
-            runner(context, args.plan.dry_run, true)(change.plan(context)?)
+            plan::run(context, args.plan.dry_run, true, change.plan(context)?)
         }
-        ChangeCommand::NewId(args) => runner(context, args.plan.dry_run, args.yes)(identity::plan(context)?),
+        ChangeCommand::NewId(args) => plan::run(context, args.plan.dry_run, args.yes, identity::plan(context)?),
     }
 }
 

@@ -3,12 +3,13 @@
 use crate::context::Context;
 use crate::exit;
 use crate::quote::escape;
+use crate::report::Report;
 use anyhow::{Context as _, Result};
 use cairn_hardware::devices;
 use cairn_hardware::facts::{Facts, Role, Storage};
 use cairn_hardware::preflight::{self, CLUSTER_CHECKS, DISK_CHECKS, Finding, Level, Policy};
 use cairn_hardware::survey::Survey;
-use cairn_hosts::report::{self, Report};
+use cairn_hosts::report::{self, Report as Bundle};
 use clap::Args;
 use serde_json::json;
 use std::fs::File;
@@ -62,28 +63,27 @@ fn inspect_paths(paths: &[PathBuf]) -> Result<(Survey, Vec<Finding>)> {
 }
 
 /// Runs `preflight`. The exit code is 1 if a check finds an error.
-pub fn preflight(context: &Context, args: &PreflightArgs) -> Result<i32> {
+pub fn preflight(context: &Context, args: &PreflightArgs) -> Result<Report> {
     let is_cluster = args.paths.is_empty();
     let (survey, mut found) =
         if is_cluster { inspect_cluster(context, false, args.timeout)? } else { inspect_paths(&args.paths)? };
     found.sort_by_key(|finding| std::cmp::Reverse(finding.level));
     let checks = DISK_CHECKS.into_iter().chain(CLUSTER_CHECKS.into_iter().filter(|_| is_cluster));
     let passed: Vec<&str> = checks.filter(|check| found.iter().all(|it| it.check != *check)).collect();
-    if context.json() {
-        let Survey { hosts, answers, .. } = &survey;
-        println!("{:#}", json!({"findings": found, "passed": passed, "agents": answers, "hosts": hosts}));
-    } else {
+    let limit = if args.strict { Level::Warning } else { Level::Error };
+    let code = if found.iter().any(|finding| finding.level >= limit) { exit::FAILED } else { exit::DONE };
+    let value = json!({"findings": found, "passed": passed, "agents": survey.answers, "hosts": survey.hosts});
+    let print = move |_| {
         for Finding { check, level, text } in &found {
             println!("{:<8} {check:<17} {}", format!("{level:?}").to_uppercase(), escape(text));
         }
         println!("Examined {} host(s). Nothing found by: {}", survey.hosts.len(), passed.join(", "));
-    }
-    let limit = if args.strict { Level::Warning } else { Level::Error };
-    Ok(if found.iter().any(|finding| finding.level >= limit) { exit::FAILED } else { exit::DONE })
+    };
+    Ok(Report::new(value, print).exit(code))
 }
 
 /// Runs `make-report`. It also works without a quorum, with what this host knows.
-pub fn make_report(context: &Context, args: &ReportArgs) -> Result<()> {
+pub fn make_report(context: &Context, args: &ReportArgs) -> Result<Report> {
     context.key()?;
     let date = super::cluster::utc(cairn_env_real::clock::wall_ns())[..10].replace('-', "");
     let mut names = (1..).map(|number: u32| PathBuf::from(format!("cairn-report-{date}-{number}.tgz")));
@@ -92,17 +92,13 @@ pub fn make_report(context: &Context, args: &ReportArgs) -> Result<()> {
     let file = created.with_context(|| format!("create {}", path.display()))?;
     write_report(context, args.timeout, file).inspect_err(|_| drop(std::fs::remove_file(&path)))?;
     eprintln!("the report has no keys and no user data, but it names hosts, addresses, volumes and some files");
-    match context.json() {
-        true => println!("{:#}", json!({"file": path.to_string_lossy()})),
-        false => println!("{}", escape(&path.to_string_lossy())),
-    }
-    Ok(())
+    Ok(Report::text(json!({"file": path.to_string_lossy()}), escape(&path.to_string_lossy())))
 }
 
 fn write_report(context: &Context, timeout: u64, archive: File) -> Result<()> {
     let report = match inspect_cluster(context, true, timeout) {
-        Ok((survey, found)) => Report::of_cluster(context.name()?, &context.mds()?, survey, &found)?,
-        Err(error) => Report::of_this_host(context.host()?, &exit::in_words(&error)),
+        Ok((survey, found)) => Bundle::of_cluster(context.name()?, &context.mds()?, survey, &found)?,
+        Err(error) => Bundle::of_this_host(context.host()?, &exit::in_words(&error)),
     };
     report.problems.iter().for_each(|problem| eprintln!("warning: {problem}"));
     Ok(report.write(archive)?)

@@ -1,27 +1,28 @@
-//! `cairn iscsi`: targets, LUNs, CHAP accounts, and the gateway that serves them.
+//! `cairn iscsi`: targets and their LUNs.
 
+mod account;
 mod serve;
 mod show;
 
 use crate::context::Context;
 use crate::exit::usage;
+use crate::report::Report;
+use crate::thing::Thing;
+use crate::thing::with_field;
 use crate::units::VolumeSize;
-use anyhow::{Context as _, Result, bail};
-use cairn_iscsi::config::{
-    self, Account, AccountChange, Mutual, NewLun, NewTarget, Secret, SectorFormat, TargetChange,
-};
+use anyhow::Result;
+use cairn_command::facts::{Facts, Mark};
+use cairn_iscsi::config::{self, NewLun, NewTarget, SectorFormat, TargetChange};
 use cairn_service::Handle;
 use clap::{Args, Subcommand};
-use std::io::{BufReader, IsTerminal};
-use std::path::{Path, PathBuf};
 
-/// Commands for iSCSI targets.
-#[derive(Subcommand, Debug)]
-pub enum IscsiCommand {
-    /// Manages iSCSI targets, and serves them.
-    #[command(subcommand)]
-    Iscsi(Iscsi),
-}
+const LUN: Thing = Thing::new("iscsi lun", "LUN").by(&["volume"]).shared().listed(&[
+    ("TARGET", "target"),
+    ("LUN", "lun"),
+    ("VOLUME", "volume"),
+    ("SIZE", "size"),
+    ("READ-ONLY", "read_only"),
+]);
 
 /// The target that a command is about.
 #[derive(Args, Debug)]
@@ -35,12 +36,14 @@ pub struct TargetName {
 #[derive(Subcommand, Debug)]
 pub enum Iscsi {
     /// Serves all started targets until it is stopped. Run it on several hosts for multipath.
+    #[command(add = Facts::DAEMON)]
     Serve {
         /// Address to listen on; may be repeated.
         #[arg(long, default_value = "127.0.0.1:3260", value_delimiter = ',')]
         listen: Vec<String>,
     },
     /// Creates a stopped target and prints its IQN.
+    #[command(add = Facts::changes("POST /iscsi/targets"))]
     Create {
         /// Name of the target: a-z, 0-9, - and .
         #[arg(short, long)]
@@ -62,16 +65,23 @@ pub enum Iscsi {
         insecure_allow_any: bool,
     },
     /// Lists the targets, or shows one with its LUNs and sessions.
+    #[command(add = Facts::READS)]
     List {
         /// Name or IQN of the target to show.
         #[arg(short, long)]
         target: Option<String>,
     },
+    /// Shows a target with its LUNs and sessions.
+    #[command(add = Facts::READS)]
+    Show(TargetName),
     /// Changes who may use a target. Sessions that are no longer admitted are closed.
+    #[command(add = Facts::changes("PATCH /iscsi/targets/{name}"))]
     Set(Set),
     /// Makes the gateways offer a target.
+    #[command(add = Facts::changes("POST /iscsi/targets/{name}/start"))]
     Start(TargetName),
     /// Withdraws a target. Refuses while initiators are connected.
+    #[command(add = Facts::changes("POST /iscsi/targets/{name}/stop"))]
     Stop {
         /// The target.
         #[command(flatten)]
@@ -81,6 +91,7 @@ pub enum Iscsi {
         force: bool,
     },
     /// Deletes a stopped target. Its volumes are kept.
+    #[command(add = Facts::changes("DELETE /iscsi/targets/{name}"))]
     Delete {
         /// The target.
         #[command(flatten)]
@@ -89,8 +100,30 @@ pub enum Iscsi {
         #[arg(short, long)]
         force: bool,
     },
+    /// Manages the LUNs of targets.
+    #[command(subcommand)]
+    Lun(LunCommand),
+    /// Manages CHAP accounts.
+    #[command(subcommand)]
+    Account(account::AccountCommand),
+}
+
+/// The subcommands of `cairn iscsi lun`.
+#[derive(Subcommand, Debug)]
+pub enum LunCommand {
+    /// Lists the LUNs.
+    #[command(add = Facts::READS)]
+    List,
+    /// Shows each LUN of a volume.
+    #[command(add = Facts::READS)]
+    Show {
+        /// Name of the volume.
+        #[arg(add = Mark::Volume)]
+        volume: String,
+    },
     /// Adds an existing or a new volume to a target.
-    LunAdd {
+    #[command(add = Facts::changes("POST /iscsi/targets/{name}/luns"))]
+    Create {
         /// The target.
         #[command(flatten)]
         name: TargetName,
@@ -98,7 +131,7 @@ pub enum Iscsi {
         #[arg(short, long)]
         lun: Option<u8>,
         /// Name or id of the volume. With --size, the name of the new volume; by default TARGET-lunN.
-        #[arg(long, required_unless_present = "size")]
+        #[arg(long, required_unless_present = "size", add = Mark::Volume)]
         volume: Option<String>,
         /// Creates a volume of this size, such as 100G.
         #[arg(short, long, value_parser = VolumeSize::parse)]
@@ -112,7 +145,8 @@ pub enum Iscsi {
         read_only: bool,
     },
     /// Grows the volume of a LUN, also while it is in use.
-    LunGrow {
+    #[command(add = Facts::changes("PATCH /iscsi/targets/{name}/luns/{lun}"))]
+    Grow {
         /// The target.
         #[command(flatten)]
         name: TargetName,
@@ -124,39 +158,14 @@ pub enum Iscsi {
         size: VolumeSize,
     },
     /// Removes a LUN from its target, also while it is in use. Its volume is kept.
-    LunDelete {
+    #[command(add = Facts::changes("DELETE /iscsi/targets/{name}/luns/{lun}"))]
+    Delete {
         /// The target.
         #[command(flatten)]
         name: TargetName,
         /// Number of the LUN.
         #[arg(short, long)]
         lun: u8,
-    },
-    /// Creates a CHAP account. Secrets come from the terminal, standard input or files.
-    AccountCreate(Secrets),
-    /// Changes the secret of a CHAP account, or with --mutual-user its mutual credentials. Sessions go on.
-    AccountSet {
-        /// The account and its secrets.
-        #[command(flatten)]
-        secrets: Secrets,
-        /// Removes the credentials for mutual CHAP.
-        #[arg(long, conflicts_with = "mutual_user")]
-        no_mutual: bool,
-    },
-    /// Lists the CHAP accounts and the targets that accept them.
-    AccountList {
-        /// Shows only this account.
-        #[arg(short, long)]
-        user: Option<String>,
-    },
-    /// Deletes a CHAP account.
-    AccountDelete {
-        /// Name of the account.
-        #[arg(short, long)]
-        user: String,
-        /// Also removes it from the targets that accept it, and closes its sessions.
-        #[arg(short, long)]
-        force: bool,
     },
 }
 
@@ -194,73 +203,37 @@ pub struct Set {
     insecure_allow_any: Option<bool>,
 }
 
-/// A CHAP account and where its secrets come from.
-#[derive(Args, Debug)]
-pub struct Secrets {
-    /// Name that the initiator gives.
-    #[arg(short, long)]
-    user: String,
-    /// File whose first line is the initiator's secret: 12 to 255 bytes, at most 16 for Windows.
-    #[arg(long, value_name = "FILE")]
-    secret_file: Option<PathBuf>,
-    /// Name that the target gives in mutual CHAP. Its secret is read after the initiator's.
-    #[arg(long, value_name = "USER")]
-    mutual_user: Option<String>,
-    /// File whose first line is the target's secret.
-    #[arg(long, value_name = "FILE", requires = "mutual_user")]
-    mutual_secret_file: Option<PathBuf>,
-}
-
-/// Runs one of them.
-pub fn run(context: &Context, IscsiCommand::Iscsi(command): &IscsiCommand) -> Result<()> {
+/// Runs the command.
+pub fn run(context: &Context, command: &Iscsi) -> Result<Report> {
     match command {
-        Iscsi::Serve { listen } => serve::run(context, listen),
-        Iscsi::AccountCreate(secrets) => {
-            let account = Account { user: secrets.user.clone(), secret: secrets.secret()?, mutual: secrets.mutual()? };
-            show::account(context, &with_handle(context, async |it| Ok(config::create_account(it, &account).await?))?)
-        }
-        Iscsi::AccountSet { secrets, no_mutual } => {
-            let has_secret = secrets.secret_file.is_some() || (secrets.mutual_user.is_none() && !no_mutual);
-            let secret = has_secret.then(|| secrets.secret()).transpose()?;
-            let (user, edit) =
-                (&secrets.user, AccountChange { secret, mutual: secrets.mutual()?, no_mutual: *no_mutual });
-            show::account(context, &with_handle(context, async |it| Ok(config::set_account(it, user, &edit).await?))?)
-        }
+        Iscsi::Serve { listen } => serve::run(context, listen).map(Report::from),
+        Iscsi::Account(command) => account::run(context, command),
+        Iscsi::Lun(command) => with_handle(context, async |handle| lun(handle, command).await),
         Iscsi::Set(set) if set.change() == TargetChange::default() => {
             Err(usage("nothing to change; `cairn iscsi set --help` lists the options"))
         }
-        _ => with_handle(context, async |handle| manage(context, handle, command).await),
+        _ => with_handle(context, async |handle| target(handle, command).await),
     }
 }
 
-fn with_handle<T>(context: &Context, work: impl AsyncFnOnce(&Handle) -> Result<T>) -> Result<T> {
-    context.with_cluster(async |client, cluster| work(&Handle::attach(client, cluster)).await)
-}
-
-async fn manage(context: &Context, handle: &Handle, command: &Iscsi) -> Result<()> {
+async fn target(handle: &Handle, command: &Iscsi) -> Result<Report> {
     let name = match command {
-        Iscsi::List { target: None } => return show::targets(context, &config::targets(handle).await?),
-        Iscsi::List { target: Some(name) } => return show::target(context, &config::target(handle, name, true).await?),
-        Iscsi::AccountList { user } => {
-            return show::accounts(context, &config::accounts(handle, user.as_deref()).await?);
+        Iscsi::List { target: None } => return Ok(show::targets(config::targets(handle).await?)),
+        Iscsi::List { target: Some(target) } | Iscsi::Show(TargetName { target }) => {
+            return Ok(Report::new(config::target(handle, target, true).await?, show::target));
         }
-        Iscsi::AccountDelete { user, force } => return Ok(config::delete_account(handle, user, *force).await?),
         Iscsi::Delete { name: TargetName { target }, force } => {
             let luns = config::target(handle, target, false).await?.luns;
             config::delete_target(handle, target, *force).await?;
             luns.iter().for_each(show::kept);
-            return Ok(());
+            return Ok(Report::done());
         }
         Iscsi::Create { name, iqn, portals, users, allow, insecure_allow_any } => {
             let (portals, users, allow, iqn) = (portals.clone(), users.clone(), allow.clone(), iqn.clone());
             let new =
                 NewTarget { name: name.clone(), iqn, portals, users, allow, insecure_allow_any: *insecure_allow_any };
             let iqn = config::create_target(handle, &new).await?;
-            if !context.json() {
-                println!("{iqn}");
-                return Ok(());
-            }
-            name
+            return Ok(Report::text(config::target(handle, name, false).await?, iqn));
         }
         Iscsi::Set(set) => {
             config::set_target(handle, &set.name.target, &set.change()).await.map(|()| &set.name.target)?
@@ -269,7 +242,21 @@ async fn manage(context: &Context, handle: &Handle, command: &Iscsi) -> Result<(
         Iscsi::Stop { name: TargetName { target }, force } => {
             config::stop_target(handle, target, *force).await.map(|()| target)?
         }
-        Iscsi::LunAdd { name: TargetName { target }, lun, volume, size, sector_size, read_only } => {
+        Iscsi::Serve { .. } | Iscsi::Account(_) | Iscsi::Lun(_) => unreachable!("`run` does these"),
+    };
+    Ok(Report::new(config::target(handle, name, false).await?, show::target))
+}
+
+async fn lun(handle: &Handle, command: &LunCommand) -> Result<Report> {
+    let all = async || {
+        let targets = config::targets(handle).await?;
+        let luns = targets.iter().flat_map(|it| it.luns.iter().map(|lun| with_field(lun, "target", &it.name)));
+        anyhow::Ok(Vec::from_iter(luns))
+    };
+    let name = match command {
+        LunCommand::List => return Ok(LUN.list(all().await?)),
+        LunCommand::Show { volume } => return LUN.show(all().await?, volume),
+        LunCommand::Create { name: TargetName { target }, lun, volume, size, sector_size, read_only } => {
             let size = size.map(|size| bytes(size, 0)).transpose()?;
             let new =
                 NewLun { lun: *lun, volume: volume.clone(), size, sector_size: *sector_size, read_only: *read_only };
@@ -279,19 +266,22 @@ async fn manage(context: &Context, handle: &Handle, command: &Iscsi) -> Result<(
             }
             target
         }
-        Iscsi::LunGrow { name: TargetName { target }, lun, size } => {
+        LunCommand::Grow { name: TargetName { target }, lun, size } => {
             let current = config::lun(handle, target, *lun).await?.size.unwrap_or(0);
             config::grow_lun(handle, target, *lun, bytes(*size, current)?).await.map(|()| target)?
         }
-        Iscsi::LunDelete { name: TargetName { target }, lun } => {
+        LunCommand::Delete { name: TargetName { target }, lun } => {
             let removed = config::lun(handle, target, *lun).await?;
             config::delete_lun(handle, target, *lun).await?;
             show::kept(&removed);
             target
         }
-        Iscsi::Serve { .. } | Iscsi::AccountCreate(_) | Iscsi::AccountSet { .. } => unreachable!("`run` does these"),
     };
-    show::target(context, &config::target(handle, name, false).await?)
+    Ok(Report::new(config::target(handle, name, false).await?, show::target))
+}
+
+fn with_handle<T>(context: &Context, work: impl AsyncFnOnce(&Handle) -> Result<T>) -> Result<T> {
+    context.with_cluster(async |client, cluster| work(&Handle::attach(client, cluster)).await)
 }
 
 fn bytes(size: VolumeSize, current: u64) -> Result<u64> {
@@ -311,37 +301,4 @@ impl Set {
             insecure_allow_any: self.insecure_allow_any,
         }
     }
-}
-
-impl Secrets {
-    fn secret(&self) -> Result<Secret> {
-        read_secret(&self.user, self.secret_file.as_deref())
-    }
-
-    fn mutual(&self) -> Result<Option<Mutual>> {
-        let Some(user) = self.mutual_user.clone() else { return Ok(None) };
-        Ok(Some(Mutual { secret: read_secret(&user, self.mutual_secret_file.as_deref())?, user }))
-    }
-}
-
-/// From a file, the next line of standard input, or a terminal, which asks twice.
-fn read_secret(user: &str, file: Option<&Path>) -> Result<Secret> {
-    use crate::password::first_line;
-    let user = cairn_types::text::escape(user);
-    let line = if let Some(path) = file {
-        let read = || first_line(BufReader::new(std::fs::File::open(path)?));
-        read().with_context(|| format!("read the secret from {}", path.display()))?
-    } else if std::io::stdin().is_terminal() {
-        let prompt = |text: &str| rpassword::prompt_password(text).context("read the secret");
-        let secret = prompt(&format!("CHAP secret of {user}: "))?;
-        if prompt("Repeat the secret: ")? != secret {
-            bail!("the two secrets differ");
-        }
-        Some(secret)
-    } else {
-        first_line(std::io::stdin().lock()).context("read the secret from standard input")?
-    };
-    let line =
-        line.ok_or_else(|| usage(format!("no secret for {user}: give it as a line of standard input or a file")))?;
-    Ok(Secret(line.trim_start_matches('\u{feff}').to_owned()))
 }

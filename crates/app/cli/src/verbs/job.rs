@@ -2,6 +2,7 @@
 
 use crate::context::{Context, block_on_config};
 use crate::quote::escape;
+use crate::report::Report;
 use crate::table::print_table;
 use crate::units::format_time;
 use anyhow::{Result, anyhow, bail};
@@ -9,13 +10,13 @@ use cairn_admin::Local;
 use cairn_admin::jobs::{self, Job};
 use cairn_client::cluster::host_name;
 use cairn_client::{LocalClient, PATIENCE_MAX};
+use cairn_command::facts::Facts;
 use cairn_export::Cluster;
 use cairn_hosts::services::Kind;
 use cairn_types::{ClientId, format_size};
 use cairn_wire::mds::jobs::AGENT_PURPOSE;
 use cairn_wire::mds::{ClusterStat, MdsError, SessionKind};
 use clap::Subcommand;
-use serde_json::json;
 use std::time::Duration;
 
 const LOOK_EVERY: Duration = Duration::from_millis(100);
@@ -26,17 +27,20 @@ const LOOKS_BEFORE_NOTE: u32 = 5;
 #[derive(Subcommand, Debug)]
 pub enum JobVerb {
     /// Lists the unfinished jobs and the last 1,000 finished ones.
+    #[command(add = Facts::READS.for_viewers())]
     List {
         /// Lists only the unfinished jobs.
         #[arg(long)]
         unfinished: bool,
     },
     /// Shows one job.
+    #[command(add = Facts::READS.for_viewers())]
     Show {
         /// Id of the job.
         id: u64,
     },
     /// Waits for jobs, or until none is left for the agents. Exits with 1 if one of them failed or was cancelled.
+    #[command(add = Facts::READS.for_viewers())]
     Wait {
         /// Ids of the jobs.
         ids: Vec<u64>,
@@ -45,11 +49,13 @@ pub enum JobVerb {
         timeout: Option<u64>,
     },
     /// Cancels a job. No data is lost.
+    #[command(add = Facts::changes("POST /jobs/{id}/cancel").for_operators())]
     Cancel {
         /// Id of the job.
         id: u64,
     },
     /// Queues the work of a failed or cancelled job again, as a new job.
+    #[command(add = Facts::changes("POST /jobs/{id}/retry").for_operators())]
     Retry {
         /// Id of the job.
         id: u64,
@@ -57,27 +63,22 @@ pub enum JobVerb {
 }
 
 /// Runs a `job` command.
-pub fn run(context: &Context, verb: &JobVerb) -> Result<()> {
+pub fn run(context: &Context, verb: &JobVerb) -> Result<Report> {
     context.with_local(async |local @ Local { client, cluster }: &Local| match verb {
         JobVerb::List { unfinished } => {
-            print_many(context, &jobs::list(cluster, *unfinished).await?);
-            warn_without_agent(client, cluster).await
+            let jobs = jobs::list(cluster, *unfinished).await?;
+            let note = missing_agent(cluster, &crate::context::stat(client).await?).await?;
+            Ok(Report::new(jobs, |jobs| print_many(&jobs)).remarks("note", note))
         }
-        JobVerb::Show { id } => {
-            print_one(context, &jobs::get(cluster, *id).await?);
-            Ok(())
-        }
-        JobVerb::Cancel { id } => {
-            print_one(context, &jobs::cancel_any(local, *id).await?);
-            Ok(())
-        }
+        JobVerb::Show { id } => Ok(Report::new(jobs::get(cluster, *id).await?, print_one)),
+        JobVerb::Cancel { id } => Ok(Report::new(jobs::cancel_any(local, *id).await?, print_one)),
         JobVerb::Retry { id } => {
             let jobs = jobs::retry_any(local, *id).await?;
             if jobs.is_empty() {
                 eprintln!("the work of job {id} is no longer needed");
             }
             warn_without_agent(client, cluster).await?;
-            conclude(context, &jobs)
+            Ok(conclude(jobs))
         }
         JobVerb::Wait { ids, timeout } => {
             warn_without_agent(client, cluster).await?;
@@ -89,32 +90,26 @@ pub fn run(context: &Context, verb: &JobVerb) -> Result<()> {
                 }
                 None => waited.await?,
             };
-            conclude(context, &jobs)
+            Ok(conclude(jobs))
         }
     })
 }
 
-/// Prints the jobs that a command has queued, when they are finished if it is to `wait`.
-pub(super) async fn report(
-    context: &Context,
-    client: &LocalClient,
-    cluster: &Cluster,
-    ids: &[u64],
-    wait: bool,
-) -> Result<()> {
+/// The jobs that a command has queued, when they are finished if it is to `wait`.
+pub(super) async fn report(client: &LocalClient, cluster: &Cluster, ids: &[u64], wait: bool) -> Result<Report> {
     warn_without_agent(client, cluster).await?;
     let jobs = match wait {
         true => self::wait(cluster, ids).await?,
         false => jobs::get_all(cluster, ids).await?.iter().map(Job::from).collect(),
     };
-    conclude(context, &jobs)
+    Ok(conclude(jobs))
 }
 
 /// As [`report`], for jobs of any kind.
-pub(super) async fn follow(context: &Context, local: &Local, jobs: Vec<Job>, wait: bool) -> Result<()> {
+pub(super) async fn follow(local: &Local, jobs: Vec<Job>, wait: bool) -> Result<Report> {
     warn_without_agent(&local.client, &local.cluster).await?;
     let ids = Vec::from_iter(jobs.iter().map(|job| job.id));
-    conclude(context, &if wait { self::wait(&local.cluster, &ids).await? } else { jobs })
+    Ok(conclude(if wait { self::wait(&local.cluster, &ids).await? } else { jobs }))
 }
 
 async fn wait(cluster: &Cluster, ids: &[u64]) -> Result<Vec<Job>> {
@@ -154,10 +149,17 @@ async fn wait_for_all(cluster: &Cluster) -> Result<Vec<Job>> {
     }
 }
 
-fn conclude(context: &Context, jobs: &[Job]) -> Result<()> {
-    if context.json() || !jobs.is_empty() {
-        print_many(context, jobs);
-    }
+fn conclude(jobs: Vec<Job>) -> Report {
+    let check = check_success(&jobs);
+    Report::new(jobs, |jobs| {
+        if !jobs.is_empty() {
+            print_many(&jobs)
+        }
+    })
+    .checked(check)
+}
+
+fn check_success(jobs: &[Job]) -> Result<()> {
     match jobs.iter().find(|job| matches!(job.state, "failed" | "cancelled")) {
         Some(Job { id, error: Some(error), state: "failed", kind: "backup" | "prune", .. }) => {
             bail!("job {id} failed: {error}")
@@ -204,25 +206,19 @@ fn time_left(job: &Job) -> Option<String> {
     })
 }
 
-fn print_one(context: &Context, job: &Job) {
-    if context.json() {
-        return println!("{:#}", json!(job));
-    }
+fn print_one(job: Job) {
     println!("job       {}", job.id);
     println!("kind      {}", job.kind);
     println!("subject   {}", escape(&job.subject));
     println!("state     {}", job.state);
-    println!("progress  {}", progress(job));
-    time_left(job).iter().for_each(|time| println!("left      {time}"));
+    println!("progress  {}", progress(&job));
+    time_left(&job).iter().for_each(|time| println!("left      {time}"));
     println!("created   {}", format_time(job.created_ns));
     job.agent.iter().for_each(|agent| println!("agent     {}", ClientId(*agent)));
     job.error.iter().for_each(|error| println!("error     {}", escape(error)));
 }
 
-fn print_many(context: &Context, jobs: &[Job]) {
-    if context.json() {
-        return println!("{:#}", json!(jobs));
-    }
+fn print_many(jobs: &[Job]) {
     let row = |job: &Job| {
         let left = time_left(job).unwrap_or_else(|| "-".to_owned());
         [job.id.to_string(), job.kind.to_owned(), job.state.to_owned(), progress(job), left, job.subject.clone()]

@@ -1,14 +1,16 @@
 //! `cairn node init`, `invite` and `join`: a host becomes part of a cluster with one command.
 
 use super::hosts::disk::StoreOptions;
-use super::hosts::plan::runner;
+use super::hosts::plan::run_procedure;
 use super::hosts::service;
 use crate::context::Context;
 use crate::exit::{self, usage};
 use crate::password::Password;
+use crate::report::Report;
 use crate::units::{format_time, seconds};
 use anyhow::Result;
 use cairn_admin::invitations::{self, Token};
+use cairn_command::facts::{Facts, Mark};
 use cairn_hosts::procedures::joining::{Host, Servers, StartConsole};
 use cairn_hosts::procedures::membership;
 use cairn_hosts::services::{Kind, Options, State};
@@ -23,6 +25,7 @@ const CLOCK_SECONDS_MAX: u64 = 60;
 #[derive(Subcommand, Debug)]
 pub enum JoinCommand {
     /// Creates the cluster that -c names, with this host's servers and the console, and enables their units.
+    #[command(add = Facts::changes_without_route("it creates the cluster"))]
     Init {
         /// Address at which the other hosts reach this one, `IP[:PORT]`. The port is that of the metadata server.
         #[arg(short = 'a', value_name = "ADDR")]
@@ -38,6 +41,7 @@ pub enum JoinCommand {
         host: HostArgs,
     },
     /// Prints a one-time token with which another host joins.
+    #[command(add = Facts::changes("POST /security/invitations"))]
     Invite {
         /// Prints this many tokens, one for each host.
         #[arg(long, default_value_t = 1)]
@@ -50,8 +54,10 @@ pub enum JoinCommand {
     ///
     /// If a step fails, the same command continues from there. A host that was installed again takes the place of its
     /// earlier self.
+    #[command(add = Facts::changes_without_route("it gives a key to a host that the cluster cannot ask yet"))]
     Join {
         /// The output of `cairn node invite`, or `-` to read it from standard input. A host that has joined needs none.
+        #[arg(add = Mark::Secret)]
         token: Option<String>,
         /// Address at which the other hosts reach this one, `IP[:PORT]`. Default: the one that leads to the cluster.
         #[arg(short = 'a', value_name = "ADDR")]
@@ -95,7 +101,7 @@ impl HostArgs {
 }
 
 /// Runs the command.
-pub fn run(context: &Context, command: &JoinCommand) -> Result<()> {
+pub fn run(context: &Context, command: &JoinCommand) -> Result<Report> {
     match command {
         JoinCommand::Init { addr, password_file, no_console, host } => {
             if !context.is_named() {
@@ -104,9 +110,10 @@ pub fn run(context: &Context, command: &JoinCommand) -> Result<()> {
             let context = &context.patient();
             let new_key = || Password::ask(password_file.as_deref(), true)?.key(context.name()?);
             let console: StartConsole<'_> = &|units| start_console(context, units);
-            let (run, host) =
-                (runner(context, false, host.store.yes), Host::check(context, host.servers(), Some(addr))?);
-            host.create_cluster(&new_key, (!no_console).then_some(console), &run)
+            let (yes, host) = (host.store.yes, Host::check(context, host.servers(), Some(addr))?);
+            run_procedure(context, false, yes, |run| {
+                host.create_cluster(&new_key, (!no_console).then_some(console), run)
+            })
         }
         JoinCommand::Invite { count, expires_in } => invite(context, *count, *expires_in),
         JoinCommand::Join { token, addr, mds, no_mds, replaces, host } => {
@@ -125,10 +132,10 @@ pub fn run(context: &Context, command: &JoinCommand) -> Result<()> {
             }
             // A mistake in the options must not use the token up.
             let patient = context.patient();
-            let (run, host) =
-                (runner(context, false, host.store.yes), Host::check(&patient, host.servers(), addr.as_ref())?);
+            let (yes, host) = (host.store.yes, Host::check(&patient, host.servers(), addr.as_ref())?);
             token.iter().try_for_each(|token| authenticate(context, token))?;
-            host.join((*mds || *no_mds).then_some(*mds), replaces.as_deref(), &run)
+            let wants_mds = (*mds || *no_mds).then_some(*mds);
+            run_procedure(context, false, yes, |run| host.join(wants_mds, replaces.as_deref(), run))
         }
     }
 }
@@ -165,20 +172,19 @@ async fn warn_about_clock(local: &cairn_admin::Local) {
     }
 }
 
-fn invite(context: &Context, count: usize, seconds: u64) -> Result<()> {
+fn invite(context: &Context, count: usize, seconds: u64) -> Result<Report> {
     let tokens = context.with_local(async |local| {
         let tokens = invitations::invite(local, count, seconds).await?;
         warn_about_clock(local).await;
         Ok(tokens)
     })?;
-    if context.json() {
-        println!("{}", serde_json::to_string_pretty(&tokens)?);
-        return Ok(());
-    }
-    tokens.iter().for_each(|it| println!("{}", it.token));
-    let until = format_time(tokens[0].expires_ns);
-    eprintln!("a token admits one host until {until}; keep it secret, and run there: cairn node join TOKEN --disk DEV");
-    Ok(())
+    Ok(Report::new(tokens, |tokens| {
+        tokens.iter().for_each(|it| println!("{}", it.token));
+        let until = format_time(tokens[0].expires_ns);
+        eprintln!(
+            "a token admits one host until {until}; keep it secret, and run there: cairn node join TOKEN --disk DEV"
+        );
+    }))
 }
 
 /// Gives this host its cluster files, unless it is a member already.

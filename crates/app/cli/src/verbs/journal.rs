@@ -1,4 +1,4 @@
-//! The journal options of `make-cs` and `replace-cs`, and `configure-cs`.
+//! The journal options of `cs create` and `cs replace`, and `cs set-journal`.
 
 use anyhow::Result;
 use cairn_hosts::server_changes;
@@ -39,7 +39,7 @@ impl JournalArgs {
     }
 }
 
-/// Options of `configure-cs`.
+/// Options of `cs set-journal`.
 #[derive(Args, Debug)]
 #[command(group = clap::ArgGroup::new("change").required(true).args(["size", "destroy"]))]
 pub struct ConfigureCsArgs {
@@ -69,7 +69,7 @@ fn size(text: &str) -> Result<u64, String> {
     Ok(size)
 }
 
-/// Runs `configure-cs`.
+/// Runs `cs set-journal`.
 pub fn configure(args: &ConfigureCsArgs) -> Result<()> {
     let dir = args.repository.display();
     let journal = server_changes::set_journal(&args.repository, args.add.as_deref(), args.size, &super::hosts::say)?;

@@ -2,14 +2,20 @@
 
 use crate::context::Context;
 use crate::exit::usage;
+use crate::report::Report;
 use crate::table::print_table;
+use crate::thing::Thing;
 use crate::units::format_time;
 use anyhow::{Context as _, Result, bail};
 use cairn_admin::keys::{self, SecretSource, WrappedKey};
 use cairn_admin::{Local, secrets};
+use cairn_command::facts::{Facts, Mark};
 use clap::{Args, Subcommand};
+use serde_json::json;
 use std::io::Read;
 use std::path::{Path, PathBuf};
+
+const KEY: Thing = Thing::new("key", "key").by(&["name", "id"]);
 
 /// Longest exported key that is read, in bytes.
 const EXPORT_SIZE_MAX: u64 = 64 << 10;
@@ -22,7 +28,7 @@ pub struct SecretArgs {
     #[arg(long, value_name = "FILE")]
     file: Option<PathBuf>,
     /// Shell command that prints the secret.
-    #[arg(long, value_name = "COMMAND")]
+    #[arg(long, value_name = "COMMAND", add = Mark::Secret)]
     command: Option<String>,
 }
 
@@ -41,6 +47,7 @@ impl SecretArgs {
 #[derive(Subcommand, Debug)]
 pub enum KeyCommand {
     /// Generates a key, wraps it with a secret, and loads it on this host.
+    #[command(add = Facts::changes("POST /keys/{name}"))]
     Create {
         /// Name of the key.
         name: String,
@@ -49,6 +56,7 @@ pub enum KeyCommand {
         secret: SecretArgs,
     },
     /// Checks the secret of a key, and records where this host gets it.
+    #[command(add = Facts::changes_without_route("the cluster never names a file or a command of a host"))]
     Load {
         /// Name of the key.
         name: String,
@@ -57,6 +65,7 @@ pub enum KeyCommand {
         secret: SecretArgs,
     },
     /// Wraps a key with a new secret. The current one must be loaded on this host. No data is rewritten.
+    #[command(add = Facts::changes("POST /keys/{name}/rotate"))]
     Rotate {
         /// Name of the key.
         name: String,
@@ -65,6 +74,7 @@ pub enum KeyCommand {
         secret: SecretArgs,
     },
     /// Deletes a key that nothing uses.
+    #[command(add = Facts::changes("DELETE /keys/{name}"))]
     Delete {
         /// Name or id of the key.
         name: String,
@@ -73,13 +83,23 @@ pub enum KeyCommand {
         yes: bool,
     },
     /// Lists the keys.
+    #[command(add = Facts::READS)]
     List,
+    /// Shows one key.
+    #[command(add = Facts::READS)]
+    Show {
+        /// Name or id of the key.
+        #[arg(value_name = "NAME|ID")]
+        name: String,
+    },
     /// Prints a key in wrapped form, for a backup or for another cluster.
+    #[command(add = Facts::READS)]
     Export {
         /// Name of the key, or the id of a deleted one.
         name: String,
     },
     /// Adds a key that `cairn key export` printed.
+    #[command(add = Facts::changes("POST /keys"))]
     Import {
         /// File with the exported key.
         file: PathBuf,
@@ -88,6 +108,7 @@ pub enum KeyCommand {
         name: Option<String>,
     },
     /// Stores S3 keys, CHAP secrets, alert channels and the key for links to peers wrapped by a key.
+    #[command(add = Facts::changes("PUT /security/secrets-key"))]
     WrapSecrets {
         /// Name of the key.
         name: String,
@@ -96,11 +117,12 @@ pub enum KeyCommand {
         force: bool,
     },
     /// Stores the secrets of services in plain again.
+    #[command(add = Facts::changes("DELETE /security/secrets-key"))]
     UnwrapSecrets,
 }
 
 /// Runs the command.
-pub fn run(context: &Context, command: &KeyCommand) -> Result<()> {
+pub fn run(context: &Context, command: &KeyCommand) -> Result<Report> {
     if let KeyCommand::Delete { name, yes: false } = command {
         match crate::confirm::ask(&format!("Delete key {name}?"))? {
             Some(true) => {}
@@ -109,18 +131,17 @@ pub fn run(context: &Context, command: &KeyCommand) -> Result<()> {
         }
     }
     context.with_local(async |local| {
-        match command {
+        Ok(match command {
             KeyCommand::Create { name, secret } => {
                 let key = keys::create(local, name, &secret.source()?).await?;
-                if context.json() {
-                    println!("{}", serde_json::json!({"id": key.id, "name": key.name}));
-                }
                 eprintln!("created key {name}; run `cairn key load {name}` on the other hosts that will use it");
                 eprintln!("back up the secret and the output of `cairn key export {name}`: the data needs both");
+                Report::json(json!({"id": key.id, "name": key.name})).compact()
             }
             KeyCommand::Load { name, secret } => {
                 keys::load(local, name, &secret.source()?).await?;
                 eprintln!("this host can now open the volumes of key {name}");
+                Report::done()
             }
             KeyCommand::Rotate { name, secret } => {
                 keys::rotate(local, name, &secret.source()?).await?;
@@ -129,38 +150,42 @@ pub fn run(context: &Context, command: &KeyCommand) -> Result<()> {
                     let advice = "its backups need the old secret until one of them is made or verified with this key";
                     eprintln!("warning: {}; {advice}", crate::quote::escape(&failure));
                 }
+                Report::done()
             }
             KeyCommand::Delete { name, .. } => {
                 let key = keys::delete(local, name).await?;
-                super::print_if_json(context, serde_json::json!({"id": key.id, "name": key.name}));
+
                 eprintln!("deleted key {}; `cairn key export {}` still prints it in wrapped form", key.name, key.id);
                 eprintln!("keep its secret for as long as a backup or a stream is encrypted with it");
+                Report::json(json!({"id": key.id, "name": key.name}))
             }
             KeyCommand::List => list(context, local).await?,
+            KeyCommand::Show { name } => KEY.show(keys::list_counted(local).await?, name)?,
             KeyCommand::Export { name } => {
-                println!("{}", serde_json::to_string_pretty(&keys::export(local, name).await?)?);
+                let key = keys::export(local, name).await?;
+                let text = serde_json::to_string_pretty(&key)?;
+                Report::text(key, text)
             }
             KeyCommand::Import { file, name } => {
                 let mut key = read_export(file)?;
                 key.name = name.clone().unwrap_or(key.name);
                 keys::import(local, &key).await?;
                 eprintln!("imported key {0}; run `cairn key load {0}` on the hosts that will use it", key.name);
+                Report::done()
             }
             KeyCommand::WrapSecrets { name, force } => {
-                report(context, secrets::wrap(local, name, *force).await?, &format!("wrapped with key {name}"));
+                let report = report(secrets::wrap(local, name, *force).await?, &format!("wrapped with key {name}"));
                 eprintln!("earlier backups of the metadata have them as they were; replace those that may have leaked");
+                report
             }
-            KeyCommand::UnwrapSecrets => report(context, secrets::unwrap(local).await?, "stored in plain"),
-        }
-        Ok(())
+            KeyCommand::UnwrapSecrets => report(secrets::unwrap(local).await?, "stored in plain"),
+        })
     })
 }
 
-fn report(context: &Context, records: usize, state: &str) {
-    if context.json() {
-        println!("{}", serde_json::json!({ "records": records }));
-    }
+fn report(records: usize, state: &str) -> Report {
     eprintln!("the secrets of services are {state} (records: {records})");
+    Report::json(json!({ "records": records })).compact()
 }
 
 fn read_export(path: &Path) -> Result<WrappedKey> {
@@ -171,15 +196,15 @@ fn read_export(path: &Path) -> Result<WrappedKey> {
     serde_json::from_str(&text).map_err(|_| usage(format!("{} was not written by `cairn key export`", path.display())))
 }
 
-async fn list(context: &Context, local: &Local) -> Result<()> {
+async fn list(context: &Context, local: &Local) -> Result<Report> {
     let keys = keys::list_counted(local).await?;
+    // Only the table says whether a key is loaded, which may run the command that prints its secret.
     if context.json() {
-        println!("{}", serde_json::to_string_pretty(&keys)?);
-        return Ok(());
+        return Ok(Report::json(keys));
     }
     let mut rows = Vec::new();
     let word = |is_true| if is_true { "yes" } else { "no" };
-    for key in keys {
+    for key in &keys {
         // A rotation on another host leaves this one with a source that no longer works.
         let loaded = match SecretSource::load(&local.client, &key.name) {
             Ok(Some(source)) => match keys::find(local, &key.name).await?.open_with(&source).await {
@@ -197,6 +222,5 @@ async fn list(context: &Context, local: &Local) -> Result<()> {
             eprintln!("key {} wraps the stored secrets of services", key.name);
         }
     }
-    print_table(["NAME", "ID", "VOLUMES", "S3", "LOADED", "SECRET SET"], rows);
-    Ok(())
+    Ok(Report::new(keys, |_| print_table(["NAME", "ID", "VOLUMES", "S3", "LOADED", "SECRET SET"], rows)))
 }

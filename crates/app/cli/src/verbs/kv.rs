@@ -1,8 +1,10 @@
 //! `cairn kv …`: the small key-value store of the cluster, for scripts and services.
 
 use crate::context::{Context, unexpected};
+use crate::report::Report;
 use anyhow::{Context as _, Result};
 use cairn_admin::kv;
+use cairn_command::facts::{Facts, Mark};
 use cairn_wire::mds::{KV_VALUE_MAX, MdsReply, MdsRequest};
 use clap::Subcommand;
 use serde_json::json;
@@ -15,27 +17,41 @@ const PAGE: u32 = 1000;
 #[derive(Subcommand, Debug)]
 pub enum KvVerb {
     /// Writes the value of a key to standard output, unchanged.
-    Get {
+    #[command(add = Facts::READS)]
+    Show {
         /// The key.
         key: String,
     },
     /// Sets a key.
-    Put {
+    #[command(add = Facts::changes("PUT /kv"))]
+    Set {
         /// The key, up to 1024 bytes.
         key: String,
         /// The value, up to 1 MiB. Default: standard input.
+        #[arg(add = Mark::Secret)]
         value: Option<String>,
         /// Sets the key only if it is at this revision; with 0, only if it does not exist.
         #[arg(long, value_name = "N")]
         revision: Option<u64>,
     },
+    /// Sets a key that does not exist yet.
+    #[command(add = Facts::changes("PUT /kv"))]
+    Create {
+        /// The key, up to 1024 bytes.
+        key: String,
+        /// The value, up to 1 MiB. Default: standard input.
+        #[arg(add = Mark::Secret)]
+        value: Option<String>,
+    },
     /// Lists keys with their revisions and sizes.
+    #[command(add = Facts::READS)]
     List {
         /// Lists only keys with this prefix.
         #[arg(default_value = "")]
         prefix: String,
     },
     /// Deletes a key.
+    #[command(add = Facts::changes("DELETE /kv"))]
     Delete {
         /// The key.
         key: String,
@@ -46,28 +62,28 @@ pub enum KvVerb {
 }
 
 /// Runs the verb.
-pub fn run(context: &Context, verb: &KvVerb) -> Result<()> {
+pub fn run(context: &Context, verb: &KvVerb) -> Result<Report> {
     match verb {
-        KvVerb::Get { key } => get(context, key),
-        KvVerb::Put { key, value, revision } => put(context, key, value.as_deref(), *revision),
+        KvVerb::Show { key } => get(context, key),
+        KvVerb::Set { key, value, revision } => put(context, key, value.as_deref(), *revision),
+        KvVerb::Create { key, value } => put(context, key, value.as_deref(), Some(0)),
         KvVerb::List { prefix } => list(context, prefix),
         KvVerb::Delete { key, revision } => {
-            context.block_on(async |client| Ok(kv::delete(&client, key, *revision).await?))
+            context.block_on(async |client| Ok(kv::delete(&client, key, *revision).await?.into()))
         }
     }
 }
 
-fn get(context: &Context, key: &str) -> Result<()> {
+fn get(context: &Context, key: &str) -> Result<Report> {
     let (value, revision) = context.block_on(async |client| Ok(kv::get(&client, key).await?))?;
     if context.json() {
         let value = String::from_utf8(value).context("the value is not UTF-8 text; get it without `-o json`")?;
-        println!("{}", json!({ "key": key, "value": value, "revision": revision }));
-        return Ok(());
+        return Ok(Report::json(json!({ "key": key, "value": value, "revision": revision })).compact());
     }
-    std::io::stdout().write_all(&value).context("write the value")
+    std::io::stdout().write_all(&value).context("write the value").map(Report::from)
 }
 
-fn put(context: &Context, key: &str, value: Option<&str>, expected: Option<u64>) -> Result<()> {
+fn put(context: &Context, key: &str, value: Option<&str>, expected: Option<u64>) -> Result<Report> {
     let value = match value {
         Some(value) => value.as_bytes().to_vec(),
         None => {
@@ -77,14 +93,18 @@ fn put(context: &Context, key: &str, value: Option<&str>, expected: Option<u64>)
             value
         }
     };
-    match context.block_on(async |client| Ok(kv::put(&client, key, value, expected).await?))? {
-        revision if context.json() => println!("{}", json!({"revision": revision})),
-        revision => println!("revision {revision}"),
-    }
-    Ok(())
+    let revision = context.block_on(async |client| Ok(kv::put(&client, key, value, expected).await?))?;
+    Ok(Report::text(json!({"revision": revision}), format!("revision {revision}")).compact())
 }
 
-fn list(context: &Context, prefix: &str) -> Result<()> {
+#[derive(serde::Serialize)]
+struct Entry {
+    key: String,
+    revision: u64,
+    size: usize,
+}
+
+fn list(context: &Context, prefix: &str) -> Result<Report> {
     let pairs = context.block_on(async |client| {
         let (mut all, mut after) = (Vec::new(), Vec::new());
         loop {
@@ -102,14 +122,11 @@ fn list(context: &Context, prefix: &str) -> Result<()> {
             }
         }
     })?;
-    let pairs = pairs.iter().map(|(key, size, revision)| (String::from_utf8_lossy(key), size, revision));
-    if context.json() {
-        let all: Vec<_> =
-            pairs.map(|(key, size, revision)| json!({"key": key, "size": size, "revision": revision})).collect();
-        println!("{}", serde_json::to_string_pretty(&all)?);
-        return Ok(());
-    }
-    let rows = pairs.map(|(key, size, revision)| [revision.to_string(), size.to_string(), key.into_owned()]);
-    crate::table::print_table(["REVISION", "BYTES", "KEY"], rows);
-    Ok(())
+    let entry = |(key, size, revision): (Vec<u8>, _, _)| Entry {
+        key: String::from_utf8_lossy(&key).into_owned(),
+        revision,
+        size,
+    };
+    let row = |it: &Entry| [it.revision.to_string(), it.size.to_string(), it.key.clone()];
+    Ok(Report::table(pairs.into_iter().map(entry).collect(), ["REVISION", "BYTES", "KEY"], row))
 }

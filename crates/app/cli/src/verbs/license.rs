@@ -2,9 +2,11 @@
 
 use crate::context::Context;
 use crate::exit::usage;
+use crate::report::Report;
 use anyhow::{Context as _, Result};
 use cairn_admin::config;
 use cairn_admin::license::{self, License, QUOTA};
+use cairn_command::facts::{Facts, Mark};
 use clap::{Args, Subcommand};
 use std::io::Read;
 use std::path::{Path, PathBuf};
@@ -16,13 +18,13 @@ const GIB: u64 = 1 << 30;
 #[derive(Subcommand, Debug)]
 pub enum LicenseCommand {
     /// Shows the capabilities of the cluster and its capacity quota. Cairn needs no license.
-    #[command(name = "view-license")]
-    View,
+    #[command(add = Facts::READS)]
+    Show,
     /// Sets the capacity quota from a file. A product key is accepted and ignored.
-    #[command(name = "load-license")]
-    Load(LoadArgs),
+    #[command(add = Facts::changes("PATCH /config"))]
+    Set(LoadArgs),
     /// Accepted for compatibility. It contacts no server and changes nothing.
-    #[command(name = "update-license")]
+    #[command(add = Facts::changes_without_route("it changes nothing"))]
     Update {
         /// Ignored.
         #[arg(long, value_name = "HOST")]
@@ -30,12 +32,12 @@ pub enum LicenseCommand {
     },
 }
 
-/// Options of `load-license`.
+/// Options of `license set`.
 #[derive(Args, Debug)]
 #[group(required = true, multiple = false)]
 pub struct LoadArgs {
     /// A product key, which is ignored.
-    #[arg(short = 'p', value_name = "KEY")]
+    #[arg(short = 'p', value_name = "KEY", add = Mark::Secret)]
     key: Option<String>,
     /// A file with a line such as `capacity=500` (GiB), `capacity=2T` or `capacity=unlimited`.
     #[arg(short = 'f', value_name = "FILE")]
@@ -43,29 +45,25 @@ pub struct LoadArgs {
 }
 
 /// Runs one of the commands.
-pub fn run(context: &Context, command: &LicenseCommand) -> Result<()> {
+pub fn run(context: &Context, command: &LicenseCommand) -> Result<Report> {
     match command {
-        LicenseCommand::View => return view(context),
-        LicenseCommand::Load(LoadArgs { file: Some(file), .. }) => {
+        LicenseCommand::Show => return Ok(Report::new(fetch(context)?, print)),
+        LicenseCommand::Set(LoadArgs { file: Some(file), .. }) => {
             let pairs = vec![(QUOTA.to_owned(), read_quota(file)?.to_string())];
             context.block_on(async |client| Ok(config::set(&client, pairs).await?))?;
         }
-        LicenseCommand::Load(_) | LicenseCommand::Update { .. } => {
+        LicenseCommand::Set(_) | LicenseCommand::Update { .. } => {
             eprintln!("Cairn needs no license; nothing was changed")
         }
     }
     eprintln!("{}", fetch(context)?.summary());
-    Ok(())
+    Ok(Report::done())
 }
 
 /// Runs `stat --license-hwid`.
-pub fn hwid(context: &Context) -> Result<()> {
+pub fn hwid(context: &Context) -> Result<Report> {
     let hwid = fetch(context)?.hwid;
-    match context.json() {
-        true => println!("{:#}", serde_json::json!({"hwid": hwid})),
-        false => println!("{hwid}"),
-    }
-    Ok(())
+    Ok(Report::text(serde_json::json!({"hwid": hwid}), hwid))
 }
 
 fn fetch(context: &Context) -> Result<License> {
@@ -74,18 +72,12 @@ fn fetch(context: &Context) -> Result<License> {
     })
 }
 
-fn view(context: &Context) -> Result<()> {
-    let license = fetch(context)?;
-    if context.json() {
-        println!("{:#}", serde_json::json!(license));
-        return Ok(());
-    }
+fn print(license: License) {
     let License { hwid, status, key_number, capacity, replicas, features, .. } = license;
     println!("HWID: {hwid}\nCAIRN\n  status=\"{status}\"\n  version={}", env!("CARGO_PKG_VERSION"));
     println!("  expiration=\"never\"\n  key_number=\"{key_number}\"\n  platform=\"Linux\"\n  product=\"Cairn\"");
     features.iter().for_each(|feature| println!("  {feature}=1"));
     println!("  capacity={}\n  replicas={replicas}", capacity_text(capacity));
-    Ok(())
 }
 
 /// In the form that [`parse_quota`] reads.

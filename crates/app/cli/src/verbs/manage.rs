@@ -1,10 +1,11 @@
 //! Commands for the management service, its users and its tokens.
 
-pub(crate) mod access;
-mod sso;
+pub mod access;
+pub mod sso;
 
 use crate::context::Context;
 use crate::exit::usage;
+use crate::report::Report;
 use crate::table::print_table;
 use anyhow::{Context as _, Result};
 use cairn_admin::usage::TagUsage;
@@ -13,7 +14,7 @@ use cairn_mgmt::http::server::Tls;
 use cairn_service::Handle;
 use cairn_types::format_size;
 use cairn_wire::mds::SessionKind;
-use clap::{Args, Subcommand};
+use clap::Args;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
@@ -21,26 +22,12 @@ const PORT_DEFAULT: u16 = 2580;
 /// Connections that may wait to be accepted, as when all subscribers reconnect at once.
 const BACKLOG: u32 = 4096;
 
-/// Commands for the management service, its users and its tokens.
-#[derive(Subcommand, Debug)]
-pub enum ManageCommand {
-    /// Serves the REST API, the metrics and the web console. Any number of instances may run.
-    Mgmt(MgmtArgs),
-    /// Manages the users of the API and the console.
-    #[command(subcommand)]
-    User(access::UserCommand),
-    /// Manages the tokens of the API.
-    #[command(subcommand)]
-    Token(access::TokenCommand),
-    /// Sets up single sign-on by OpenID Connect.
-    #[command(subcommand)]
-    Sso(sso::SsoCommand),
-    /// Sums the volumes by the value of a tag, for billing.
-    Usage {
-        /// The key of the tag, such as `customer`.
-        #[arg(long, value_name = "KEY")]
-        tag: String,
-    },
+/// Options of `usage`.
+#[derive(Args, Debug)]
+pub struct UsageArgs {
+    /// The key of the tag, such as `customer`.
+    #[arg(long, value_name = "KEY")]
+    tag: String,
 }
 
 /// Options of `mgmt`.
@@ -66,19 +53,12 @@ pub struct MgmtArgs {
     print_openapi: bool,
 }
 
-/// Runs one of them.
-pub fn run(context: &Context, command: &ManageCommand) -> Result<()> {
-    match command {
-        ManageCommand::Mgmt(args) if args.print_openapi => {
-            println!("{:#}", cairn_mgmt::openapi());
-            Ok(())
-        }
-        ManageCommand::Mgmt(args) => serve(context, args),
-        ManageCommand::User(command) => access::user(context, command),
-        ManageCommand::Token(command) => access::token(context, command),
-        ManageCommand::Sso(command) => sso::run(context, command),
-        ManageCommand::Usage { tag } => print_usage(context, tag),
+/// Runs `mgmt`.
+pub fn run(context: &Context, args: &MgmtArgs) -> Result<Report> {
+    if args.print_openapi {
+        return Ok(Report::new(cairn_mgmt::openapi(), |document| println!("{document:#}")));
     }
+    serve(context, args).map(Report::from)
 }
 
 fn serve(context: &Context, args: &MgmtArgs) -> Result<()> {
@@ -122,21 +102,20 @@ fn listen(addr: SocketAddr) -> std::io::Result<tokio::net::TcpListener> {
     socket.listen(BACKLOG)
 }
 
-fn print_usage(context: &Context, key: &str) -> Result<()> {
+/// Runs `usage`.
+pub fn sum_usage(context: &Context, args: &UsageArgs) -> Result<Report> {
     let sums = context.with_cluster(async |_, cluster| {
         let (volumes, details) = cairn_admin::volumes::list_with_trash(cluster).await?;
-        let values = details.iter().map(|details| details.tags.get(key).map(String::as_str));
+        let values = details.iter().map(|details| details.tags.get(&args.tag).map(String::as_str));
         Ok(cairn_admin::usage::by_tag(volumes.iter().zip(values)))
     })?;
-    if context.json() {
-        println!("{}", serde_json::to_string_pretty(&sums)?);
-        return Ok(());
-    }
+
     let row = |TagUsage { value, volumes, provisioned, allocated, allocated_raw }| {
         let [provisioned, allocated, raw] =
             [provisioned, allocated, allocated_raw].map(|it| format_size(it).to_string());
         [value.unwrap_or_else(|| "(no tag)".to_owned()), volumes.to_string(), provisioned, allocated, raw]
     };
-    print_table(["VALUE", "VOLUMES", "PROVISIONED", "ALLOCATED", "RAW"], sums.into_iter().map(row));
-    Ok(())
+    Ok(Report::new(sums, move |sums| {
+        print_table(["VALUE", "VOLUMES", "PROVISIONED", "ALLOCATED", "RAW"], sums.into_iter().map(row))
+    }))
 }

@@ -1,12 +1,15 @@
-//! Verbs of metadata servers: `make-mds`, `rm-mds`, `mds run`.
+//! `cairn mds`: metadata servers.
 
 use crate::address::advertised;
 use crate::context::{Context, key_of};
 use crate::exit::usage;
 use crate::password::Password;
 use crate::quote;
+use crate::report::Report;
+use crate::thing::Thing;
 use anyhow::{Context as _, Result};
 use cairn_client::cluster::MDS_PORT_DEFAULT;
+use cairn_command::facts::Facts;
 pub use cairn_command::metadata_server::{join, make_first};
 use cairn_hosts::procedures::listen::own_address;
 use cairn_hosts::procedures::metadata_server::{self, NewServer};
@@ -16,9 +19,16 @@ use cairn_types::MdsId;
 use clap::{Args, Subcommand};
 use serde_json::json;
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-/// Options of `make-mds`.
+const METADATA_SERVER: Thing = Thing::new("mds", "metadata server").by(&["id"]).listed(&[
+    ("ID", "id"),
+    ("ADDRESS", "addr"),
+    ("STATE", "state"),
+    ("VOTER", "voter"),
+]);
+
+/// Options of `mds create`.
 #[derive(Args, Debug)]
 pub struct MakeMdsArgs {
     /// Creates a new cluster; this is its first metadata server.
@@ -44,7 +54,7 @@ pub struct MakeMdsArgs {
     bootstrap: Vec<String>,
 }
 
-/// Options of `rm-mds`.
+/// Options of `mds delete`.
 #[derive(Args, Debug)]
 pub struct RmMdsArgs {
     /// Id of the server, as `mds list` shows it.
@@ -52,7 +62,7 @@ pub struct RmMdsArgs {
     id: u64,
 }
 
-/// Options of `configure-mds`.
+/// Options of `mds set`.
 #[derive(Args, Debug)]
 pub struct ConfigureMdsArgs {
     /// Directory of a stopped metadata server on this host.
@@ -63,10 +73,29 @@ pub struct ConfigureMdsArgs {
     moved: Vec<String>,
 }
 
-/// Commands for a server on this host.
+/// Commands for metadata servers.
 #[derive(Subcommand, Debug)]
 pub enum MdsVerb {
+    /// Lists the metadata servers.
+    #[command(add = Facts::READS.for_viewers())]
+    List,
+    /// Shows one metadata server.
+    #[command(add = Facts::READS.for_viewers())]
+    Show {
+        /// Id of the server.
+        id: String,
+    },
+    /// Creates a cluster with its first metadata server (-I), or adds one to a cluster.
+    #[command(add = Facts::changes("POST /metadata-servers"))]
+    Create(MakeMdsArgs),
+    /// Changes the addresses of stopped metadata servers.
+    #[command(add = Facts::changes_without_route("it changes the files of a stopped metadata server"))]
+    Set(ConfigureMdsArgs),
+    /// Removes a metadata server.
+    #[command(add = Facts::changes("DELETE /metadata-servers/{id}"))]
+    Delete(RmMdsArgs),
     /// Runs a metadata server in the foreground.
+    #[command(add = Facts::DAEMON)]
     Run {
         /// Directory of the server.
         #[arg(short = 'r', value_name = "DIR")]
@@ -74,13 +103,25 @@ pub enum MdsVerb {
     },
 }
 
-/// Runs `make-mds`.
-pub fn make(context: &Context, args: &MakeMdsArgs) -> Result<()> {
+/// Runs the command.
+pub fn run(context: &Context, verb: &MdsVerb) -> Result<Report> {
+    let all = || super::stat::fetch(context).map(|(status, _)| super::stat::metadata_servers(&status));
+    match verb {
+        MdsVerb::List => Ok(METADATA_SERVER.list(all()?)),
+        MdsVerb::Show { id } => METADATA_SERVER.show(all()?, id),
+        MdsVerb::Create(args) => make(context, args),
+        MdsVerb::Set(args) => configure(context, args),
+        MdsVerb::Delete(args) => remove(context, args),
+        MdsVerb::Run { repository } => serve(repository).map(Report::from),
+    }
+}
+
+/// Runs `mds create`.
+pub fn make(context: &Context, args: &MakeMdsArgs) -> Result<Report> {
     let dir = create(context, args)?;
     eprintln!("run it with: cairn mds run -r {}", quote::shell(&dir));
     let id = cairn_hosts::units::mds_identity(&dir).map(|it| it.id);
-    super::print_if_json(context, json!({"id": id, "repository": dir.to_string_lossy()}));
-    Ok(())
+    Ok(Report::json(json!({"id": id, "repository": dir.to_string_lossy()})))
 }
 
 /// Creates a metadata server, and returns its directory.
@@ -100,8 +141,8 @@ fn create(context: &Context, args: &MakeMdsArgs) -> Result<PathBuf> {
     metadata_server::create(context, &key, &new)
 }
 
-/// Runs `configure-mds`: the metadata servers have other addresses when they start again.
-pub fn configure(context: &Context, args: &ConfigureMdsArgs) -> Result<()> {
+/// Runs `mds set`: the metadata servers have other addresses when they start again.
+pub fn configure(context: &Context, args: &ConfigureMdsArgs) -> Result<Report> {
     let mut repository = repository::Repository::open(&args.repository).context("stop the server first")?;
     let own = repository.identity.id;
     let moved = args.moved.iter().map(|word| {
@@ -118,21 +159,18 @@ pub fn configure(context: &Context, args: &ConfigureMdsArgs) -> Result<()> {
     }
     eprintln!("run the same command on the host of each metadata server before you start any of them");
     let servers = repository.identity.servers().into_iter().map(|info| json!({"id": info.mds.0, "addr": info.addr}));
-    super::print_if_json(context, json!({"mds": Vec::from_iter(servers)}));
-    Ok(())
+    Ok(Report::json(json!({"mds": Vec::from_iter(servers)})))
 }
 
-/// Runs `rm-mds`.
-pub fn remove(context: &Context, args: &RmMdsArgs) -> Result<()> {
+/// Runs `mds delete`.
+pub fn remove(context: &Context, args: &RmMdsArgs) -> Result<Report> {
     metadata_server::remove(context, MdsId(args.id))?;
     eprintln!("metadata server {} has left the cluster; its process exits by itself", args.id);
-    super::print_if_json(context, json!({"id": args.id, "removed": true}));
-    Ok(())
+    Ok(Report::json(json!({"id": args.id, "removed": true})))
 }
 
 /// Runs `mds run`.
-pub fn run(verb: &MdsVerb) -> Result<()> {
-    let MdsVerb::Run { repository } = verb;
+fn serve(repository: &Path) -> Result<()> {
     let identity = cairn_mds::repository::Repository::open(repository)?.identity;
     let key = key_of(&cairn_client::cluster::ClusterFiles::new(&identity.cluster_name)?)?;
     let name = identity.cluster_name.clone();

@@ -1,13 +1,16 @@
-//! One file per group of verbs.
+//! One file for each noun. Start at [`Verb`].
 
 mod alerts;
 pub mod attr;
 pub mod auth;
 pub mod backup;
 pub mod backups;
+pub mod client;
 pub mod clone;
 pub mod cluster;
 pub mod clusters;
+pub mod completion;
+pub mod config;
 pub mod cs;
 pub mod cs_settings;
 pub mod csi;
@@ -43,6 +46,7 @@ pub mod policy;
 mod policy_schedule;
 pub mod recover;
 pub mod removal;
+mod root;
 pub mod s3;
 pub mod sim;
 pub mod snapshot;
@@ -52,6 +56,8 @@ pub mod upgrade;
 pub mod vhost;
 pub mod volume;
 
+pub use root::{Verb, run};
+
 #[cfg(test)]
 use cairn_hosts::fixtures;
 
@@ -60,11 +66,4 @@ fn id<T: std::str::FromStr>(text: &str, prefix: &str, of: &str) -> Result<T, Str
     let text = text.trim().to_ascii_uppercase();
     let digits = text.strip_prefix(prefix).unwrap_or(&text);
     digits.parse().map_err(|_| format!("expected the id of a {of}, a number that `cairn stat` shows"))
-}
-
-/// Prints the result of a command that has no output as text.
-fn print_if_json(context: &crate::context::Context, value: serde_json::Value) {
-    if context.json() {
-        println!("{value:#}");
-    }
 }

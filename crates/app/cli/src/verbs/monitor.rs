@@ -2,8 +2,10 @@
 
 use crate::context::Context;
 use crate::exit::usage;
+use crate::report::Report;
 use crate::units::{self, format_seconds, format_time};
 use anyhow::{Context as _, Result, bail};
+use cairn_command::facts::{Api, Facts, Mark};
 use cairn_service::Handle;
 use cairn_telemetry::Scope;
 use cairn_telemetry::history::{History, POINTS_MAX, Query, Settings};
@@ -15,25 +17,19 @@ use serde_json::json;
 use std::io::IsTerminal;
 
 const SECOND_NS: u64 = 1_000_000_000;
-
-/// Commands for live figures and their history.
-#[derive(Subcommand, Debug)]
-pub enum MonitorCommand {
-    /// Shows the state and the I/O of the cluster on a live screen. Press ? there for help.
-    Top,
-    /// Shows and configures the history of the metrics.
-    #[command(subcommand)]
-    Metrics(MetricsCommand),
-}
+const CHANGES_RETENTION: Mark = Mark::Changes(Api::Route("PATCH /metrics/retention"));
 
 /// The subcommands of `metrics`.
 #[derive(Subcommand, Debug)]
 pub enum MetricsCommand {
     /// Shows the history that `cairn mgmt` has stored.
+    #[command(add = Facts::READS)]
     History(HistoryArgs),
     /// Shows how much history is kept, or changes it.
+    #[command(add = Facts::READS)]
     Retention(RetentionArgs),
     /// Lists the metrics of /metrics as a Markdown table.
+    #[command(add = Facts::READS)]
     Catalogue,
 }
 
@@ -67,36 +63,33 @@ pub struct HistoryArgs {
 #[derive(Args, Debug)]
 pub struct RetentionArgs {
     /// Space for the history, before replication; it overrides the retention times. 0 stops the recording.
-    #[arg(long, value_parser = units::size)]
+    #[arg(long, value_parser = units::size, add = CHANGES_RETENTION)]
     space: Option<u64>,
     /// How long samples of a second are kept. Default: 7d.
-    #[arg(long, value_name = "DURATION", value_parser = retention_time)]
+    #[arg(long, value_name = "DURATION", value_parser = retention_time, add = CHANGES_RETENTION)]
     per_second: Option<u64>,
     /// How long samples of a minute are kept. Default: 731d.
-    #[arg(long, value_name = "DURATION", value_parser = retention_time)]
+    #[arg(long, value_name = "DURATION", value_parser = retention_time, add = CHANGES_RETENTION)]
     per_minute: Option<u64>,
     /// Returns to the defaults for whatever is not given. The default space is 2 % of the allocatable capacity.
-    #[arg(long)]
+    #[arg(long, add = CHANGES_RETENTION)]
     reset: bool,
 }
 
-/// Runs one of them.
-pub fn run(context: &Context, command: &MonitorCommand) -> Result<()> {
+/// Runs a `metrics` command.
+pub fn run(context: &Context, command: &MetricsCommand) -> Result<Report> {
     match command {
-        MonitorCommand::Top => top(context),
-        MonitorCommand::Metrics(MetricsCommand::History(args)) => history(context, args),
-        MonitorCommand::Metrics(MetricsCommand::Retention(args)) => retention(context, args),
-        MonitorCommand::Metrics(MetricsCommand::Catalogue) => {
-            match cairn_mgmt::metric_catalogue() {
-                all if context.json() => println!("{:#}", json!(all.describe())),
-                all => println!("{}", all.catalogue().trim_end()),
-            }
-            Ok(())
+        MetricsCommand::History(args) => history(context, args),
+        MetricsCommand::Retention(args) => retention(context, args),
+        MetricsCommand::Catalogue => {
+            let all = cairn_mgmt::metric_catalogue();
+            Ok(Report::text(json!(all.describe()), all.catalogue().trim_end()))
         }
     }
 }
 
-fn top(context: &Context) -> Result<()> {
+/// Runs `top`.
+pub fn top(context: &Context) -> Result<()> {
     if context.json() || !std::io::stdout().is_terminal() || !std::io::stdin().is_terminal() {
         return Err(usage("`top` needs a terminal; `cairn stat` prints the same figures once, also as JSON"));
     }
@@ -119,18 +112,15 @@ async fn subject(cluster: &cairn_export::Cluster, args: &HistoryArgs) -> Result<
     })
 }
 
-fn history(context: &Context, args: &HistoryArgs) -> Result<()> {
+fn history(context: &Context, args: &HistoryArgs) -> Result<Report> {
     let graph = context.with_cluster(async |client, cluster| {
         let ((scope, id), to) = (subject(cluster, args).await?, cairn_env_real::clock::wall_ns() / SECOND_NS);
         let query = Query { scope, id, from: to.saturating_sub(args.last), to, points: args.points };
         Ok(History::new(Handle::attach(client, cluster)).query(&query).await?)
     })?;
-    if context.json() {
-        println!("{}", serde_json::to_string_pretty(&graph)?);
-        return Ok(());
-    }
     let series = &graph.series;
-    if series.read_iops.iter().chain(&series.used_bytes).all(Option::is_none) {
+    // A program gets the empty series.
+    if !context.json() && series.read_iops.iter().chain(&series.used_bytes).all(Option::is_none) {
         bail!("no history was stored for this in the last {}; `cairn mgmt` records it", format_seconds(args.last));
     }
     type Format = fn(f64) -> String;
@@ -150,8 +140,7 @@ fn history(context: &Context, args: &HistoryArgs) -> Result<()> {
     };
     let titles = ["TIME"].into_iter().chain(columns.map(|(title, ..)| title)).collect();
     let table = Table { titles, rows: graph.times.iter().enumerate().map(row).collect(), troubled: Vec::new() };
-    crate::table::print_screen_table(table);
-    Ok(())
+    Ok(Report::new(graph, |_| crate::table::print_screen_table(table)))
 }
 
 async fn change_settings(handle: &Handle, args: &RetentionArgs) -> Result<Settings> {
@@ -169,24 +158,22 @@ fn retention_time(text: &str) -> Result<u64, String> {
     units::period(text, u64::MAX)
 }
 
-fn retention(context: &Context, args: &RetentionArgs) -> Result<()> {
+fn retention(context: &Context, args: &RetentionArgs) -> Result<Report> {
     let (settings, pool, tiers) = context.with_cluster(async |client, cluster| {
         let handle = Handle::attach(client, cluster);
         let settings = change_settings(&handle, args).await?;
         Ok((settings, cairn_telemetry::allocatable(cluster).await?, History::new(handle).usage().await?))
     })?;
     let (space, (seconds, minutes)) = (settings.space(pool.capacity), settings.retention());
-    if context.json() {
-        let value = json!({"space_bytes": space, "per_second_seconds": seconds, "per_minute_seconds": minutes, "stored": tiers});
-        println!("{}", serde_json::to_string_pretty(&value)?);
-        return Ok(());
-    }
-    let note = if space == 0 { "; nothing is recorded" } else { ", before replication" };
-    println!("Space: at most {}{note}", format_size(space));
-    println!("Retention: {} per second, {} per minute", format_seconds(seconds), format_seconds(minutes));
-    for tier in tiers {
-        let since = tier.oldest.map(|time| format!(" since {}", format_time(time * SECOND_NS))).unwrap_or_default();
-        println!("Stored in steps of {}: {}{since}", format_seconds(tier.step), format_size(tier.bytes));
-    }
-    Ok(())
+    let value =
+        json!({"space_bytes": space, "per_second_seconds": seconds, "per_minute_seconds": minutes, "stored": tiers});
+    Ok(Report::new(value, move |_| {
+        let note = if space == 0 { "; nothing is recorded" } else { ", before replication" };
+        println!("Space: at most {}{note}", format_size(space));
+        println!("Retention: {} per second, {} per minute", format_seconds(seconds), format_seconds(minutes));
+        for tier in tiers {
+            let since = tier.oldest.map(|time| format!(" since {}", format_time(time * SECOND_NS))).unwrap_or_default();
+            println!("Stored in steps of {}: {}{since}", format_seconds(tier.step), format_size(tier.bytes));
+        }
+    }))
 }

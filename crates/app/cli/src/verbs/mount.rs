@@ -29,7 +29,7 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// Appended to the arguments of the background process.
 const FOREGROUND: &str = "--foreground";
 /// Set for the background process, to the id of its parent. That process reports a failure on standard output.
-pub(crate) const BACKGROUND: &str = "CAIRN_MOUNT_BACKGROUND";
+const BACKGROUND: &str = "CAIRN_MOUNT_BACKGROUND";
 
 /// Options of `mount`.
 #[derive(Args, Debug)]
@@ -66,6 +66,11 @@ pub struct MountArgs {
     /// Stays in the foreground.
     #[arg(short = 'f', long)]
     foreground: bool,
+}
+
+/// True in the background process, whose standard output goes to the process that has started it.
+pub(super) fn reports_to_parent() -> bool {
+    std::env::var_os(BACKGROUND).is_some()
 }
 
 /// Runs `mount`.
@@ -175,7 +180,7 @@ fn apply(args: &MountArgs, options: &mut MountOptions) -> Result<()> {
 
 fn serve(context: &Context, options: &MountOptions) -> Result<()> {
     let outcome = serve_until_unmounted(context, options);
-    if let (Err(error), true) = (&outcome, std::env::var_os(BACKGROUND).is_some()) {
+    if let (Err(error), true) = (&outcome, reports_to_parent()) {
         tell!("{}", exit::in_words(error));
     }
     outcome
@@ -214,7 +219,7 @@ fn report_waiting(error: &ConnectError, limit: Duration) {
         if limit.as_secs() == u64::MAX { String::new() } else { format!(" for up to {} s", limit.as_secs()) };
     let text = format!("{WAITING}{how_long}: {error}");
     eprintln!("{text}");
-    if std::env::var_os(BACKGROUND).is_some() {
+    if reports_to_parent() {
         tell!("{text}");
     }
 }

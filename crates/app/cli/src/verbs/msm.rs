@@ -1,10 +1,12 @@
 //! `cairn msm`, `cairn witness` and `cairn --msm`: the multi-system manager and its witness.
 
-use super::clusters::{mirrors, multi, or_dash, print_json, with_site};
+use super::clusters::{mirrors, multi, or_dash, with_site};
 use super::diagnose::print_table;
 use crate::Verb;
 use crate::context::Context;
-use crate::exit::{DONE, usage};
+use crate::exit::usage;
+use crate::report::Report;
+use crate::thing::Thing;
 use crate::units::format_time;
 use anyhow::{Context as _, Result};
 use cairn_admin::access::Role;
@@ -12,6 +14,7 @@ use cairn_bridge::manager::{
     self, Connection, ManagedCluster, ManagerOverview, ManagerReply, ManagerRequest, ManagerStatus, ManagerToken,
     NewRegistration, PORT_DEFAULT, PairSide, Question, WitnessEvent,
 };
+use cairn_command::facts::{Facts, Mark};
 use cairn_mgmt::http::server::Tls;
 use cairn_msm::{ADMIN_TOKEN_FILE, JOIN_TOKEN_FILE, Manager};
 use cairn_types::format_size;
@@ -20,43 +23,39 @@ use std::io::Read;
 use std::path::PathBuf;
 use std::time::Duration;
 
+const USER: Thing = Thing::new("msm user", "user");
+
 const TOKEN_SIZE_MAX: u64 = 4096;
 const QUESTION_TIME_MAX: Duration = Duration::from_secs(30);
 /// A command may wait for a job.
 const COMMAND_TIME_MAX: Duration = Duration::from_secs(86_400);
 
-/// Commands for the multi-system manager and its witness.
-#[derive(Subcommand, Debug)]
-pub enum MsmCommand {
-    /// Runs a multi-system manager, or registers this cluster with one.
-    #[command(subcommand)]
-    Msm(ManagerCommand),
-    /// Controls the automatic failover of synchronously replicated volumes.
-    #[command(subcommand)]
-    Witness(WitnessCommand),
-}
-
 /// Commands for the manager.
 #[derive(Subcommand, Debug)]
 pub enum ManagerCommand {
     /// Runs a manager. It needs no cluster on its machine.
+    #[command(add = Facts::DAEMON)]
     Serve(ServeArgs),
     /// Registers this cluster with a manager, whose users can then manage it.
+    #[command(add = Facts::changes("PUT /msm"))]
     Register {
         /// The manager, as HOST or HOST:PORT.
         address: String,
         /// The content of the file join-token in the manager's directory, or `-` to read it from standard input.
-        #[arg(long)]
+        #[arg(long, add = Mark::Secret)]
         token: String,
         /// The name of this cluster at the manager. Default: its own.
         #[arg(long)]
         name: Option<String>,
     },
     /// Ends the registration of this cluster, and with it automatic failover.
+    #[command(add = Facts::changes("DELETE /msm"))]
     Unregister,
     /// Shows the clusters of the manager, and their replications.
+    #[command(add = Facts::READS)]
     Status,
     /// With --msm: removes a cluster that cannot unregister itself.
+    #[command(add = Facts::changes_without_route("it changes the files of a manager, and no cluster"))]
     Forget {
         /// Name of the cluster.
         name: String,
@@ -70,6 +69,7 @@ pub enum ManagerCommand {
 #[derive(Subcommand, Debug)]
 pub enum ManagerUserCommand {
     /// Creates a user, and prints the token with which the user logs in.
+    #[command(add = Facts::changes_without_route("it changes the files of a manager, and no cluster"))]
     Create {
         /// Name of the user.
         name: String,
@@ -78,8 +78,16 @@ pub enum ManagerUserCommand {
         role: Role,
     },
     /// Lists the users.
+    #[command(add = Facts::READS)]
     List,
+    /// Shows one user.
+    #[command(add = Facts::READS)]
+    Show {
+        /// Name of the user.
+        name: String,
+    },
     /// Deletes a user.
+    #[command(add = Facts::changes_without_route("it changes the files of a manager, and no cluster"))]
     Delete {
         /// Name of the user.
         name: String,
@@ -90,12 +98,16 @@ pub enum ManagerUserCommand {
 #[derive(Subcommand, Debug)]
 pub enum WitnessCommand {
     /// Lets the manager decide failovers. Run it in both clusters.
+    #[command(add = Facts::changes("PUT /witness"))]
     Enable,
     /// Turns automatic failover off. Replication goes on.
+    #[command(add = Facts::changes("PUT /witness"))]
     Disable,
     /// Shows the witness, and which volumes would fail over.
+    #[command(add = Facts::READS.for_viewers())]
     Status,
     /// Shows the connections and decisions of the witness.
+    #[command(add = Facts::READS)]
     Log,
 }
 
@@ -119,38 +131,43 @@ pub struct ServeArgs {
     tls_key: Option<PathBuf>,
 }
 
-/// Runs one of them in this host's cluster.
-pub fn run(context: &Context, command: &MsmCommand) -> Result<()> {
-    use {ManagerCommand as M, WitnessCommand as W};
+/// Runs an `msm` command in this host's cluster.
+pub fn run(context: &Context, command: &ManagerCommand) -> Result<Report> {
     match command {
-        MsmCommand::Msm(M::Serve(args)) => serve(args),
-        MsmCommand::Msm(M::Register { address, token, name }) => {
+        ManagerCommand::Serve(args) => serve(args).map(Report::from),
+        ManagerCommand::Register { address, token, name } => {
             let mut new = NewRegistration { address: address.clone(), token: token.clone(), name: name.clone() };
             if token == "-" {
                 new.token.clear();
                 std::io::stdin().take(TOKEN_SIZE_MAX).read_to_string(&mut new.token).context("read the token")?;
             }
-            print_change(context, with_site(context, async |site| manager::register(site, new).await)?)
+            with_site(context, async |site| manager::register(site, new).await).map(changed)
         }
-        MsmCommand::Msm(M::Unregister) => {
-            let note = with_site(context, async |site| manager::unregister(site).await)?;
-            note.iter().for_each(|note| eprintln!("note: {note}"));
-            Ok(())
+        ManagerCommand::Unregister => {
+            Ok(Report::done().remarks("note", with_site(context, async |site| manager::unregister(site).await)?))
         }
-        MsmCommand::Msm(M::Status) | MsmCommand::Witness(W::Status) => {
-            let status = with_site(context, async |site| manager::status(site).await)?;
-            print_status(context, &status, matches!(command, MsmCommand::Witness(_)))
+        ManagerCommand::Status => {
+            Ok(Report::new(with_site(context, async |site| manager::status(site).await)?, |it| {
+                print_status(&it, false)
+            }))
         }
-        MsmCommand::Msm(M::Forget { .. } | M::User(_)) => {
+        ManagerCommand::Forget { .. } | ManagerCommand::User(_) => {
             Err(usage("name the manager first: cairn --msm ADDR msm ..."))
         }
-        MsmCommand::Witness(W::Log) => {
-            print_log(context, &with_site(context, async |site| manager::witness_log(site).await)?)
+    }
+}
+
+/// Runs a `witness` command in this host's cluster.
+pub fn witness(context: &Context, command: &WitnessCommand) -> Result<Report> {
+    let switch =
+        |is_enabled| with_site(context, async |site| manager::set_witness(site, is_enabled).await).map(changed);
+    match command {
+        WitnessCommand::Enable => switch(true),
+        WitnessCommand::Disable => switch(false),
+        WitnessCommand::Status => {
+            Ok(Report::new(with_site(context, async |site| manager::status(site).await)?, |it| print_status(&it, true)))
         }
-        MsmCommand::Witness(which) => {
-            let is_enabled = matches!(which, W::Enable);
-            print_change(context, with_site(context, async |site| manager::set_witness(site, is_enabled).await)?)
-        }
+        WitnessCommand::Log => with_site(context, async |site| manager::witness_log(site).await).map(log_table),
     }
 }
 
@@ -195,18 +212,16 @@ fn forwarded_words() -> Vec<String> {
     words
 }
 
-/// Runs a command at a manager, or through it in the cluster that `-c` names. Returns the exit code.
-pub fn route(context: &Context, address: &str, verb: &Verb) -> Result<i32> {
+/// Runs a command at a manager, or through it in the cluster that `-c` names.
+pub fn route(context: &Context, address: &str, verb: &Verb) -> Result<Report> {
     use {ManagerCommand as M, ManagerUserCommand as U};
     let question = match verb {
-        Verb::Msm(MsmCommand::Msm(M::Status)) => Question::Overview,
-        Verb::Msm(MsmCommand::Witness(WitnessCommand::Log)) => Question::WitnessLog,
-        Verb::Msm(MsmCommand::Msm(M::Forget { name })) => Question::Forget { cluster: name.clone() },
-        Verb::Msm(MsmCommand::Msm(M::User(U::List))) => Question::Users,
-        Verb::Msm(MsmCommand::Msm(M::User(U::Delete { name }))) => Question::DeleteUser { name: name.clone() },
-        Verb::Msm(MsmCommand::Msm(M::User(U::Create { name, role }))) => {
-            Question::CreateUser { name: name.clone(), role: *role }
-        }
+        Verb::Msm(M::Status) => Question::Overview,
+        Verb::Witness(WitnessCommand::Log) => Question::WitnessLog,
+        Verb::Msm(M::Forget { name }) => Question::Forget { cluster: name.clone() },
+        Verb::Msm(M::User(U::List | U::Show { .. })) => Question::Users,
+        Verb::Msm(M::User(U::Delete { name })) => Question::DeleteUser { name: name.clone() },
+        Verb::Msm(M::User(U::Create { name, role })) => Question::CreateUser { name: name.clone(), role: *role },
         _ if !context.is_named() => return Err(usage("name the cluster with -c NAME; `msm status` lists them")),
         _ => Question::Command { cluster: context.name()?.to_owned(), words: forwarded_words() },
     };
@@ -215,48 +230,41 @@ pub fn route(context: &Context, address: &str, verb: &Verb) -> Result<i32> {
     let (address, token) = (manager::address(address)?, ManagerToken::parse(&token).context("read CAIRN_MSM_TOKEN")?);
     let limit = if matches!(question, Question::Command { .. }) { COMMAND_TIME_MAX } else { QUESTION_TIME_MAX };
     let request = ManagerRequest::Ask { secret: Some(token.secret.clone()), question };
-    match runtime()?.block_on(async { Connection::as_user(&address, &token).await?.call(&request, limit).await })? {
-        ManagerReply::Output(output) => {
-            multi::print(&output);
-            return Ok(output.code);
-        }
-        ManagerReply::Overview(overview) if context.json() => print_json(&overview)?,
-        ManagerReply::Overview(overview) => print_overview(&overview),
-        ManagerReply::WitnessLog(log) => print_log(context, &log)?,
-        ManagerReply::Users(users) if context.json() => {
-            print_json(
-                &users.iter().map(|(name, role)| serde_json::json!({"name": name, "role": role})).collect::<Vec<_>>(),
-            )?;
-        }
+    let reply =
+        runtime()?.block_on(async { Connection::as_user(&address, &token).await?.call(&request, limit).await })?;
+    Ok(match reply {
+        ManagerReply::Output(output) => multi::relay(&output),
+        ManagerReply::Overview(overview) => Report::new(overview, |it| print_overview(&it)),
+        ManagerReply::WitnessLog(log) => log_table(log),
         ManagerReply::Users(users) => {
-            print_table(["NAME", "ROLE"], users.into_iter().map(|(name, role)| [name, role.to_string()]))
+            let users = Vec::from_iter(users.into_iter().map(|(name, role)| ManagerUser { name, role }));
+            match verb {
+                Verb::Msm(M::User(U::Show { name })) => USER.show(users, name)?,
+                _ => Report::table(users, ["NAME", "ROLE"], |it| [it.name.clone(), it.role.to_string()]),
+            }
         }
-        ManagerReply::Token(token) if context.json() => print_json(&serde_json::json!({"token": token}))?,
-        ManagerReply::Token(token) => println!("{}", crate::quote::escape(&token)),
-        ManagerReply::Done => {}
+        ManagerReply::Token(token) => Report::text(serde_json::json!({"token": token}), crate::quote::escape(&token)),
+        ManagerReply::Done => Report::done(),
         ManagerReply::Registered { .. } | ManagerReply::Verdicts(_) => return Err(manager::unexpected().into()),
-    }
-    Ok(DONE)
+    })
 }
 
-fn print_log(context: &Context, log: &[WitnessEvent]) -> Result<()> {
-    if context.json() {
-        return print_json(&log);
-    }
-    print_table(["TIME", "EVENT"], log.iter().map(|it| [format_time(it.time_ns), it.text.clone()]));
-    Ok(())
+#[derive(serde::Serialize)]
+struct ManagerUser {
+    name: String,
+    role: Role,
+}
+
+fn log_table(log: Vec<WitnessEvent>) -> Report {
+    Report::table(log, ["TIME", "EVENT"], |it| [format_time(it.time_ns), it.text.clone()])
 }
 
 /// The text leaves the mirrors out, because they have yet to follow the change.
-fn print_change(context: &Context, mut status: ManagerStatus) -> Result<()> {
-    status.mirrors.retain(|_| context.json());
-    print_status(context, &status, true)
+fn changed(status: ManagerStatus) -> Report {
+    Report::new(status, |status| print_status(&ManagerStatus { mirrors: Vec::new(), ..status }, true))
 }
 
-fn print_status(context: &Context, status: &ManagerStatus, is_about_witness: bool) -> Result<()> {
-    if context.json() {
-        return print_json(status);
-    }
+fn print_status(status: &ManagerStatus, is_about_witness: bool) {
     match status.address.as_ref().zip(status.group.as_ref()) {
         Some((address, group)) => {
             let state = status.error.as_deref().unwrap_or("it answers");
@@ -267,13 +275,12 @@ fn print_status(context: &Context, status: &ManagerStatus, is_about_witness: boo
     println!("Witness: {}", if status.witness_enabled { "enabled" } else { "disabled" });
     if is_about_witness && !status.mirrors.is_empty() {
         println!();
-        mirrors::print(context, &status.mirrors)?;
+        mirrors::print(&status.mirrors);
     }
     if let Some(overview) = status.overview.as_ref().filter(|_| !is_about_witness) {
         println!();
         print_overview(overview);
     }
-    Ok(())
 }
 
 fn print_overview(overview: &ManagerOverview) {

@@ -9,6 +9,7 @@ use anyhow::{Context as _, Result, bail};
 use cairn_access::{Options, Site};
 use cairn_client::{ClientConfig, LocalClient, PATIENCE_MAX};
 pub use cairn_command::address::UNIX_PATH_MAX;
+use cairn_command::facts::{Facts, Mark};
 use cairn_layers::admin::Target;
 use cairn_nbd::{ExportOptions, Exports, NbdServer, ServerConfig, SocketAccess, Tls};
 use cairn_service::Local;
@@ -28,9 +29,10 @@ const STOP_GRACE: Duration = Duration::from_secs(2);
 #[derive(Subcommand, Debug)]
 pub enum NbdVerb {
     /// Serves volumes until it is stopped; each is an export of its name.
+    #[command(add = Facts::DAEMON)]
     Serve {
         /// Names or ids of the volumes, or snapshots as VOLUME@NAME, which are read-only.
-        #[arg(required = true)]
+        #[arg(required = true, add = Mark::Volume)]
         volumes: Vec<String>,
         /// TCP address to listen on; several allowed. Beyond this machine only with TLS and certificates of clients.
         #[arg(long, default_value = "127.0.0.1:10809", value_delimiter = ',')]

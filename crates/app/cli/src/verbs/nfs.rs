@@ -2,17 +2,22 @@
 
 use super::nbd::stop_signal;
 use crate::context::{Context, block_on_config};
+use crate::report::Report;
+use crate::thing::Thing;
 use anyhow::{Context as _, Result};
 use cairn_client::{ClientConfig, LocalClient, PATIENCE_MAX};
+use cairn_command::facts::Facts;
 use cairn_nfs::config::{self, Export, NewExport};
 use cairn_nfs::{PORT_DEFAULT, PORT_MAPPER_PORT, Server};
 use cairn_service::Handle;
 use cairn_vfs::client::ClientBackend;
 use cairn_wire::mds::{MdsError, SessionKind};
-use clap::Subcommand;
+use clap::{Args, Subcommand};
 use std::net::SocketAddr;
 use std::rc::Rc;
 use tokio::net::TcpListener;
+
+const EXPORT: Thing = Thing::new("nfs export", "export").by(&["path"]);
 
 /// What `cairn nfs` does.
 #[derive(Subcommand, Debug)]
@@ -21,6 +26,7 @@ pub enum NfsCommand {
     #[command(subcommand)]
     Export(ExportCommand),
     /// Serves all exports until it is stopped. NFS and MOUNT use the same port.
+    #[command(add = Facts::DAEMON)]
     Serve {
         /// TCP address to listen on; several allowed.
         #[arg(long, default_value = "127.0.0.1:2049", value_delimiter = ',')]
@@ -32,43 +38,63 @@ pub enum NfsCommand {
 #[derive(Subcommand, Debug)]
 pub enum ExportCommand {
     /// Exports a directory.
-    Add {
-        /// The directory, relative to the cluster's root.
-        path: String,
-        /// Address or network of clients, such as 10.0.0.0/24; several allowed. Without any, only loopback connections
-        /// are accepted.
-        #[arg(long = "network", value_name = "NETWORK", value_delimiter = ',')]
-        networks: Vec<String>,
-        /// Refuses changes.
-        #[arg(long)]
-        read_only: bool,
-        /// Lets root on a client act as root. By default it is mapped to user and group 65534.
-        #[arg(long)]
-        no_root_squash: bool,
-        /// Accepts calls from ports above 1023 too. Any user of a client can then act as any other.
-        #[arg(long)]
-        any_port: bool,
+    #[command(add = Facts::changes("POST /nfs/exports"))]
+    Create {
+        /// The directory and its options.
+        #[command(flatten)]
+        export: ExportArgs,
         /// Replaces the settings if the directory is already exported. Clients stay mounted.
         #[arg(long)]
         replace: bool,
     },
+    /// Replaces the options of an export. Those that are left out return to their defaults.
+    #[command(add = Facts::changes("POST /nfs/exports"))]
+    Set(ExportArgs),
     /// Lists the exports.
+    #[command(add = Facts::READS)]
     List,
+    /// Shows one export.
+    #[command(add = Facts::READS)]
+    Show {
+        /// The exported directory.
+        path: String,
+    },
+
     /// Removes an export. Its files are kept, and its clients lose access at once.
-    Remove {
+    #[command(add = Facts::changes("DELETE /nfs/exports/{id}"))]
+    Delete {
         /// The exported directory.
         path: String,
     },
 }
 
+/// A directory, and the options of its export.
+#[derive(Args, Debug)]
+pub struct ExportArgs {
+    /// The directory, relative to the cluster's root.
+    path: String,
+    /// Address or network of clients, such as 10.0.0.0/24; several allowed. Without any, only loopback connections
+    /// are accepted.
+    #[arg(long = "network", value_name = "NETWORK", value_delimiter = ',')]
+    networks: Vec<String>,
+    /// Refuses changes.
+    #[arg(long)]
+    read_only: bool,
+    /// Lets root on a client act as root. By default it is mapped to user and group 65534.
+    #[arg(long)]
+    no_root_squash: bool,
+    /// Accepts calls from ports above 1023 too. Any user of a client can then act as any other.
+    #[arg(long)]
+    any_port: bool,
+}
+
 /// Runs one of them.
-pub fn run(context: &Context, command: &NfsCommand) -> Result<()> {
+pub fn run(context: &Context, command: &NfsCommand) -> Result<Report> {
     let listen = match command {
         NfsCommand::Serve { listen } => listen,
         NfsCommand::Export(command) => {
-            return context.with_cluster(async |client, cluster| {
-                configure(context, &Handle::attach(client, cluster), command).await
-            });
+            return context
+                .with_cluster(async |client, cluster| configure(&Handle::attach(client, cluster), command).await);
         }
     };
     let addresses = listen.iter().map(|text| crate::address::listen(text, PORT_DEFAULT)).collect::<Result<Vec<_>>>()?;
@@ -77,33 +103,27 @@ pub fn run(context: &Context, command: &NfsCommand) -> Result<()> {
     let own_ip = context.own_ip()?;
     cairn_target::ForwardPorts::of_process()?;
     block_on_config(config.clone(), async |client| {
-        serve(client.clone(), ClientBackend::new(client).sharing(config, own_ip), &addresses).await
+        serve(client.clone(), ClientBackend::new(client).sharing(config, own_ip), &addresses).await.map(Report::from)
     })
 }
 
-async fn configure(context: &Context, handle: &Handle, command: &ExportCommand) -> Result<()> {
-    match command {
-        ExportCommand::Add { path, networks, read_only, no_root_squash, any_port, replace } => {
-            let new = NewExport {
-                path: path.clone(),
-                networks: networks.clone(),
-                read_only: *read_only,
-                root_squash: Some(!no_root_squash),
-                privileged_ports: Some(!any_port),
-                replace: *replace,
-            };
-            match config::add(handle, &new).await? {
-                export if context.json() => println!("{}", serde_json::to_string_pretty(&export)?),
-                export => print_table(&[export]),
-            }
-        }
-        ExportCommand::List => match config::list(handle).await? {
-            exports if context.json() => println!("{}", serde_json::to_string_pretty(&exports)?),
-            exports => print_table(&exports),
-        },
-        ExportCommand::Remove { path } => config::remove(handle, path).await?,
-    }
-    Ok(())
+async fn configure(handle: &Handle, command: &ExportCommand) -> Result<Report> {
+    let (args, replace) = match command {
+        ExportCommand::Create { export, replace } => (export, *replace),
+        ExportCommand::Set(export) => (export, true),
+        ExportCommand::List => return Ok(Report::new(config::list(handle).await?, |all| print_table(&all))),
+        ExportCommand::Show { path } => return EXPORT.show(config::list(handle).await?, path),
+        ExportCommand::Delete { path } => return Ok(config::remove(handle, path).await?.into()),
+    };
+    let new = NewExport {
+        path: args.path.clone(),
+        networks: args.networks.clone(),
+        read_only: args.read_only,
+        root_squash: Some(!args.no_root_squash),
+        privileged_ports: Some(!args.any_port),
+        replace,
+    };
+    Ok(Report::new(config::add(handle, &new).await?, |export| print_table(&[export])))
 }
 
 fn print_table(exports: &[Export]) {

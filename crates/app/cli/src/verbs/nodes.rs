@@ -3,18 +3,23 @@
 use crate::confirm;
 use crate::context::Context;
 use crate::password::Password;
+use crate::report::Report;
 use crate::table::print_table;
+use crate::thing::Thing;
 use crate::units::format_time;
 use anyhow::{Context as _, Result, bail};
 use cairn_admin::nodes::{self, LinkSecurity};
 use cairn_client::cluster::{self, ClusterFiles};
 use cairn_client::{ClientConfig, OnNoSpace, PATIENCE_MAX, roster};
+use cairn_command::facts::Facts;
 use cairn_types::HostId;
 use cairn_wire::auth::ClusterKey;
 use cairn_wire::mds::SessionKind;
 use clap::{Subcommand, ValueEnum};
 use std::net::SocketAddr;
 use std::path::PathBuf;
+
+const HOST: Thing = Thing::new("node", "host").by(&["name", "host_id", "key"]).shared();
 
 /// The two positions of a switch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -29,19 +34,30 @@ pub enum Switch {
 #[derive(Subcommand, Debug)]
 pub enum TrustCommand {
     /// Lists the hosts that have joined, and shows whether TLS is on.
+    #[command(add = Facts::READS)]
     List,
+    /// Shows each host that matches.
+    #[command(add = Facts::READS)]
+    Show {
+        /// Name, host id or key of the host.
+        #[arg(value_name = "NAME|HOST_ID")]
+        node: String,
+    },
     /// Switches TLS between nodes on or off while the cluster serves.
+    #[command(add = Facts::changes("PUT /security/tls"))]
     Tls {
         /// The new setting.
         setting: Switch,
     },
     /// Changes the cluster password. Hosts that have joined are not affected.
+    #[command(add = Facts::changes("PUT /security/password"))]
     Password {
         /// Reads the new password from the first line of a file instead of prompting.
         #[arg(long)]
         password_file: Option<PathBuf>,
     },
     /// Locks a host out. The cluster password is disabled, because that host knows its key.
+    #[command(add = Facts::changes("POST /security/nodes/{node}/expel"))]
     Expel {
         /// Name, host id or key of the host, as `cairn node list` shows them.
         node: String,
@@ -55,34 +71,31 @@ pub enum TrustCommand {
 }
 
 /// Runs the command.
-pub fn run(context: &Context, command: &TrustCommand) -> Result<()> {
+pub fn run(context: &Context, command: &TrustCommand) -> Result<Report> {
+    let status = || context.with_local(async |local| Ok(nodes::status(local).await?));
     let (state, note) = match command {
-        TrustCommand::List => (context.with_local(async |local| Ok(nodes::status(local).await?))?, None),
+        TrustCommand::List => return Ok(Report::new(status()?, |state| show(&state))),
+        TrustCommand::Show { node } => return HOST.show(status()?.nodes, node),
         TrustCommand::Tls { setting } => {
             let is_on = *setting == Switch::On;
             let note = match is_on {
                 true => "TLS is on; every process reconnects with it within a few seconds",
                 false => "TLS is off for new connections; existing ones keep it",
             };
-            (context.with_local(async |local| Ok(nodes::set_tls(local, is_on).await?))?, Some(note))
+            (context.with_local(async |local| Ok(nodes::set_tls(local, is_on).await?))?, note)
         }
         TrustCommand::Password { password_file } => {
             let password = Password::ask_with("New cluster password: ", password_file.as_deref(), true)?;
             let state = context.with_local(async |local| Ok(nodes::set_password(local, password.text().into()).await?));
-            (state?, Some("the password was changed; hosts that have joined need not know it"))
+            (state?, "the password was changed; hosts that have joined need not know it")
         }
         TrustCommand::Expel { node, force, yes } => {
             let note = "the host is locked out, and the password is disabled; set a new one with `cairn node password`";
-            (expel(context, node, *force, *yes)?, Some(note))
+            (expel(context, node, *force, *yes)?, note)
         }
     };
-    note.iter().for_each(|note| eprintln!("{note}"));
-    if context.json() {
-        println!("{}", serde_json::to_string_pretty(&state)?);
-    } else if note.is_none() {
-        show(&state);
-    }
-    Ok(())
+    eprintln!("{note}");
+    Ok(Report::json(state))
 }
 
 fn expel(context: &Context, name: &str, force: bool, yes: bool) -> Result<LinkSecurity> {

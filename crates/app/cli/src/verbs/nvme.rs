@@ -1,21 +1,24 @@
 //! `cairn nvme …`: NVMe/TCP subsystems, and the gateway that serves them.
 
+mod members;
+
+use crate::report::Report;
+use cairn_command::facts::Facts;
+pub use members::{HostCommand, NamespaceCommand};
+
 use super::nbd::stop_signal;
 use crate::context::{Context, block_on_config};
-use crate::exit::usage;
 use crate::table::print_table;
-use crate::units::VolumeSize;
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result};
 use cairn_client::{ClientConfig, LocalClient, PATIENCE_MAX};
 use cairn_export::Cluster;
-use cairn_nvme::config::{self, Gateway, NewNamespace, NewSubsystem, Subsystem, SubsystemChange};
+use cairn_nvme::config::{self, Gateway, NewSubsystem, Subsystem, SubsystemChange};
 use cairn_nvme::{Follower, PORT_DEFAULT, Server, ServerConfig};
 use cairn_service::{Handle, Local};
 use cairn_target::GatewayOptions;
 use cairn_types::format_size;
 use cairn_wire::mds::{MdsError, SessionKind};
 use clap::Subcommand;
-use serde::Serialize;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 use tokio::net::TcpListener;
@@ -23,18 +26,11 @@ use tokio::net::TcpListener;
 /// How long operations in progress may take when the gateway is told to stop.
 const STOP_GRACE: Duration = Duration::from_secs(2);
 
-/// Commands for NVMe/TCP subsystems.
-#[derive(Subcommand, Debug)]
-pub enum NvmeCommand {
-    /// Exports volumes through NVMe/TCP.
-    #[command(subcommand)]
-    Nvme(Action),
-}
-
 /// What `cairn nvme` does. A subsystem is given by its name or its NQN.
 #[derive(Subcommand, Debug)]
 pub enum Action {
     /// Creates a subsystem, which is stopped until `start`.
+    #[command(add = Facts::changes("POST /nvme/subsystems"))]
     Create {
         /// A name that begins with `nqn.` is also the NQN; otherwise the NQN is generated.
         name: String,
@@ -49,12 +45,20 @@ pub enum Action {
         start: bool,
     },
     /// Lists the subsystems, or shows one.
+    #[command(add = Facts::READS)]
     List {
         /// The subsystem to show.
         name: Option<String>,
     },
+    /// Shows a subsystem with its namespaces.
+    #[command(add = Facts::READS)]
+    Show {
+        /// The subsystem.
+        name: String,
+    },
     /// Changes who may use a subsystem. Hosts that lose access are disconnected.
     #[command(group(clap::ArgGroup::new("change").required(true).multiple(true)))]
+    #[command(add = Facts::changes("PATCH /nvme/subsystems/{name}"))]
     Set {
         /// The subsystem.
         name: String,
@@ -66,16 +70,19 @@ pub enum Action {
         hosts: Option<Vec<String>>,
     },
     /// Makes all gateways serve a subsystem.
+    #[command(add = Facts::changes("PATCH /nvme/subsystems/{name}"))]
     Start {
         /// The subsystem.
         name: String,
     },
     /// Disconnects the hosts of a subsystem and closes its volumes.
+    #[command(add = Facts::changes("PATCH /nvme/subsystems/{name}"))]
     Stop {
         /// The subsystem.
         name: String,
     },
     /// Deletes a stopped subsystem. Its volumes are kept.
+    #[command(add = Facts::changes("DELETE /nvme/subsystems/{name}"))]
     Delete {
         /// The subsystem.
         name: String,
@@ -83,58 +90,17 @@ pub enum Action {
         #[arg(long)]
         force: bool,
     },
-    /// Adds a volume to a subsystem as a namespace.
-    NsAdd {
-        /// The subsystem.
-        name: String,
-        /// Name or id of the volume.
-        volume: String,
-        /// The namespace id, from 1 to 256. Default: the next one.
-        #[arg(long)]
-        id: Option<u32>,
-        /// Size of a logical block: 512 or 4096. Default: as the volume was exported before, or else 512.
-        #[arg(long, value_name = "BYTES")]
-        block_size: Option<u32>,
-        /// Refuses writes.
-        #[arg(long)]
-        read_only: bool,
-    },
-    /// Grows the volume of a namespace. Connected hosts are notified.
-    NsGrow {
-        /// The subsystem.
-        name: String,
-        /// The namespace id.
-        id: u32,
-        /// The new size, or +SIZE.
-        #[arg(value_parser = VolumeSize::parse)]
-        size: VolumeSize,
-    },
-    /// Removes a namespace. Its volume is kept.
-    NsRemove {
-        /// The subsystem.
-        name: String,
-        /// The namespace id.
-        id: u32,
-    },
-    /// Allows hosts to connect to a subsystem.
-    HostAdd {
-        /// The subsystem.
-        name: String,
-        /// Host NQNs. A Linux host has its own in /etc/nvme/hostnqn.
-        #[arg(required = true)]
-        hosts: Vec<String>,
-    },
-    /// Removes allowed hosts, and disconnects them.
-    HostRemove {
-        /// The subsystem.
-        name: String,
-        /// Host NQNs.
-        #[arg(required = true)]
-        hosts: Vec<String>,
-    },
+    /// Manages the namespaces of subsystems.
+    #[command(subcommand)]
+    Namespace(NamespaceCommand),
+    /// Manages the hosts that may connect to subsystems.
+    #[command(subcommand)]
+    Host(HostCommand),
     /// Lists the gateways.
+    #[command(add = Facts::READS)]
     Gateways,
     /// Serves all running subsystems, and discovery, until it is stopped. Run it on several hosts for multipath.
+    #[command(add = Facts::DAEMON)]
     Serve {
         /// TCP address to listen on; several allowed.
         #[arg(long, default_value = "127.0.0.1:4420", value_delimiter = ',')]
@@ -143,20 +109,19 @@ pub enum Action {
 }
 
 /// Runs one of them.
-pub fn run(context: &Context, NvmeCommand::Nvme(command): &NvmeCommand) -> Result<()> {
+pub fn run(context: &Context, command: &Action) -> Result<Report> {
     let Action::Serve { listen } = command else {
-        return context.with_cluster(async |client, cluster| {
-            configure(context, &Handle::attach(client, cluster), cluster, command).await
-        });
+        return context
+            .with_cluster(async |client, cluster| configure(&Handle::attach(client, cluster), cluster, command).await);
     };
     let addresses = listen.iter().map(|text| crate::address::listen(text, PORT_DEFAULT)).collect::<Result<Vec<_>>>()?;
     // As a service it may start together with the whole cluster.
     let config = ClientConfig { patience: PATIENCE_MAX, ..context.client_config(SessionKind::Client, "nvme")? };
     let own_ip = context.own_ip()?;
-    block_on_config(config.clone(), async |client| serve(client, &config, &addresses, own_ip).await)
+    block_on_config(config.clone(), async |client| serve(client, &config, &addresses, own_ip).await.map(Report::from))
 }
 
-async fn configure(context: &Context, handle: &Handle, cluster: &Cluster, command: &Action) -> Result<()> {
+async fn configure(handle: &Handle, cluster: &Cluster, command: &Action) -> Result<Report> {
     let running = |running| SubsystemChange { running: Some(running), ..SubsystemChange::default() };
     let subsystem = match command {
         Action::Create { name, hosts, allow_any_host, start } => {
@@ -164,8 +129,8 @@ async fn configure(context: &Context, handle: &Handle, cluster: &Cluster, comman
             config::create(handle, &NewSubsystem { name, hosts, allow_any_host: *allow_any_host, running: *start })
                 .await?
         }
-        Action::List { name: Some(name) } => config::get(handle, name).await?,
-        Action::List { name: None } => return print(context, &config::list(handle).await?[..], print_list),
+        Action::List { name: Some(name) } | Action::Show { name } => config::get(handle, name).await?,
+        Action::List { name: None } => return Ok(Report::new(config::list(handle).await?, |all| print_list(&all))),
         Action::Set { name, allow_any_host, hosts } => {
             let hosts = hosts.as_ref().map(|hosts| hosts.iter().filter(|host| !host.is_empty()).cloned().collect());
             config::update(handle, name, &SubsystemChange { running: None, allow_any_host: *allow_any_host, hosts })
@@ -173,39 +138,17 @@ async fn configure(context: &Context, handle: &Handle, cluster: &Cluster, comman
         }
         Action::Start { name } => config::update(handle, name, &running(true)).await?,
         Action::Stop { name } => config::update(handle, name, &running(false)).await?,
-        Action::Delete { name, force } => return Ok(config::delete(handle, name, *force).await?),
-        Action::NsAdd { name, volume, id, block_size, read_only } => {
-            let new = NewNamespace { volume: volume.clone(), id: *id, block_size: *block_size, read_only: *read_only };
-            config::add_namespace(handle, name, &new).await?;
-            super::volume::warn_of_export(handle, new.volume).await;
-            config::get(handle, name).await?
-        }
-        Action::NsGrow { name, id, size } => {
-            let volume = config::get(handle, name).await?.namespace(*id)?.volume_id;
-            let info = cluster.volume(&volume.to_string()).await?;
-            let (size, _) = size.resolve(info.size).map_err(usage)?;
-            if size < info.size {
-                bail!("namespace {id} has {}, and `ns-grow` does not shrink it", format_size(info.size));
-            }
-            cairn_admin::locks::check_resizable(cluster, &info).await?;
-            cairn_admin::volumes::grow(cluster, info.volume, size).await?;
-            config::get(handle, name).await?
-        }
-        Action::NsRemove { name, id } => config::remove_namespace(handle, name, *id).await?,
-        Action::HostAdd { name, hosts } => config::add_hosts(handle, name, hosts).await?,
-        Action::HostRemove { name, hosts } => config::remove_hosts(handle, name, hosts).await?,
-        Action::Gateways => return print(context, &config::gateways(handle).await?[..], print_gateways),
+        Action::Delete { name, force } => return Ok(config::delete(handle, name, *force).await?.into()),
+        Action::Namespace(command) => return members::namespace(handle, cluster, command).await,
+        Action::Host(command) => return members::host(handle, command).await,
+        Action::Gateways => return Ok(Report::new(config::gateways(handle).await?, |all| print_gateways(&all))),
         Action::Serve { .. } => unreachable!("`run` serves"),
     };
-    print(context, &subsystem, print_subsystem)
+    Ok(report(subsystem))
 }
 
-fn print<T: Serialize + ?Sized>(context: &Context, value: &T, as_text: fn(&T)) -> Result<()> {
-    match context.json() {
-        true => println!("{}", serde_json::to_string_pretty(value)?),
-        false => as_text(value),
-    }
-    Ok(())
+fn report(subsystem: Subsystem) -> Report {
+    Report::new(subsystem, |it| print_subsystem(&it))
 }
 
 fn state(subsystem: &Subsystem) -> &'static str {

@@ -1,12 +1,14 @@
 //! `cairn policy …`: snapshot schedules and retention.
 
-use super::clusters::{or_dash, print_json, print_notes};
+use super::clusters::{or_dash, print_notes};
 use super::diagnose::print_table;
 use super::manage::access::with_store;
 use super::policy_schedule::{PolicyScheduleArgs, schedule_text, selectors};
 use crate::context::Context;
+use crate::report::Report;
 use crate::units::format_time;
-use anyhow::{Result, bail};
+use anyhow::{Result, anyhow};
+use cairn_command::facts::{Facts, Mark};
 use cairn_policy::{Policy, PolicyCopy, PolicyInfo, Retention};
 use cairn_wire::mds::CsState;
 use clap::{Args, Subcommand};
@@ -15,22 +17,28 @@ use clap::{Args, Subcommand};
 #[derive(Subcommand, Debug)]
 pub enum PolicyCommand {
     /// Creates a policy.
+    #[command(add = Facts::changes("POST /policies").for_operators())]
     Create(PolicyArgs),
     /// Changes the given settings of a policy. Snapshots that it no longer keeps are deleted at once.
+    #[command(add = Facts::changes("PUT /policies/{name}").for_operators())]
     Set(PolicyArgs),
     /// Lists the policies.
+    #[command(add = Facts::READS.for_viewers())]
     List,
     /// Shows one policy.
-    Info {
+    #[command(add = Facts::READS.for_viewers())]
+    Show {
         /// Name of the policy.
         name: String,
     },
     /// Takes the snapshots of a policy now, and applies its retention.
+    #[command(add = Facts::changes("POST /policies/{name}/run").for_operators())]
     Run {
         /// Name of the policy.
         name: String,
     },
     /// Deletes a policy. Its snapshots stay.
+    #[command(add = Facts::changes("DELETE /policies/{name}").for_operators())]
     Delete {
         /// Name of the policy.
         name: String,
@@ -60,7 +68,7 @@ pub struct PolicyArgs {
     #[arg(long, value_name = "COUNTS")]
     copy_keep: Option<Retention>,
     /// Changes nothing, and only says how many snapshots would be deleted.
-    #[arg(long)]
+    #[arg(long, add = Mark::DryRun)]
     dry_run: bool,
 }
 
@@ -80,7 +88,7 @@ impl PolicyArgs {
 }
 
 /// Runs the command.
-pub fn run(context: &Context, command: &PolicyCommand) -> Result<()> {
+pub fn run(context: &Context, command: &PolicyCommand) -> Result<Report> {
     let one = match command {
         PolicyCommand::Create(args) if args.schedule.keep.is_none() => {
             return Err(crate::exit::usage("say what to keep, as in --keep hourly=24,daily=7"));
@@ -90,20 +98,31 @@ pub fn run(context: &Context, command: &PolicyCommand) -> Result<()> {
             let old = with_store(context, async |store| cairn_policy::get(store, &args.name).await)?;
             change(context, args, Some(old.policy))?
         }
-        PolicyCommand::Info { name } => with_store(context, async |store| cairn_policy::get(store, name).await)?,
+        PolicyCommand::Show { name } => with_store(context, async |store| cairn_policy::get(store, name).await)?,
         PolicyCommand::Delete { name } => {
-            return with_store(context, async |store| cairn_policy::delete(store, name).await);
+            return with_store(context, async |store| cairn_policy::delete(store, name).await).map(Report::from);
         }
         PolicyCommand::Run { name } => return run_now(context, name),
         PolicyCommand::List => {
             let all = with_store(context, async |store| cairn_policy::list(store).await)?;
-            return if context.json() { print_json(&all) } else { print(context, &all) };
+            let note = missing_scheduler(context, !all.is_empty())?;
+            return Ok(Report::new(all, |all| print(&all)).remarks("note", note));
         }
     };
-    if !matches!(command, PolicyCommand::Info { .. }) {
+    if !matches!(command, PolicyCommand::Show { .. }) {
         print_notes(doubts(context, &one.policy)?);
     }
-    if context.json() { print_json(&one) } else { print(context, &[one]) }
+    Ok(Report::new(one, |one| print(&[one])).remarks("note", missing_scheduler(context, true)?))
+}
+
+/// A note for people, if policies exist and nothing runs them.
+fn missing_scheduler(context: &Context, has_policies: bool) -> Result<Option<String>> {
+    if context.json() || !has_policies {
+        return Ok(None);
+    }
+    let clients = context.block_on(async |client| Ok(crate::context::stat(&client).await?.clients))?;
+    let is_missing = !clients.iter().any(|client| client.purpose.starts_with("mgmt"));
+    Ok(is_missing.then(|| "no management service is running, so no snapshot is scheduled; start `cairn mgmt`".into()))
 }
 
 /// Creates a policy or changes `old`, after it has said which snapshots that costs.
@@ -153,22 +172,21 @@ fn doubts(context: &Context, policy: &Policy) -> Result<Vec<String>> {
     Ok(notes)
 }
 
-fn run_now(context: &Context, name: &str) -> Result<()> {
+fn run_now(context: &Context, name: &str) -> Result<Report> {
     let run = context.with_local(async |local| Ok(cairn_policy::run(local, name, true).await?))?;
-    if context.json() {
-        print_json(&run)?;
-    } else {
+    run.errors.iter().for_each(|error| eprintln!("{error}"));
+    let check = match run.errors.len() {
+        0 => Ok(()),
+        count => Err(anyhow!("the policy failed {count} time(s)")),
+    };
+    let report = Report::new(run, |run| {
         run.created.iter().for_each(|name| println!("created {}", crate::quote::escape(name)));
         run.deleted.iter().for_each(|name| println!("deleted {}", crate::quote::escape(name)));
-    }
-    run.errors.iter().for_each(|error| eprintln!("{error}"));
-    if !run.errors.is_empty() {
-        bail!("the policy failed {} time(s)", run.errors.len());
-    }
-    Ok(())
+    });
+    Ok(report.checked(check))
 }
 
-fn print(context: &Context, all: &[PolicyInfo]) -> Result<()> {
+fn print(all: &[PolicyInfo]) {
     let row = |PolicyInfo { policy, status, next_run_ns, .. }: &PolicyInfo| {
         let mut chosen = selectors(policy);
         chosen.extend(policy.default.then(|| "default".to_owned()));
@@ -193,9 +211,4 @@ fn print(context: &Context, all: &[PolicyInfo]) -> Result<()> {
     for (name, error) in all.iter().filter_map(|it| Some((&it.policy.name, it.status.as_ref()?.error.as_ref()?))) {
         eprintln!("policy {name}: {error}");
     }
-    let clients = context.block_on(async |client| Ok(crate::context::stat(&client).await?.clients))?;
-    if !all.is_empty() && !clients.iter().any(|client| client.purpose.starts_with("mgmt")) {
-        eprintln!("note: no management service is running, so no snapshot is scheduled; start `cairn mgmt`");
-    }
-    Ok(())
 }

@@ -1,4 +1,4 @@
-//! `recover-metadata` and `cs scan`: the metadata of a cluster made anew from its chunk servers after every metadata
+//! `metadata recover` and `cs scan`: the metadata of a cluster made anew from its chunk servers after every metadata
 //! server was lost. What comes back and why: `docs/design/metadata.md`, "Disaster"; for operators:
 //! `docs/guide/disaster.md`.
 
@@ -8,7 +8,9 @@ use crate::context::Context;
 use crate::exit::{self, usage};
 use crate::password::Password;
 use crate::quote;
+use crate::report::Report;
 use anyhow::{Context as _, Result, bail};
+use cairn_command::facts::Mark;
 use cairn_command::metadata_server::{FreshDir, fresh_instance};
 use cairn_hosts::procedures::listen::own_address;
 use cairn_mds::repository::Identity;
@@ -16,7 +18,7 @@ use cairn_mds::{
     backup_file,
     disaster::{self, TERM_MARGIN},
 };
-use cairn_meta::recover::{Options, Report, recover_with_layers};
+use cairn_meta::recover::{Options, Report as Findings, recover_with_layers};
 use cairn_meta::{BaseKv, MemKv, Pairs};
 use cairn_types::{ClusterId, CsId, Redundancy, VolumeId};
 use cairn_wire::auth::ClusterKey;
@@ -29,7 +31,7 @@ use std::time::Duration;
 /// How long a metadata server that may still run gets to accept a connection.
 const PROBE_LIMIT: Duration = Duration::from_secs(2);
 
-/// Options of `recover-metadata`.
+/// Options of `metadata recover`.
 #[derive(Args, Debug)]
 pub struct RecoverArgs {
     /// Directory of the new first metadata server. It must be empty or missing.
@@ -38,7 +40,7 @@ pub struct RecoverArgs {
     /// Address to listen on, `IP[:PORT]`. An address that is already in every host's bs.list saves editing those files.
     #[arg(short = 'a', value_name = "ADDR")]
     addr: String,
-    /// Restores names, attributes and sizes from a file written by `backup-metadata`.
+    /// Restores names, attributes and sizes from a file written by `metadata backup`.
     #[arg(long, value_name = "FILE", conflicts_with = "from_mds")]
     from_backup: Option<PathBuf>,
     /// Restores them from the directory of the only surviving metadata server. It must be stopped and never run again.
@@ -48,7 +50,7 @@ pub struct RecoverArgs {
     #[arg(long, requires = "from_mds")]
     without_log: bool,
     /// Shows what would be recovered and changes nothing. The exit code is that of a real run.
-    #[arg(long)]
+    #[arg(long, add = Mark::DryRun)]
     dry_run: bool,
     /// Continues even if chunk servers are missing or chunks have no complete replica.
     #[arg(long)]
@@ -57,7 +59,7 @@ pub struct RecoverArgs {
     /// as zeros.
     #[arg(long)]
     accept_gone: bool,
-    /// Ids of chunk servers that `rm-cs` removed, so that they do not count as missing.
+    /// Ids of chunk servers that `cs delete` removed, so that they do not count as missing.
     #[arg(long, value_name = "ID", value_delimiter = ',', value_parser = super::cs::server_id)]
     removed: Vec<u32>,
     /// Replicas and minimum for volumes whose attributes are unknown. Default: the number of replicas found.
@@ -108,8 +110,8 @@ pub fn scan(context: &Context, args: &ScanArgs) -> Result<()> {
     Ok(())
 }
 
-/// Runs `recover-metadata`; the exit code is 1 when something is missing that stops it, with `--dry-run` too.
-pub fn run(context: &Context, args: &RecoverArgs) -> Result<i32> {
+/// Runs `metadata recover`; the exit code is 1 when something is missing that stops it, with `--dry-run` too.
+pub fn run(context: &Context, args: &RecoverArgs) -> Result<Report> {
     let name = context.name()?;
     let ask = args.password || args.password_file.is_some();
     let key = match ask {
@@ -136,13 +138,14 @@ pub fn run(context: &Context, args: &RecoverArgs) -> Result<i32> {
         wall_ns: cairn_env_real::clock::wall_ns(),
     };
     let (state, report) = recover_with_layers(&options, &listings, &headers, backup)?;
-    show(context, &report)?;
+    // The findings are shown also if the new server cannot be written.
+    Report::text(serde_json::to_value(&report)?, report.to_string()).print(context.json())?;
     if !report.is_whole() && !args.incomplete {
         eprintln!(
             "cairn: something is missing, and nothing was changed: give all chunk servers, name those that were \
              removed from the cluster with --removed, or use --incomplete to continue without them"
         );
-        return Ok(exit::FAILED);
+        return Ok(Report::done().exit(exit::FAILED));
     }
     if !report.gone.is_empty() && !args.accept_gone {
         eprintln!(
@@ -151,11 +154,11 @@ pub fn run(context: &Context, args: &RecoverArgs) -> Result<i32> {
              since",
             report.gone.len()
         );
-        return Ok(exit::FAILED);
+        return Ok(Report::done().exit(exit::FAILED));
     }
     let Some(mut fresh) = fresh else {
         eprintln!("nothing was changed (--dry-run)");
-        return Ok(exit::DONE);
+        return Ok(Report::done());
     };
     let dir = std::fs::canonicalize(&args.repository).context("resolve the server directory")?;
     make(&dir, addr, name, &report, term, &state)?;
@@ -164,10 +167,11 @@ pub fn run(context: &Context, args: &RecoverArgs) -> Result<i32> {
     eprintln!("created metadata server {} of cluster {name} in {}", report.mds.0, dir.display());
     eprintln!("start it with `cairn mds run -r {}`, then start the chunk servers.", quote::shell(&dir));
     eprintln!(
-        "Add more metadata servers with make-mds, check the data, then run `cairn set-config mds.recovery.hold=0`."
+        "Add more metadata servers with `cairn mds create`, check the data, then run \
+         `cairn config set mds.recovery.hold=0`."
     );
     eprintln!("Never start any of the old metadata servers again.");
-    Ok(exit::DONE)
+    Ok(Report::done())
 }
 
 /// Two groups of one cluster would be the end of its data: there must be nobody left who could serve.
@@ -251,16 +255,7 @@ fn block_volumes(words: &[String]) -> Result<std::collections::BTreeSet<VolumeId
     words.iter().filter(|word| *word != "all").map(number).collect()
 }
 
-fn show(context: &Context, report: &Report) -> Result<()> {
-    if context.json() {
-        println!("{}", serde_json::to_string_pretty(report)?);
-    } else {
-        println!("{report}");
-    }
-    Ok(())
-}
-
-fn make(dir: &Path, addr: SocketAddr, name: &str, report: &Report, term: u64, state: &MemKv) -> Result<()> {
+fn make(dir: &Path, addr: SocketAddr, name: &str, report: &Findings, term: u64, state: &MemKv) -> Result<()> {
     let identity = Identity {
         version: 1,
         cluster: ClusterId(report.cluster.0).to_string(),

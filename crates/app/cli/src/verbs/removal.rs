@@ -1,8 +1,9 @@
-//! What removing a chunk server would mean: `rm-cs --dry-run`, and the list behind a refused `rm-cs -f`.
+//! What removing a chunk server would mean: `cs delete --dry-run`, and the list behind a refused `cs delete -f`.
 
 use crate::context::Context;
 use crate::exit;
 use crate::quote::escape;
+use crate::report::Report;
 use anyhow::Result;
 use cairn_admin::servers::Removal;
 use cairn_hosts::procedures::stores::examine;
@@ -35,24 +36,28 @@ fn print_declared_lost(removal: &Removal, cs: CsId) {
 }
 
 /// Shows what a removal would mean; the exit code is that of the real one.
-pub fn show(context: &Context, cs: CsId, force: bool, lose_data: bool) -> Result<i32> {
+pub fn show(context: &Context, cs: CsId, force: bool, lose_data: bool) -> Result<Report> {
     let plan = examine(context, cs)?.plan(force, lose_data);
     let code = if plan.refused.is_some() { exit::FAILED } else { exit::DONE };
-    if context.json() {
-        println!("{:#}", serde_json::json!(plan));
-        return Ok(code);
-    }
-    if force {
-        let lost: u64 = plan.lost.iter().map(|lost| lost.only_copy + lost.others_unreachable).sum();
-        println!("{cs} would be dropped at once; {} chunks would be rebuilt from other replicas", plan.chunks - lost);
-        plan.lost.iter().for_each(|lost| println!("lost: {}", escape(&lost.to_string())));
-    } else {
-        println!("{} chunks would be moved from {cs} to other servers; it is dropped when none is left", plan.chunks);
-        plan.waits_for.iter().for_each(|line| println!("{}", escape(line)));
-    }
-    match plan.refused {
-        Some(why) => println!("it would be refused: {}", escape(&why)),
-        None => println!("it would not be refused; nothing was changed"),
-    }
-    Ok(code)
+    Ok(Report::new(plan, move |plan| {
+        if force {
+            let lost: u64 = plan.lost.iter().map(|lost| lost.only_copy + lost.others_unreachable).sum();
+            println!(
+                "{cs} would be dropped at once; {} chunks would be rebuilt from other replicas",
+                plan.chunks - lost
+            );
+            plan.lost.iter().for_each(|lost| println!("lost: {}", escape(&lost.to_string())));
+        } else {
+            println!(
+                "{} chunks would be moved from {cs} to other servers; it is dropped when none is left",
+                plan.chunks
+            );
+            plan.waits_for.iter().for_each(|line| println!("{}", escape(line)));
+        }
+        match plan.refused {
+            Some(why) => println!("it would be refused: {}", escape(&why)),
+            None => println!("it would not be refused; nothing was changed"),
+        }
+    })
+    .exit(code))
 }

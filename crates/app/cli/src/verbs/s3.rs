@@ -7,10 +7,14 @@ mod settings;
 
 use crate::context::Context;
 use crate::exit::usage;
+use crate::report::Report;
 use crate::table::print_table;
+use crate::thing::Thing;
+use crate::thing::with_field;
 use crate::units::format_time;
 use anyhow::{Result, bail};
 use cairn_admin::protection::Protection;
+use cairn_command::facts::Facts;
 pub use cairn_command::operations::with_catalog;
 use cairn_objects::Scheme;
 use cairn_objects::admin::{BucketInfo, Credentials, KeyInfo, QuotaChange, Status, UserInfo};
@@ -20,17 +24,26 @@ use cairn_types::{InodeId, Redundancy};
 use cairn_wire::mds::catalog::Settings;
 use cairn_wire::mds::stripes::Encoding;
 use clap::{Args, Subcommand};
-use serde::Serialize;
+
+const KEY: Thing = Thing::new("s3 key", "access key").by(&["access_key"]).listed(&[
+    ("ACCESS KEY", "access_key"),
+    ("USER", "user"),
+    ("CREATED", "created"),
+    ("EXPIRES", "expires"),
+]);
 
 /// Commands for S3 object storage.
 #[derive(Subcommand, Debug)]
 pub enum S3Command {
     /// Runs a gateway. Any number may run, and each serves all buckets.
+    #[command(add = Facts::DAEMON)]
     Serve(serve::ServeArgs),
     /// Shows the gateways, their shards and the sums of the store.
+    #[command(add = Facts::READS)]
     Status,
     /// Sets how objects are protected. The gateways convert existing ones while they are in use.
     #[command(group(clap::ArgGroup::new("scheme").required(true)))]
+    #[command(add = Facts::changes("PATCH /s3"))]
     Set {
         /// Erasure coding with M data and N parity shards, such as 3+2. It needs M+N failure domains and an agent.
         #[arg(long, value_name = "M+N", group = "scheme")]
@@ -40,6 +53,7 @@ pub enum S3Command {
         replicas: Option<Redundancy>,
     },
     /// Raises the number of shards, so that more gateways have one. They split one at a time while they are in use.
+    #[command(add = Facts::changes("PATCH /s3"))]
     Split {
         /// Number of shards to have, at most 128. Twice, four times or eight times the first number spreads evenly.
         #[arg(long, value_parser = clap::value_parser!(u16).range(1..=i64::from(cairn_objects::catalog::SHARDS_MAX)))]
@@ -87,6 +101,7 @@ pub struct UserName {
 #[derive(Subcommand, Debug)]
 pub enum UserCommand {
     /// Creates a user and prints a key pair. The secret key is not shown again.
+    #[command(add = Facts::changes("POST /s3/users"))]
     Create {
         /// The name of the user.
         user: String,
@@ -101,11 +116,14 @@ pub enum UserCommand {
         quota: QuotaArgs,
     },
     /// Lists the users with their usage.
+    #[command(add = Facts::READS)]
     List,
     /// Shows a user with keys, buckets and usage.
-    Info(UserName),
+    #[command(add = Facts::READS)]
+    Show(UserName),
     /// Sets the limits for the sum of a user's buckets.
-    SetQuota {
+    #[command(add = Facts::changes("PATCH /s3/users/{name}"))]
+    Set {
         /// The name of the user.
         user: String,
         /// The limits.
@@ -113,20 +131,36 @@ pub enum UserCommand {
         quota: QuotaArgs,
     },
     /// Refuses the user's keys from now on. The buckets stay.
+    #[command(add = Facts::changes("PATCH /s3/users/{name}"))]
     Disable(UserName),
     /// Accepts the keys of a disabled user again.
+    #[command(add = Facts::changes("PATCH /s3/users/{name}"))]
     Enable(UserName),
     /// Deletes a user who owns no bucket.
+    #[command(add = Facts::changes("DELETE /s3/users/{name}"))]
     Delete(UserName),
 }
 
 /// Commands for access keys.
 #[derive(Subcommand, Debug)]
 pub enum KeyCommand {
+    /// Lists the access keys.
+    #[command(add = Facts::READS)]
+    List,
+    /// Shows one access key.
+    #[command(add = Facts::READS)]
+    Show {
+        /// The access key.
+        #[arg(value_name = "KEY")]
+        access_key: String,
+    },
+
     /// Gives a user another key pair and prints it. It may be imported, limited or expiring.
+    #[command(add = Facts::changes("POST /s3/keys"))]
     Create(keys::NewKeyArgs),
     /// Revokes a key pair.
-    Revoke {
+    #[command(add = Facts::changes("DELETE /s3/keys/{access_key}"))]
+    Delete {
         /// The access key.
         access_key: String,
     },
@@ -136,6 +170,7 @@ pub enum KeyCommand {
 #[derive(Subcommand, Debug)]
 pub enum BucketCommand {
     /// Creates a private bucket for a user.
+    #[command(add = Facts::changes("POST /s3/buckets"))]
     Create {
         /// The name of the bucket.
         bucket: String,
@@ -150,17 +185,20 @@ pub enum BucketCommand {
         quota: QuotaArgs,
     },
     /// Lists the buckets with their usage.
+    #[command(add = Facts::READS)]
     List {
         /// Only those of this user.
         #[arg(long, value_name = "USER")]
         owner: Option<String>,
     },
     /// Shows a bucket.
-    Info {
+    #[command(add = Facts::READS)]
+    Show {
         /// The name of the bucket.
         bucket: String,
     },
     /// Gives a bucket and the objects of its owner to another user.
+    #[command(add = Facts::changes("PATCH /s3/buckets/{name}"))]
     SetOwner {
         /// The name of the bucket.
         bucket: String,
@@ -168,7 +206,8 @@ pub enum BucketCommand {
         user: String,
     },
     /// Sets the limits of a bucket.
-    SetQuota {
+    #[command(add = Facts::changes("PATCH /s3/buckets/{name}"))]
+    Set {
         /// The name of the bucket.
         bucket: String,
         /// The limits.
@@ -179,6 +218,7 @@ pub enum BucketCommand {
     #[command(flatten)]
     Settings(settings::SettingsCommand),
     /// Deletes a bucket with all its objects, versions and uploads, including locked ones.
+    #[command(add = Facts::changes("DELETE /s3/buckets/{name}"))]
     Delete {
         /// The name of the bucket.
         bucket: String,
@@ -188,26 +228,17 @@ pub enum BucketCommand {
     },
 }
 
-fn show<T: Serialize>(context: &Context, value: T, as_text: impl FnOnce(T)) -> Result<()> {
-    if context.json() {
-        println!("{}", serde_json::to_string_pretty(&value)?);
-    } else {
-        as_text(value);
-    }
-    Ok(())
-}
-
 /// Runs one of them.
-pub fn run(context: &Context, command: &S3Command) -> Result<()> {
+pub fn run(context: &Context, command: &S3Command) -> Result<Report> {
     match command {
-        S3Command::Serve(args) => serve::run(context, args),
-        S3Command::Status => show(context, with_catalog(context, async |it| it.status().await)?, print_status),
+        S3Command::Serve(args) => serve::run(context, args).map(Report::from),
+        S3Command::Status => Ok(Report::new(with_catalog(context, async |it| it.status().await)?, print_status)),
         S3Command::Split { shards } => {
             let split = async |it: &Catalog| {
                 it.set_shards(*shards).await?;
                 it.status().await
             };
-            show(context, with_catalog(context, split)?, print_status)
+            Ok(Report::new(with_catalog(context, split)?, print_status))
         }
         S3Command::Set { encoding, replicas } => {
             let scheme = encoding.map(Scheme::Encoding).or(replicas.map(Scheme::Replicas)).expect("clap requires one");
@@ -219,20 +250,28 @@ pub fn run(context: &Context, command: &S3Command) -> Result<()> {
                 super::volume::warn(root.with(&scheme_of(&status)).warnings(before, "the S3 store"));
                 Ok(status)
             };
-            show(context, with_catalog(context, set)?, print_status)
+            Ok(Report::new(with_catalog(context, set)?, print_status))
         }
         S3Command::User(command) => user(context, command),
+        S3Command::Key(KeyCommand::List) => Ok(KEY.list(access_keys(context)?)),
+        S3Command::Key(KeyCommand::Show { access_key }) => KEY.show(access_keys(context)?, access_key),
         S3Command::Key(KeyCommand::Create(args)) => {
             let new = args.request()?;
             let key = with_catalog(context, async |it| it.create_key(&args.user, &new).await)?;
-            show(context, key, print_credentials)
+            Ok(Report::new(key, print_credentials))
         }
-        S3Command::Key(KeyCommand::Revoke { access_key }) => {
-            with_catalog(context, async |it| it.revoke_key(access_key).await)
+        S3Command::Key(KeyCommand::Delete { access_key }) => {
+            with_catalog(context, async |it| it.revoke_key(access_key).await).map(Report::from)
         }
         S3Command::Bucket(command) => bucket(context, command),
         S3Command::Object(command) => objects::run(context, command),
     }
+}
+
+/// The keys of all users, each with the name of its user.
+fn access_keys(context: &Context) -> Result<Vec<serde_json::Value>> {
+    let users = with_catalog(context, async |it| it.list_users().await)?;
+    Ok(users.iter().flat_map(|user| user.keys.iter().map(|key| with_field(key, "user", &user.name))).collect())
 }
 
 /// The scheme that was set for the store.
@@ -245,46 +284,48 @@ fn checked(quota: QuotaArgs) -> Result<QuotaChange> {
     quota.max_size.or(quota.max_objects).map(|_| quota.into()).ok_or_else(|| usage("give --max-size or --max-objects"))
 }
 
-fn user(context: &Context, command: &UserCommand) -> Result<()> {
+fn user(context: &Context, command: &UserCommand) -> Result<Report> {
     let update = |user: &str, disabled, quota: QuotaChange| {
-        with_catalog(context, async |it| it.update_user(user, disabled, quota).await)
+        with_catalog(context, async |it| it.update_user(user, disabled, quota).await).map(Report::from)
     };
     match command {
         UserCommand::Create { user, email, pair, quota } => {
             let key = pair.request()?.build()?;
             let create = async |it: &Catalog| it.create_user(user, email.as_deref(), (*quota).into(), key).await;
-            show(context, with_catalog(context, create)?, print_credentials)
+            Ok(Report::new(with_catalog(context, create)?, print_credentials))
         }
-        UserCommand::List => show(context, with_catalog(context, async |it| it.list_users().await)?, print_users),
-        UserCommand::Info(UserName { user }) => {
-            show(context, with_catalog(context, async |it| it.user_info(user).await)?, print_user)
+        UserCommand::List => Ok(Report::new(with_catalog(context, async |it| it.list_users().await)?, print_users)),
+        UserCommand::Show(UserName { user }) => {
+            Ok(Report::new(with_catalog(context, async |it| it.user_info(user).await)?, print_user))
         }
-        UserCommand::SetQuota { user, quota } => update(user, None, checked(*quota)?),
+        UserCommand::Set { user, quota } => update(user, None, checked(*quota)?),
         UserCommand::Disable(UserName { user }) => update(user, Some(true), QuotaChange::default()),
         UserCommand::Enable(UserName { user }) => update(user, Some(false), QuotaChange::default()),
-        UserCommand::Delete(UserName { user }) => with_catalog(context, async |it| it.delete_user(user).await),
+        UserCommand::Delete(UserName { user }) => {
+            with_catalog(context, async |it| it.delete_user(user).await).map(Report::from)
+        }
     }
 }
 
-fn bucket(context: &Context, command: &BucketCommand) -> Result<()> {
+fn bucket(context: &Context, command: &BucketCommand) -> Result<Report> {
     let info = |bucket: &str| with_catalog(context, async |it| it.bucket_info(bucket).await);
     match command {
         BucketCommand::Create { bucket, owner, versioned, quota } => {
             let create = async |it: &Catalog| it.create_bucket_for(owner, bucket, *versioned, (*quota).into()).await;
-            show(context, with_catalog(context, create)?, print_bucket)
+            Ok(Report::new(with_catalog(context, create)?, print_bucket))
         }
         BucketCommand::List { owner } => {
-            show(context, with_catalog(context, async |it| it.list_buckets(owner.as_deref()).await)?, print_buckets)
+            Ok(Report::new(with_catalog(context, async |it| it.list_buckets(owner.as_deref()).await)?, print_buckets))
         }
-        BucketCommand::Info { bucket } => show(context, info(bucket)?, print_bucket),
+        BucketCommand::Show { bucket } => Ok(Report::new(info(bucket)?, print_bucket)),
         BucketCommand::SetOwner { bucket, user } => {
             let give = async |it: &Catalog| it.configure_bucket(bucket, Some(user), QuotaChange::default()).await;
-            with_catalog(context, give)
+            with_catalog(context, give).map(Report::from)
         }
-        BucketCommand::SetQuota { bucket, quota } => {
+        BucketCommand::Set { bucket, quota } => {
             let quota = checked(*quota)?;
             let limit = async |it: &Catalog| it.configure_bucket(bucket, None, quota).await;
-            with_catalog(context, limit)
+            with_catalog(context, limit).map(Report::from)
         }
         BucketCommand::Settings(command) => settings::run(context, command),
         BucketCommand::Delete { bucket, yes } => {
@@ -299,7 +340,7 @@ fn bucket(context: &Context, command: &BucketCommand) -> Result<()> {
                 Some(false) => bail!("nothing was deleted"),
                 None => return Err(usage(format!("this deletes all objects of {bucket}; confirm with --yes"))),
             }
-            with_catalog(context, async |it| it.delete_bucket(bucket).await)
+            with_catalog(context, async |it| it.delete_bucket(bucket).await).map(Report::from)
         }
     }
 }

@@ -8,10 +8,12 @@ use crate::confirm;
 use crate::context::Context;
 use crate::exit::usage;
 use crate::quote::shell;
-use anyhow::{Result, bail};
+use crate::report::Report;
+use anyhow::{Context as _, Result, bail};
 use cairn_admin::access::Scope;
 use cairn_admin::snapshot_protection::{self, Protected};
 use cairn_admin::snapshots;
+use cairn_command::facts::{Facts, Mark, Stdout};
 use cairn_export::Cluster;
 use cairn_layers::admin::Diff;
 use cairn_wire::mds::layers::SnapshotInfo;
@@ -26,9 +28,10 @@ pub enum SnapshotVerb {
     #[command(
         override_usage = "cairn snapshot create <VOLUME> <NAME>\n       cairn snapshot create --group <VOLUME>... [--name] <NAME>"
     )]
+    #[command(add = Facts::changes("POST /snapshots").for_operators())]
     Create {
         /// The volume, then the name of the snapshot.
-        #[arg(required = true, value_name = "VOLUME NAME")]
+        #[arg(required = true, value_name = "VOLUME NAME", add = Mark::Volume)]
         words: Vec<String>,
         /// Takes several volumes at one instant, whichever clients hold them.
         #[arg(long)]
@@ -38,15 +41,18 @@ pub enum SnapshotVerb {
         name: Option<String>,
     },
     /// Lists the snapshots of one volume or of all.
+    #[command(add = Facts::READS.for_viewers())]
     List {
         /// Name or id of the volume.
+        #[arg(add = Mark::Volume)]
         volume: Option<String>,
         /// Shows which snapshots and volumes descend from which.
         #[arg(long)]
         tree: bool,
     },
     /// Shows one snapshot, with the space it uses.
-    Info {
+    #[command(add = Facts::READS.for_viewers())]
+    Show {
         /// The snapshot.
         #[arg(value_name = "VOLUME@NAME")]
         snapshot: String,
@@ -55,6 +61,7 @@ pub enum SnapshotVerb {
         wait: bool,
     },
     /// Renames a snapshot.
+    #[command(add = Facts::changes("PATCH /volumes/{volume}/snapshots/{name}").for_operators())]
     Rename {
         /// The snapshot.
         #[arg(value_name = "VOLUME@NAME")]
@@ -63,6 +70,7 @@ pub enum SnapshotVerb {
         new_name: String,
     },
     /// Deletes snapshots, in any order. Clones are not affected. An agent frees the space.
+    #[command(add = Facts::changes("DELETE /volumes/{volume}/snapshots/{name}").for_operators())]
     Delete {
         /// The snapshots.
         #[arg(required = true, value_name = "VOLUME@NAME")]
@@ -72,25 +80,31 @@ pub enum SnapshotVerb {
         yes: bool,
     },
     /// Protects snapshots from deletion, by a user or a policy. Their volumes cannot be deleted either.
+    #[command(add = Facts::changes("PUT /volumes/{volume}/snapshots/{name}/protection").for_operators())]
     Protect {
         /// The snapshots.
         #[arg(required = true, value_name = "VOLUME@NAME")]
         snapshots: Vec<String>,
     },
     /// Lifts the protection of snapshots.
+    #[command(add = Facts::changes("DELETE /volumes/{volume}/snapshots/{name}/protection").for_operators())]
     Unprotect {
         /// The snapshots.
         #[arg(required = true, value_name = "VOLUME@NAME")]
         snapshots: Vec<String>,
     },
     /// Lists the extents in which two snapshots may differ.
+    #[command(add = Facts::READS.for_operators().stdout(Stdout::Stream))]
     Diff {
         /// A snapshot or a volume.
+        #[arg(add = Mark::Volume)]
         from: String,
         /// Another one. An extent is listed as `zero` where this one reads as zeros.
+        #[arg(add = Mark::Volume)]
         to: String,
     },
     /// Writes a snapshot to standard output as a checksummed stream.
+    #[command(add = Facts::READS.data_if(|it| !it.contains_id("file")))]
     Send {
         /// The snapshot.
         #[arg(value_name = "VOLUME@NAME")]
@@ -103,8 +117,10 @@ pub enum SnapshotVerb {
         file: Option<PathBuf>,
     },
     /// Reads a stream from standard input. A full stream creates the volume; an incremental one advances it.
+    #[command(add = Facts::changes("POST /snapshot-imports"))]
     Receive {
         /// Name of the volume.
+        #[arg(add = Mark::Volume)]
         volume: String,
         /// Discards what was written to the volume since its last snapshot.
         #[arg(long)]
@@ -116,24 +132,24 @@ pub enum SnapshotVerb {
 }
 
 /// Runs the command.
-pub fn run(context: &Context, verb: &SnapshotVerb) -> Result<()> {
+pub fn run(context: &Context, verb: &SnapshotVerb) -> Result<Report> {
     match verb {
         SnapshotVerb::Create { words, group, name } => create(context, words, *group, name.as_deref()),
         SnapshotVerb::List { volume, tree } => list::run(context, volume.as_deref(), *tree),
-        SnapshotVerb::Info { snapshot, wait } => list::info(context, snapshot, *wait),
+        SnapshotVerb::Show { snapshot, wait } => list::info(context, snapshot, *wait),
         SnapshotVerb::Rename { snapshot, new_name } => context.with_cluster(async |_, cluster| {
             let old = cluster.snapshot(snapshot).await?;
             let protected = Protected::read(cluster, Some(old.volume)).await?;
-            list::print_one(context, &snapshots::rename(cluster, &old, new_name).await?, &protected)
+            Ok(list::one(snapshots::rename(cluster, &old, new_name).await?, &protected))
         }),
-        SnapshotVerb::Delete { snapshots, yes } => delete(context, snapshots, *yes),
-        SnapshotVerb::Protect { snapshots } => set_protection(context, snapshots, true),
-        SnapshotVerb::Unprotect { snapshots } => set_protection(context, snapshots, false),
+        SnapshotVerb::Delete { snapshots, yes } => delete(context, snapshots, *yes).map(Report::from),
+        SnapshotVerb::Protect { snapshots } => set_protection(context, snapshots, true).map(Report::from),
+        SnapshotVerb::Unprotect { snapshots } => set_protection(context, snapshots, false).map(Report::from),
         SnapshotVerb::Diff { from, to } => {
-            context.with_cluster(async |_, cluster| diff(context, cluster, from, to).await)
+            context.with_cluster(async |_, cluster| diff(context, cluster, from, to).await).map(Report::from)
         }
         SnapshotVerb::Send { snapshot, from, file } => {
-            stream::send(context, snapshot, from.as_deref(), file.as_deref())
+            stream::send(context, snapshot, from.as_deref(), file.as_deref()).map(Report::from)
         }
         SnapshotVerb::Receive { volume, force, file } => stream::receive(context, volume, *force, file.as_deref()),
     }
@@ -146,7 +162,7 @@ pub(super) async fn finished(cluster: &Cluster, name: &str) -> Result<SnapshotIn
     Ok(snapshot)
 }
 
-fn create(context: &Context, words: &[String], group: bool, named: Option<&str>) -> Result<()> {
+fn create(context: &Context, words: &[String], group: bool, named: Option<&str>) -> Result<Report> {
     let may_be_volume = named.is_none() && words.len() > 1;
     let words: Vec<&str> = match (words, named) {
         ([one], None) => one.rsplit_once('@').map_or(vec![one], |(volume, name)| vec![volume, name]),
@@ -171,10 +187,12 @@ fn create(context: &Context, words: &[String], group: bool, named: Option<&str>)
             }
         }
         let snapshots = snapshots::create(cluster, &Scope::ALL, &volumes, name).await?;
-        if group && context.json() {
-            return list::print_many(context, &snapshots, &Protected::default());
-        }
-        snapshots.iter().try_for_each(|snapshot| list::print_one(context, snapshot, &Protected::default()))
+        let print = |snapshot: &SnapshotInfo| list::print_one(snapshot, false);
+        let described = Vec::from_iter(snapshots.iter().map(|it| Protected::default().describe(it)));
+        Ok(match group {
+            true => Report::new(described, move |_| snapshots.iter().for_each(print)),
+            false => list::one(snapshots.into_iter().next().context("no snapshot was taken")?, &Protected::default()),
+        })
     })
 }
 

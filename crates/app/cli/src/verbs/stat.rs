@@ -4,6 +4,7 @@ use super::alerts::Details;
 use super::cluster::{cs_json, health_word, mds_condition, mds_label, mds_word, state_word};
 use crate::context::Context;
 use crate::quote::escape;
+use crate::report::Report;
 use anyhow::Result;
 use cairn_admin::cluster::chunk_states;
 use cairn_client::LocalClient;
@@ -35,21 +36,25 @@ async fn status(client: &LocalClient, cluster: &Cluster, mut stat: ClusterStat) 
     Status { stat, figures, allocatable, events: Vec::new(), ha: Default::default(), drives, quota: None }
 }
 
-/// Runs `stat`.
-pub fn stat(context: &Context) -> Result<()> {
+/// Asks the cluster for all that `stat` shows.
+pub(super) fn fetch(context: &Context) -> Result<(Status, Details)> {
     let (details, status) = context.with_cluster(async |client, cluster| {
         let stat = crate::context::stat(client).await?;
         Ok(futures::join!(Details::fetch(client, &stat), status(client, cluster, stat.clone())))
     })?;
-    if context.json() {
-        return stat_json(&status, &details);
-    }
-    print_summary(&status, &details);
-    print_members(&status.stat);
-    if status.figures.cluster.age_ms.is_some() {
-        print_figures(&status);
-    }
-    Ok(())
+    Ok((status, details))
+}
+
+/// Runs `stat`.
+pub fn stat(context: &Context) -> Result<Report> {
+    let (status, details) = fetch(context)?;
+    Ok(Report::new(stat_json(&status, &details), move |_| {
+        print_summary(&status, &details);
+        print_members(&status.stat);
+        if status.figures.cluster.age_ms.is_some() {
+            print_figures(&status);
+        }
+    }))
 }
 
 fn print_figures(status: &Status) {
@@ -69,7 +74,7 @@ fn print_summary(Status { stat, figures, allocatable, drives, .. }: &Status, det
         println!("Automatic repair is suspended: {}", escape(reason));
     }
     details.alerts(stat).iter().for_each(|line| println!("{}", escape(line)));
-    summary::smart_warning(drives).iter().for_each(|line| println!("{}; see `cairn drives`", escape(line)));
+    summary::smart_warning(drives).iter().for_each(|line| println!("{}; see `cairn drive list`", escape(line)));
     let free = stat.capacity.saturating_sub(stat.used);
     let (total, used, free) = (format_size(stat.capacity), format_size(stat.used), format_size(free));
     println!("Space: {total} raw, {used} used ({} %), {free} free", per_cent(stat.used, stat.capacity));
@@ -191,9 +196,9 @@ fn io_json(item: &Item) -> Value {
 }
 
 /// Adds `io` and `process` to each of a list of servers or clients.
-fn add_figures(list: &mut Value, items: &[Item]) {
+fn with_figures(mut list: Vec<Value>, items: &[Item]) -> Vec<Value> {
     let items: BTreeMap<&str, &Item> = items.iter().map(|item| (item.id.as_str(), item)).collect();
-    for value in list.as_array_mut().into_iter().flatten() {
+    for value in &mut list {
         let item = items.get(value["id"].to_string().as_str());
         value["io"] = item.map_or(Value::Null, |item| io_json(item));
         value["process"] = json!(item.and_then(|item| {
@@ -212,37 +217,54 @@ fn add_figures(list: &mut Value, items: &[Item]) {
             });
         }
     }
+    list
 }
 
-fn stat_json(Status { stat, figures, allocatable, .. }: &Status, details: &Details) -> Result<()> {
-    let c = &stat.chunks;
-    let states = chunk_states(stat);
-    let counts = states.iter().map(|(name, count, _)| ((*name).to_owned(), json!(count)));
-    let counts: serde_json::Map<_, _> = counts.chain([("total".to_owned(), json!(c.total))]).collect();
-    let verdicts: serde_json::Map<_, _> =
-        states.iter().map(|(name, _, verdict)| ((*name).to_owned(), json!(verdict))).collect();
-    let mds: Vec<_> = stat
-        .mds
-        .iter()
-        .map(|m| json!({"id": m.mds.0, "addr": m.addr, "state": mds_word(stat, m), "leader": stat.leader == Some(m.mds), "voter": m.voter, "no_room": mds_condition(stat, m).no_room}))
-        .collect();
-    let clients: Vec<_> = stat
-        .clients
-        .iter()
-        .map(|s| json!({"id": s.client.0, "host": s.host_name, "purpose": s.purpose, "leases": s.leases}))
-        .collect();
+/// The metadata servers, with their figures.
+pub(super) fn metadata_servers(Status { stat, figures, .. }: &Status) -> Vec<Value> {
+    let describe = |it: &MdsInfo| {
+        json!({
+            "id": it.mds.0, "addr": it.addr, "state": mds_word(stat, it), "leader": stat.leader == Some(it.mds),
+            "voter": it.voter, "no_room": mds_condition(stat, it).no_room,
+        })
+    };
+    with_figures(stat.mds.iter().map(describe).collect(), &figures.mds)
+}
+
+/// The chunk servers, with their figures.
+pub(super) fn chunk_servers(Status { stat, figures, .. }: &Status, details: &Details) -> Vec<Value> {
     let with_times = |cs: &CsInfo| {
         let mut value = cs_json(cs);
         value["down_since_ns"] = json!(details.down_since_ns(cs));
         value["rebuild_at_ns"] = json!(details.rebuild_at_ns(cs));
         value
     };
+    with_figures(stat.cs.iter().map(with_times).collect(), &figures.disks)
+}
+
+/// The clients, with their figures.
+pub(super) fn clients(Status { stat, figures, .. }: &Status) -> Vec<Value> {
+    let all = stat.clients.iter();
+    let all =
+        all.map(|it| json!({"id": it.client.0, "host": it.host_name, "purpose": it.purpose, "leases": it.leases}));
+    with_figures(all.collect(), &figures.clients)
+}
+
+fn stat_json(status: &Status, details: &Details) -> Value {
+    let Status { stat, figures, allocatable, .. } = status;
+    let c = &stat.chunks;
+    let states = chunk_states(stat);
+    let counts = states.iter().map(|(name, count, _)| ((*name).to_owned(), json!(count)));
+    let counts: serde_json::Map<_, _> = counts.chain([("total".to_owned(), json!(c.total))]).collect();
+    let verdicts: serde_json::Map<_, _> =
+        states.iter().map(|(name, _, verdict)| ((*name).to_owned(), json!(verdict))).collect();
+
     let mut value = json!({
         "name": stat.name, "id": stat.cluster.to_string(), "health": health_word(stat),
         "copying_waits": stat.brake, "writes_waiting": details.writes_wait(stat), "alerts": details.alerts(stat),
         "capacity": stat.capacity, "used": stat.used, "inodes": stat.inodes, "volumes": stat.volumes,
         "chunks": counts, "chunk_verdicts": verdicts,
-        "mds": mds, "cs": stat.cs.iter().map(with_times).collect::<Vec<_>>(), "clients": clients,
+        "mds": metadata_servers(status), "cs": chunk_servers(status, details), "clients": clients(status),
     });
     let disks = figures.all_disks();
     value["allocatable"] = json!(allocatable.map(|it| it.free));
@@ -254,11 +276,7 @@ fn stat_json(Status { stat, figures, allocatable, .. }: &Status, details: &Detai
         "read_bytes_per_s": disks.repair_read_bytes_per_s.round(),
         "write_bytes_per_s": disks.repair_write_bytes_per_s.round(),
     })));
-    for (list, items) in [("mds", &figures.mds), ("cs", &figures.disks), ("clients", &figures.clients)] {
-        add_figures(&mut value[list], items);
-    }
-    println!("{}", serde_json::to_string_pretty(&value)?);
-    Ok(())
+    value
 }
 
 /// Site, room, row and rack of a chunk server, the widest first; empty when the operator gave none.

@@ -3,9 +3,11 @@
 use super::volume::settings;
 use crate::context::Context;
 use crate::exit::usage;
+use crate::report::Report;
 use crate::table::print_table;
 use anyhow::Result;
 use cairn_admin::templates::{self, Template};
+use cairn_command::facts::Facts;
 use clap::Subcommand;
 use serde_json::json;
 
@@ -13,6 +15,7 @@ use serde_json::json;
 #[derive(Subcommand, Debug)]
 pub enum TemplateVerb {
     /// Creates a template.
+    #[command(add = Facts::changes("POST /templates").for_operators())]
     Create {
         /// Name of the template.
         name: String,
@@ -21,6 +24,7 @@ pub enum TemplateVerb {
         pairs: Vec<String>,
     },
     /// Changes a template. Existing volumes keep their settings until `volume set VOLUME template=NAME`.
+    #[command(add = Facts::changes("PATCH /templates/{name}").for_operators())]
     Set {
         /// Name of the template.
         name: String,
@@ -29,13 +33,16 @@ pub enum TemplateVerb {
         pairs: Vec<String>,
     },
     /// Lists the templates.
+    #[command(add = Facts::READS.for_viewers())]
     List,
     /// Shows one template.
-    Info {
+    #[command(add = Facts::READS.for_viewers())]
+    Show {
         /// Name of the template.
         name: String,
     },
     /// Deletes a template. Volumes keep their settings.
+    #[command(add = Facts::changes("DELETE /templates/{name}").for_operators())]
     Delete {
         /// Name of the template.
         name: String,
@@ -43,7 +50,7 @@ pub enum TemplateVerb {
 }
 
 /// Runs the command.
-pub fn run(context: &Context, verb: &TemplateVerb) -> Result<()> {
+pub fn run(context: &Context, verb: &TemplateVerb) -> Result<Report> {
     let templates = match verb {
         TemplateVerb::Create { name, pairs } | TemplateVerb::Set { name, pairs } => {
             let change = settings::parse(pairs)?;
@@ -60,24 +67,21 @@ pub fn run(context: &Context, verb: &TemplateVerb) -> Result<()> {
             })?
         }
         TemplateVerb::Delete { name } => {
-            return context.with_cluster(async |_, cluster| Ok(templates::delete(cluster, name).await?));
+            return context.with_cluster(async |_, cluster| Ok(templates::delete(cluster, name).await?.into()));
         }
-        TemplateVerb::Info { name } => {
+        TemplateVerb::Show { name } => {
             context.with_cluster(async |_, cluster| Ok(vec![templates::get(cluster, name).await?]))?
         }
         TemplateVerb::List => context.with_cluster(async |_, cluster| Ok(cluster.templates().await?))?,
     };
-    match (verb, context.json()) {
-        (TemplateVerb::List, true) => println!("{:#}", json!(templates.iter().map(Template::from).collect::<Vec<_>>())),
-        (_, true) => println!("{:#}", json!(Template::from(&templates[0]))),
-        _ => {
-            let rows = templates.iter().map(|(name, settings)| {
-                let words: Vec<String> =
-                    settings::words(settings).iter().map(|(key, value)| format!("{key}={value}")).collect();
-                [name.clone(), words.join(" ")]
-            });
-            print_table(["NAME", "SETTINGS"], rows);
-        }
-    }
-    Ok(())
+    let value = match verb {
+        TemplateVerb::List => json!(templates.iter().map(Template::from).collect::<Vec<_>>()),
+        _ => json!(Template::from(&templates[0])),
+    };
+    let rows = templates.into_iter().map(|(name, settings)| {
+        let words: Vec<String> =
+            settings::words(&settings).iter().map(|(key, value)| format!("{key}={value}")).collect();
+        [name, words.join(" ")]
+    });
+    Ok(Report::new(value, |_| print_table(["NAME", "SETTINGS"], rows)))
 }

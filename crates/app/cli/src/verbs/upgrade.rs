@@ -3,8 +3,10 @@
 mod rolling;
 
 use crate::context::Context;
+use crate::report::Report;
 use anyhow::Result;
 use cairn_admin::upgrade::{self, UpgradeMember, UpgradeStatus};
+use cairn_command::facts::{Api, Mark};
 use cairn_types::Level;
 use clap::Args;
 use serde_json::json;
@@ -13,13 +15,13 @@ use serde_json::json;
 #[derive(Args, Debug)]
 pub struct UpgradeArgs {
     /// Enables the features of the new release. The previous release cannot be started afterwards.
-    #[arg(long)]
+    #[arg(long, add = Mark::Changes(Api::Route("POST /upgrade/finalize")))]
     finalize: bool,
     /// Restarts the units of one host after the other, once the new package is installed on all.
-    #[arg(long, conflicts_with = "finalize")]
+    #[arg(long, conflicts_with = "finalize", add = Mark::Changes(Api::Route("POST /upgrade/rolling")))]
     rolling: bool,
     /// Shows what --rolling would restart.
-    #[arg(long, requires = "rolling")]
+    #[arg(long, requires = "rolling", add = Mark::DryRun)]
     dry_run: bool,
     /// Time limit of each restart, and of each wait for health, at most a day.
     #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = crate::units::seconds, requires = "rolling")]
@@ -30,9 +32,9 @@ pub struct UpgradeArgs {
 }
 
 /// Runs `upgrade`.
-pub fn run(context: &Context, args: &UpgradeArgs) -> Result<()> {
+pub fn run(context: &Context, args: &UpgradeArgs) -> Result<Report> {
     if args.helper {
-        return rolling::help(context);
+        return rolling::help(context).map(Report::from);
     } else if args.rolling {
         return rolling::run(context, args.dry_run, args.timeout.min(86_400));
     }
@@ -40,10 +42,10 @@ pub fn run(context: &Context, args: &UpgradeArgs) -> Result<()> {
     if args.finalize {
         return finalize(context, &status);
     }
-    if context.json() {
-        println!("{:#}", json!(status));
-        return Ok(());
-    }
+    Ok(Report::new(status, print))
+}
+
+fn print(status: UpgradeStatus) {
     let (cluster, leader) = (Level(status.level), Level(status.leader_level));
     println!("Cluster: {cluster}; metadata leader: {leader}\n");
     let rows = status.leader.iter().chain(&status.members).map(|UpgradeMember { kind, id, level, place }| {
@@ -59,19 +61,14 @@ pub fn run(context: &Context, args: &UpgradeArgs) -> Result<()> {
     } else {
         println!("Upgrade to {} in progress: every node can still go back to the previous release.", cluster.next());
     }
-    Ok(())
 }
 
-fn finalize(context: &Context, status: &UpgradeStatus) -> Result<()> {
+fn finalize(context: &Context, status: &UpgradeStatus) -> Result<Report> {
     let level = context.block_on(async |client| Ok(upgrade::finalize(&client, status).await?))?;
-    if context.json() {
-        println!("{}", json!({"level": level.0}));
-    } else {
-        println!("The cluster is now at {level}.");
-    }
+
     let leader = Level(status.leader_level);
     if level < leader {
         eprintln!("The leading metadata server is at {leader}: finalize again when every process runs that release.");
     }
-    Ok(())
+    Ok(Report::text(json!({"level": level.0}), format!("The cluster is now at {level}.")).compact())
 }

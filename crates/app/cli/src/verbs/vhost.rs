@@ -6,6 +6,7 @@ use crate::exit::usage;
 use anyhow::{Context as _, Result};
 use cairn_access::{Attachment, OnLoss, Options, Site};
 use cairn_client::{LocalClient, PATIENCE_MAX};
+use cairn_command::facts::{Facts, Mark};
 use cairn_env::block::BlockDevice;
 use cairn_layers::admin::Target;
 use cairn_nbd::SocketAccess;
@@ -25,6 +26,7 @@ use tokio::task::JoinSet;
 #[derive(Subcommand, Debug)]
 pub enum VhostVerb {
     /// Serves volumes until it is stopped, each on a Unix socket of its own.
+    #[command(add = Facts::DAEMON)]
     Serve(ServeArgs),
 }
 
@@ -33,7 +35,7 @@ pub enum VhostVerb {
 #[command(group(ArgGroup::new("socket").required(true)))]
 pub struct ServeArgs {
     /// Names or ids of the volumes, or snapshots as VOLUME@NAME, which are read-only.
-    #[arg(required = true)]
+    #[arg(required = true, add = Mark::Volume)]
     pub volumes: Vec<String>,
     /// Path of the socket, for a single volume.
     #[arg(long, value_name = "PATH", group = "socket")]

@@ -11,12 +11,14 @@ use super::{job, placement};
 use crate::confirm;
 use crate::context::{Context, volume_of};
 use crate::exit::usage;
+use crate::report::Report;
 use crate::units::VolumeSize;
 use anyhow::{Context as _, Result, bail};
 use cairn_admin::dependents::{self, Operation};
 use cairn_admin::trash::Plan;
 use cairn_admin::{Local, inheritance, sectors, volumes};
 use cairn_client::LocalClient;
+use cairn_command::facts::{Facts, Mark, file_is_dash, file_is_stdout};
 use cairn_command::lists;
 use cairn_export::Cluster;
 use cairn_layers::admin::Target;
@@ -31,6 +33,7 @@ use settings::NewVolumeArgs;
 pub enum VolumeVerb {
     /// Creates a thin-provisioned volume: it uses space only as it is written.
     #[command(override_usage = "cairn volume create [OPTIONS] [NAME] <SIZE>")]
+    #[command(add = Facts::changes("POST /volumes").for_operators())]
     Create {
         /// Name of the volume. Without one it is listed under its global id.
         name: String,
@@ -46,6 +49,7 @@ pub enum VolumeVerb {
         settings: NewVolumeArgs,
     },
     /// Lists the volumes.
+    #[command(add = Facts::READS.for_viewers())]
     List {
         /// Lists only the volumes with this tag; may be repeated.
         #[arg(long, value_name = "KEY[=VALUE]", value_parser = lists::tag)]
@@ -58,8 +62,10 @@ pub enum VolumeVerb {
         health: bool,
     },
     /// Shows one volume, with the space that it and its snapshots use.
-    Info {
+    #[command(add = Facts::READS.for_viewers())]
+    Show {
         /// Name or id of the volume.
+        #[arg(add = Mark::Volume)]
         name: String,
         /// Counts the space however long that takes, instead of for 5 s.
         #[arg(long)]
@@ -69,8 +75,10 @@ pub enum VolumeVerb {
         brief: bool,
     },
     /// Grows or shrinks a volume.
+    #[command(add = Facts::changes("POST /volumes/{volume}/resize").for_operators())]
     Resize {
         /// Name or id of the volume.
+        #[arg(add = Mark::Volume)]
         name: String,
         /// New size (20G), or with a sign the amount to add (+10G) or remove (-10G).
         #[arg(value_parser = VolumeSize::parse, allow_hyphen_values = true)]
@@ -83,8 +91,10 @@ pub enum VolumeVerb {
         yes: bool,
     },
     /// Changes the placement, limits or tags of a volume, also while it is in use. Data moves in the background.
+    #[command(add = Facts::changes("PATCH /volumes/{volume}").for_operators())]
     Set {
         /// Name or id of the volume.
+        #[arg(add = Mark::Volume)]
         name: String,
         /// `replicas=N[:M]` or `encoding=M+N`, `failure-domain=disk|host|rack|row|room|site`, `tier=0..3`,
         /// `iops-limit=N`, `bandwidth-limit=SIZE`, `template=NAME`, `tag.KEY=VALUE`. A limit of 0 or an empty tag
@@ -93,8 +103,10 @@ pub enum VolumeVerb {
         pairs: Vec<String>,
     },
     /// Deletes a volume and its data, or moves it to the trash.
+    #[command(add = Facts::changes("DELETE /volumes/{volume}").for_operators())]
     Delete {
         /// Name or id of the volume.
+        #[arg(add = Mark::Volume)]
         name: String,
         /// Deletes its snapshots too. Their clones are not affected.
         #[arg(long)]
@@ -107,8 +119,10 @@ pub enum VolumeVerb {
         yes: bool,
     },
     /// Lists the volumes in the trash, with the time that each has left.
+    #[command(add = Facts::READS.for_viewers())]
     Trash,
     /// Brings a volume back from the trash, with its snapshots, tags and settings.
+    #[command(add = Facts::changes("POST /trash/{volume}/restore").for_operators())]
     Restore {
         /// The name that the volume had, or its id.
         name: String,
@@ -116,6 +130,7 @@ pub enum VolumeVerb {
         new_name: Option<String>,
     },
     /// Deletes volumes of the trash and their snapshots for good, before their time is up.
+    #[command(add = Facts::changes("DELETE /trash/{volume}").for_operators())]
     Purge {
         /// The names that the volumes had, or their ids.
         #[arg(required_unless_present = "all", value_name = "NAME")]
@@ -128,13 +143,16 @@ pub enum VolumeVerb {
         yes: bool,
     },
     /// Renames a volume.
+    #[command(add = Facts::changes("PATCH /volumes/{volume}").for_operators())]
     Rename {
         /// Name or id of the volume.
+        #[arg(add = Mark::Volume)]
         name: String,
         /// New name.
         new_name: String,
     },
     /// Creates a volume with the content of a snapshot. Nothing is copied.
+    #[command(add = Facts::changes("POST /volumes").for_operators())]
     Clone {
         /// The snapshot.
         #[arg(value_name = "VOLUME@NAME")]
@@ -146,6 +164,7 @@ pub enum VolumeVerb {
         settings: NewVolumeArgs,
     },
     /// Returns a volume that is not in use to one of its snapshots. All snapshots are kept.
+    #[command(add = Facts::changes("POST /volumes/{volume}/rollback").for_operators())]
     Rollback {
         /// The snapshot.
         #[arg(value_name = "VOLUME@NAME")]
@@ -161,38 +180,48 @@ pub enum VolumeVerb {
         yes: bool,
     },
     /// Makes a clone independent of its origin, and frees what deleted snapshots have left. An agent does the work.
+    #[command(add = Facts::changes("POST /volumes/{volume}/flatten").for_operators())]
     Flatten {
         /// Name or id of the volume.
+        #[arg(add = Mark::Volume)]
         name: String,
         /// Returns once the jobs are queued.
         #[arg(long)]
         no_wait: bool,
     },
     /// Erasure-codes what a volume with an encoding holds now, and frees overwritten data. An agent does the work.
+    #[command(add = Facts::changes("POST /volumes/{volume}/seal").for_operators())]
     Seal {
         /// Name or id of the volume.
+        #[arg(add = Mark::Volume)]
         name: String,
         /// Returns once the job has finished.
         #[arg(long)]
         wait: bool,
     },
     /// Creates a volume from a raw or qcow2 image. Zeros take no space.
+    #[command(add = Facts::changes("POST /volume-imports"))]
     Import(images::ImportArgs),
     /// Writes a volume or a snapshot to a raw or qcow2 image. Zeros become holes.
+    #[command(add = Facts::changes("GET /volumes/{volume}/export")
+        .data_if(|it| file_is_dash(it) || file_is_stdout(it)))]
     Export(images::ExportArgs),
     /// Commands for local block devices.
     #[command(flatten)]
     Device(attach::AttachCommand),
     /// Prints the `<disk>` element with which a libvirt domain uses a volume, over NBD, iSCSI or vhost-user.
+    #[command(add = Facts::READS.for_operators())]
     LibvirtXml(libvirt::DiskArgs),
     /// Moves a volume to another cluster, with its snapshots and its global id, also while it is in use.
+    #[command(add = Facts::changes("POST /moves").for_operators())]
     Move(super::clusters::moves::MoveArgs),
     /// Lists the moves out of this cluster.
+    #[command(add = Facts::READS.for_viewers())]
     Moves,
 }
 
 /// Runs the command.
-pub fn run(context: &Context, verb: &VolumeVerb) -> Result<()> {
+pub fn run(context: &Context, verb: &VolumeVerb) -> Result<Report> {
     // What was typed wrong is reported before the cluster is asked.
     let (change, create) = match verb {
         VolumeVerb::Set { pairs, .. } => (settings::parse(pairs)?, None),
@@ -213,7 +242,7 @@ pub fn run(context: &Context, verb: &VolumeVerb) -> Result<()> {
             };
         }
         VolumeVerb::Device(command) => {
-            return attach::run(context, command).map(|()| warn_of_sectors(context, command));
+            return attach::run(context, command).inspect(|_| warn_of_sectors(context, command));
         }
         VolumeVerb::Import(args) => return images::import(context, args),
         VolumeVerb::Export(args) => return images::export(context, args),
@@ -224,16 +253,18 @@ pub fn run(context: &Context, verb: &VolumeVerb) -> Result<()> {
     }
     context.with_local(async |local| {
         let Local { client, cluster } = local;
-        let shown = (cluster, client.cluster().unwrap_or_default());
+
         let volume = match (verb, create) {
             (VolumeVerb::List { tag, all, health }, _) => return show::list(context, local, tag, *all, *health).await,
-            (VolumeVerb::Info { name, wait, brief }, _) => {
+            (VolumeVerb::Show { name, wait, brief }, _) => {
                 let volume = cluster.volume(name).await?.volume;
-                show::one(context, shown, volume, (!brief).then_some(*wait)).await?;
-                return if context.json() || *brief { Ok(()) } else { show::warn_of_health(local, volume).await };
+                let report = show::one(local, volume, (!brief).then_some(*wait)).await?;
+                // Scripts poll it, and the health may take seconds.
+                let warning = if context.json() || *brief { None } else { show::bad_health(local, volume).await? };
+                return Ok(report.remarks("warning", warning));
             }
             (VolumeVerb::Flatten { name, no_wait }, _) => {
-                return flatten(context, client, cluster, name, *no_wait).await;
+                return flatten(client, cluster, name, *no_wait).await;
             }
             (VolumeVerb::Seal { name, wait }, _) => {
                 let volume = cluster.volume(name).await?.volume;
@@ -241,12 +272,12 @@ pub fn run(context: &Context, verb: &VolumeVerb) -> Result<()> {
                 if let Some(why) = cluster.seal_plan(volume).await?.obstacle {
                     eprintln!("note: it cannot be sealed at present, so the job will fail unless that changes: {why}");
                 }
-                return job::report(context, client, cluster, &[job], *wait).await;
+                return job::report(client, cluster, &[job], *wait).await;
             }
             (VolumeVerb::Rename { name, new_name }, _) => {
                 let volume = cluster.volume(name).await?.volume;
                 volumes::rename(cluster, volume, new_name.clone()).await?;
-                return show::one(context, shown, volume, None).await;
+                return show::one(local, volume, None).await;
             }
             (VolumeVerb::Set { name, .. }, _) => {
                 let info = cluster.volume(name).await?;
@@ -265,7 +296,7 @@ pub fn run(context: &Context, verb: &VolumeVerb) -> Result<()> {
             _ => unreachable!("handled above"),
         };
         placement::warn_if_unmet(client, InodeId(volume.0)).await;
-        show::one(context, shown, volume, None).await
+        show::one(local, volume, None).await
     })
 }
 
@@ -317,12 +348,12 @@ fn name_and_size(first: &str, second: Option<VolumeSize>) -> Result<(Option<Stri
     }
 }
 
-async fn flatten(context: &Context, client: &LocalClient, cluster: &Cluster, name: &str, no_wait: bool) -> Result<()> {
+async fn flatten(client: &LocalClient, cluster: &Cluster, name: &str, no_wait: bool) -> Result<Report> {
     let ids = cluster.flatten(cluster.volume(name).await?.volume).await?;
     if ids.is_empty() {
         eprintln!("volume {name} has no origin and nothing to merge");
     }
-    job::report(context, client, cluster, &ids, !no_wait).await
+    job::report(client, cluster, &ids, !no_wait).await
 }
 
 /// The size in bytes that `size` means for a volume of `current` bytes. Prints a note when it is rounded.
@@ -334,7 +365,7 @@ fn new_size(size: VolumeSize, current: u64) -> Result<u64> {
     Ok(bytes)
 }
 
-fn resize(context: &Context, name: &str, size: VolumeSize, shrink: bool, yes: bool) -> Result<()> {
+fn resize(context: &Context, name: &str, size: VolumeSize, shrink: bool, yes: bool) -> Result<Report> {
     let info = find(context, name)?;
     let size = new_size(size, info.size)?;
     if size < info.size {
@@ -357,7 +388,7 @@ fn resize(context: &Context, name: &str, size: VolumeSize, shrink: bool, yes: bo
             cairn_admin::locks::check_resizable(cluster, &info).await?;
             volumes::grow(cluster, info.volume, size).await?;
         }
-        show::one(context, (cluster, client.cluster().unwrap_or_default()), info.volume, None).await
+        show::one(local, info.volume, None).await
     })
 }
 
@@ -375,7 +406,7 @@ fn confirm_shrink(info: &VolumeInfo, size: u64, shrink: bool, yes: bool) -> Resu
     Ok(())
 }
 
-fn delete(context: &Context, name: &str, with_snapshots: bool, args: &trash::TrashArgs, yes: bool) -> Result<()> {
+fn delete(context: &Context, name: &str, with_snapshots: bool, args: &trash::TrashArgs, yes: bool) -> Result<Report> {
     let (info, plan, snapshots) = context.with_local(async |local| {
         let info = local.cluster.volume(name).await?;
         let plan = cairn_admin::trash::plan(local, &info, args.choice()).await?;
@@ -400,10 +431,10 @@ fn delete(context: &Context, name: &str, with_snapshots: bool, args: &trash::Tra
             None => bail!("deleting volume {} destroys its data; confirm with --yes", info.name),
         }
     }
-    context.with_local(async |local| Ok(volumes::delete(local, &info, &snapshots).await?))
+    context.with_local(async |local| Ok(volumes::delete(local, &info, &snapshots).await?.into()))
 }
 
-fn rollback(context: &Context, name: &str, yes: bool) -> Result<()> {
+fn rollback(context: &Context, name: &str, yes: bool) -> Result<Report> {
     let snapshot = context.with_local(async |local| {
         let snapshot = super::snapshot::finished(&local.cluster, name).await?;
         let info = local.cluster.volume(&snapshot.volume.0.to_string()).await?;
@@ -425,17 +456,17 @@ fn rollback(context: &Context, name: &str, yes: bool) -> Result<()> {
     }
     context.with_local(async |local| {
         volumes::rollback(local, &snapshot).await?;
-        show::one(context, (&local.cluster, local.client.cluster().unwrap_or_default()), snapshot.volume, None).await
+        show::one(local, snapshot.volume, None).await
     })
 }
 
-fn rollback_keeping(context: &Context, name: &str, kept: &str) -> Result<()> {
+fn rollback_keeping(context: &Context, name: &str, kept: &str) -> Result<Report> {
     context.with_local(async |local| {
         let snapshot = super::snapshot::finished(&local.cluster, name).await?;
         let prefix = format!("{}@", snapshot.volume_name);
         let kept = kept.strip_prefix(&prefix).unwrap_or(kept);
         cairn_admin::rollback::keeping(local, &cairn_admin::access::Scope::ALL, &snapshot, kept).await?;
         eprintln!("the former content is kept as snapshot {}", crate::quote::escape(&format!("{prefix}{kept}")));
-        show::one(context, (&local.cluster, local.client.cluster().unwrap_or_default()), snapshot.volume, None).await
+        show::one(local, snapshot.volume, None).await
     })
 }

@@ -3,26 +3,41 @@
 use super::TargetName;
 use crate::context::Context;
 use crate::exit::usage;
+use crate::report::Report;
+use crate::thing::Thing;
 use crate::units::format_time;
-use crate::verbs::clusters::{or_dash, print_json};
+use crate::verbs::clusters::or_dash;
 use crate::verbs::diagnose::print_table;
 use crate::verbs::job;
 use crate::verbs::manage::access::with_store;
 use crate::verbs::policy_schedule::{PolicyScheduleArgs, schedule_text, selectors};
 use anyhow::Result;
 use cairn_backup::policies::{self, BackupPolicy, BackupPolicyInfo};
+use cairn_command::facts::Facts;
 use clap::{Args, Subcommand};
+
+const POLICY: Thing = Thing::new("backup policy", "backup policy").by(&["policy.name"]);
 
 /// Commands for backup policies.
 #[derive(Subcommand, Debug)]
 pub enum PolicyCommand {
     /// Creates a policy. Its first backups begin at once.
+    #[command(add = Facts::changes("POST /backup-policies"))]
     Create(BackupPolicyArgs),
     /// Changes the given settings of a policy. A shorter retention applies to a volume after its next backup.
+    #[command(add = Facts::changes("PUT /backup-policies/{name}"))]
     Set(BackupPolicyArgs),
     /// Lists the policies.
+    #[command(add = Facts::READS)]
     List,
+    /// Shows one backup policy.
+    #[command(add = Facts::READS)]
+    Show {
+        /// Name of the policy.
+        name: String,
+    },
     /// Makes the backups of a policy now.
+    #[command(add = Facts::changes("POST /backup-policies/{name}/run"))]
     Run {
         /// Name of the policy.
         name: String,
@@ -31,6 +46,7 @@ pub enum PolicyCommand {
         no_wait: bool,
     },
     /// Deletes a policy. Its backups stay.
+    #[command(add = Facts::changes("DELETE /backup-policies/{name}"))]
     Delete {
         /// Name of the policy.
         name: String,
@@ -59,7 +75,7 @@ impl BackupPolicyArgs {
     }
 }
 
-pub(super) fn run(context: &Context, command: &PolicyCommand) -> Result<()> {
+pub(super) fn run(context: &Context, command: &PolicyCommand) -> Result<Report> {
     let one = match command {
         PolicyCommand::Create(args) if args.schedule.keep.is_none() => {
             return Err(usage("say what to keep, as in --keep daily=7,monthly=12"));
@@ -74,7 +90,7 @@ pub(super) fn run(context: &Context, command: &PolicyCommand) -> Result<()> {
             policies::update(store, &args.name, args.apply(old)).await
         })?,
         PolicyCommand::Delete { name } => {
-            return with_store(context, async |store| policies::delete(store, name).await);
+            return with_store(context, async |store| policies::delete(store, name).await).map(Report::from);
         }
         PolicyCommand::Run { name, no_wait } => {
             return context.with_local(async |local| {
@@ -82,18 +98,21 @@ pub(super) fn run(context: &Context, command: &PolicyCommand) -> Result<()> {
                 if jobs.is_empty() {
                     eprintln!("note: the policy applies to no volume that is not being backed up already");
                 }
-                job::follow(context, local, jobs, !no_wait).await
+                job::follow(local, jobs, !no_wait).await
             });
         }
         PolicyCommand::List => {
             let all = with_store(context, async |store| policies::list(store).await)?;
-            return if context.json() { print_json(&all) } else { print(&all) };
+            return Ok(Report::new(all, |all| print(&all)));
+        }
+        PolicyCommand::Show { name } => {
+            return POLICY.show(with_store(context, async |store| policies::list(store).await)?, name);
         }
     };
-    if context.json() { print_json(&one) } else { print(&[one]) }
+    Ok(Report::new(one, |one| print(&[one])))
 }
 
-fn print(all: &[BackupPolicyInfo]) -> Result<()> {
+fn print(all: &[BackupPolicyInfo]) {
     let row = |BackupPolicyInfo { policy, status, .. }: &BackupPolicyInfo| {
         let schedule = policy.schedule();
         [
@@ -110,5 +129,4 @@ fn print(all: &[BackupPolicyInfo]) -> Result<()> {
     for (name, error) in all.iter().filter_map(|it| Some((&it.policy.name, it.status.error.as_ref()?))) {
         eprintln!("policy {name}: {}", crate::quote::escape(error));
     }
-    Ok(())
 }

@@ -3,17 +3,22 @@
 use crate::context::Context;
 use crate::exit::usage;
 use crate::password::first_line;
-use crate::verbs::clusters::{or_dash, print_json};
+use crate::report::Report;
+use crate::thing::Thing;
+use crate::verbs::clusters::or_dash;
 use crate::verbs::diagnose::print_table;
 use crate::verbs::manage::access::with_store;
 use anyhow::{Context as _, Result};
 use cairn_admin::keys::SecretSource;
 use cairn_backup::targets::{self, BackupTarget};
+use cairn_command::facts::Facts;
 use cairn_types::format_size;
 use clap::{Args, Subcommand};
 use std::fs::File;
 use std::io::{BufReader, IsTerminal, Read};
 use std::path::{Path, PathBuf};
+
+const TARGET: Thing = Thing::new("backup target", "backup target");
 
 /// More than a target takes, so that it names the limit.
 const CERTIFICATES_SIZE_MAX: u64 = 1 << 20;
@@ -25,7 +30,8 @@ const WRITABLE: [&str; 4] = ["/backup", "/mnt/backup", "/srv/backup", "/var/back
 #[derive(Subcommand, Debug)]
 pub enum TargetCommand {
     /// Adds a bucket of an S3 service, or a directory. It must be reachable from this host.
-    Add {
+    #[command(add = Facts::changes("POST /backup-targets"))]
+    Create {
         /// Name of the target.
         name: String,
         /// `s3://BUCKET[/PREFIX]` with --endpoint, `https://HOST/BUCKET[/PREFIX]`, or a directory.
@@ -39,6 +45,7 @@ pub enum TargetCommand {
         settings: SettingsArgs,
     },
     /// Changes the given settings of a target.
+    #[command(add = Facts::changes("PUT /backup-targets/{name}"))]
     Set {
         /// Name of the target.
         name: String,
@@ -53,9 +60,17 @@ pub enum TargetCommand {
         settings: SettingsArgs,
     },
     /// Lists the targets.
+    #[command(add = Facts::READS)]
     List,
+    /// Shows one backup target.
+    #[command(add = Facts::READS)]
+    Show {
+        /// Name of the target.
+        name: String,
+    },
     /// Forgets a target. Its backups stay on it.
-    Remove {
+    #[command(add = Facts::changes("DELETE /backup-targets/{name}"))]
+    Delete {
         /// Name of the target.
         name: String,
     },
@@ -101,7 +116,7 @@ pub struct SettingsArgs {
 /// Options of `backup fetch-metadata`.
 #[derive(Args, Debug)]
 pub struct FetchArgs {
-    /// The place of the target, as for `backup target add`.
+    /// The place of the target, as for `backup target create`.
     url: String,
     /// File to write. It must not exist.
     file: PathBuf,
@@ -180,9 +195,9 @@ impl SettingsArgs {
     }
 }
 
-pub(super) fn run(context: &Context, command: &TargetCommand) -> Result<()> {
+pub(super) fn run(context: &Context, command: &TargetCommand) -> Result<Report> {
     let target = match command {
-        TargetCommand::Add { name, url, access, settings } => {
+        TargetCommand::Create { name, url, access, settings } => {
             let new = BackupTarget { name: name.clone(), url: absolute(url)?, ..BackupTarget::default() };
             let new = settings.apply(access.apply(new)?);
             context.with_local(async |local| Ok(targets::add(local, new).await?))?
@@ -193,12 +208,15 @@ pub(super) fn run(context: &Context, command: &TargetCommand) -> Result<()> {
             let new = settings.apply(access.apply(BackupTarget { url, ..old })?);
             context.with_local(async |local| Ok(targets::update(local, name, new).await?))?
         }
-        TargetCommand::Remove { name } => {
-            return context.with_local(async |local| Ok(targets::remove(local, name).await?));
+        TargetCommand::Delete { name } => {
+            return context.with_local(async |local| Ok(targets::remove(local, name).await?.into()));
         }
         TargetCommand::List => {
             let all = with_store(context, async |store| targets::list(store).await)?;
-            return if context.json() { print_json(&all) } else { print(&all) };
+            return Ok(Report::new(all, |all| print(&all)));
+        }
+        TargetCommand::Show { name } => {
+            return TARGET.show(with_store(context, async |store| targets::list(store).await)?, name);
         }
     };
     let is_hidden = |path: &Path| path.is_absolute() && !WRITABLE.iter().any(|dir| path.starts_with(dir));
@@ -213,10 +231,10 @@ pub(super) fn run(context: &Context, command: &TargetCommand) -> Result<()> {
     if target.metadata && target.encryption_key.is_none() {
         eprintln!("warning: the metadata holds file names and the secrets of services; encrypt it with --encrypt KEY");
     }
-    if context.json() { print_json(&target) } else { print(&[target]) }
+    Ok(Report::new(target, |target| print(&[target])))
 }
 
-fn print(all: &[BackupTarget]) -> Result<()> {
+fn print(all: &[BackupTarget]) {
     let row = |it: &BackupTarget| {
         [
             it.name.clone(),
@@ -228,7 +246,6 @@ fn print(all: &[BackupTarget]) -> Result<()> {
         ]
     };
     print_table(["NAME", "URL", "ENDPOINT", "KEY", "LIMIT", "METADATA"], all.iter().map(row));
-    Ok(())
 }
 
 pub(super) fn fetch_metadata(args: &FetchArgs) -> Result<()> {

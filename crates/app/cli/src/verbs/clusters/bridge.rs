@@ -1,12 +1,11 @@
 //! `cairn bridge`, and the commands that it runs for members.
 
-use super::ClustersCommand;
 use crate::context::{Context, block_on_config};
 use crate::exit::usage;
-use crate::verbs::msm::{MsmCommand, WitnessCommand};
-use crate::verbs::snapshot::SnapshotVerb;
+use crate::invocation::Invocation;
 use crate::{Cli, Verb};
 use anyhow::{Context as _, Result};
+use cairn_admin::access::Role;
 use cairn_admin::audit::Outcome;
 use cairn_admin::volumes::check_not_internal;
 use cairn_admin::{Error, Local};
@@ -43,7 +42,8 @@ pub struct BridgeArgs {
     location: Option<String>,
 }
 
-pub(super) fn run(context: &Context, args: &BridgeArgs) -> Result<()> {
+/// Runs `bridge` until it is stopped or revoked.
+pub fn run(context: &Context, args: &BridgeArgs) -> Result<()> {
     let has_port = |text: &String| text.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
     if !args.advertise.as_ref().is_none_or(has_port) {
         return Err(usage("--advertise needs a host and a port, as in dr.example.com:2590"));
@@ -94,30 +94,18 @@ pub(super) fn run(context: &Context, args: &BridgeArgs) -> Result<()> {
 /// A member administers volumes. It gets neither the files, sockets and other clusters of the bridge's host, nor the
 /// servers, users and peers of this cluster.
 fn check(words: &[String]) -> Result<Cli, Error> {
-    use crate::verbs::volume::VolumeVerb as V;
     let words: Vec<_> = ["cairn"].into_iter().chain(words.iter().map(String::as_str)).map(Into::into).collect();
-    let cli = crate::spelling::parse(&words).map_err(|error| Error::Invalid(error.to_string()))?.cli;
-    let is_allowed = match &cli.verb {
-        _ if cli.msm.is_some() => false,
-        Verb::Msm(command) => matches!(command, MsmCommand::Witness(WitnessCommand::Status)),
-        Verb::Snapshot(verb) => !matches!(verb, SnapshotVerb::Send { .. } | SnapshotVerb::Receive { .. }),
-        Verb::Clusters(ClustersCommand::Peer(command)) => matches!(command, super::PeerCommand::List),
-        Verb::Clusters(command) => matches!(command, ClustersCommand::Replication(_) | ClustersCommand::Export(_)),
-        Verb::Volume(V::Device(_) | V::Import(_) | V::Export(_)) => false,
-        verb => matches!(
-            verb,
-            Verb::Volume(_) | Verb::Template(_) | Verb::Policy(_) | Verb::Job(_) | Verb::Stat { .. } | Verb::GetConfig
-        ),
-    };
-    if !is_allowed || cli.cluster.is_some() || !cli.mds_addr.is_empty() || cli.multi_cluster {
+    let Invocation { cli, facts, .. } = Invocation::parse(&words).map_err(|error| Error::Invalid(error.to_string()))?;
+    let chooses_cluster = cli.cluster.is_some() || !cli.mds_addr.is_empty() || cli.multi_cluster || cli.msm.is_some();
+    if facts.remote_role.is_none() || chooses_cluster {
         return Err(Error::Forbidden(
             "a manager's user or a member may run volume, snapshot (but not send or receive), template, policy, \
-             replication, export, job, stat, get-config, peer list and witness status, without -c, -M, --msm and \
+             replication, export, job, stat, config list, peer list and witness status, without -c, -M, --msm and \
              --mds-addr, and nothing that uses the files or devices of the host"
                 .to_owned(),
         ));
     }
-    if cli.as_viewer && !only_reads(&cli.verb) {
+    if cli.as_viewer && facts.remote_role != Some(Role::Viewer) {
         return Err(Error::Forbidden("this needs the role operator; you have the role viewer".to_owned()));
     }
     Ok(cli)
@@ -154,26 +142,6 @@ fn router(api: &Rc<MemberApi>) -> Router {
         let api = Rc::clone(&api);
         Box::pin(async move { api.answer(&member, request).await })
     })
-}
-
-fn only_reads(verb: &Verb) -> bool {
-    use super::{ExportCommand, replication::ReplicationCommand as R};
-    use crate::verbs::{job::JobVerb, policy::PolicyCommand, template::TemplateVerb, volume::VolumeVerb};
-    match verb {
-        Verb::Volume(verb) => {
-            matches!(verb, VolumeVerb::List { .. } | VolumeVerb::Info { .. } | VolumeVerb::Moves | VolumeVerb::Trash)
-        }
-        Verb::Snapshot(verb) => matches!(verb, SnapshotVerb::List { .. } | SnapshotVerb::Info { .. }),
-        Verb::Template(verb) => matches!(verb, TemplateVerb::List | TemplateVerb::Info { .. }),
-        Verb::Policy(command) => matches!(command, PolicyCommand::List | PolicyCommand::Info { .. }),
-        Verb::Job(verb) => matches!(verb, JobVerb::List { .. } | JobVerb::Show { .. } | JobVerb::Wait { .. }),
-        Verb::Clusters(ClustersCommand::Replication(command)) => matches!(command, R::List | R::Rules),
-        Verb::Clusters(ClustersCommand::Export(command)) => matches!(command, ExportCommand::List),
-        Verb::Clusters(ClustersCommand::Peer(command)) => matches!(command, super::PeerCommand::List),
-        verb => {
-            matches!(verb, Verb::Stat { .. } | Verb::GetConfig | Verb::Msm(MsmCommand::Witness(WitnessCommand::Status)))
-        }
-    }
 }
 
 fn runner(cluster: String, local: Local) -> Runner {
@@ -224,6 +192,7 @@ mod tests {
         assert!(!check("volume attach a") && !check("volume detach a --force") && !check("volume serve-device a"));
         assert!(check("--as-viewer volume show a") && check("--as-viewer cs list") && check("peer show a"));
         assert!(!check("cs delete 1025") && !check("user show a") && !check("cs list -c other"));
+        assert!(check("volume delete a") && !check("--as-viewer volume delete a") && !check("--msm m volume list"));
         assert!(!check("volume import disk.raw a") && !check("volume export a disk.raw"));
     }
 }

@@ -1,8 +1,9 @@
 //! The parts of `cairn replication` that concern synchronous replication.
 
-use super::{or_dash, print_notes, show, with_site};
+use super::{or_dash, print_notes, with_site};
 use crate::context::Context;
 use crate::quote::escape;
+use crate::report::Report;
 use anyhow::{Result, bail};
 use cairn_bridge::mirror::{self, Mirror, Switch};
 use cairn_types::format_size;
@@ -53,7 +54,7 @@ pub(super) fn named(context: &Context, volumes: &[String], machines: &[String]) 
 }
 
 /// A switchover or a forced failover. Before it splits a machine it warns, and on a terminal it asks.
-pub(super) fn switch(context: &Context, switch: Switch, machines: &[String], yes: bool) -> Result<()> {
+pub(super) fn switch(context: &Context, switch: Switch, machines: &[String], yes: bool) -> Result<Report> {
     let unknown = || cairn_admin::Error::NotFound("no mirrored volume has that tag vm".to_owned());
     let switch = Switch { volumes: with_machines(context, &switch.volumes, machines)?.ok_or_else(unknown)?, ..switch };
     let plan = with_site(context, async |site| switch.plan(site).await)?;
@@ -63,11 +64,15 @@ pub(super) fn switch(context: &Context, switch: Switch, machines: &[String], yes
             bail!("nothing was changed");
         }
     }
-    print_table(context, &with_site(context, async |site| plan.run(site).await)?)
+    Ok(changed(with_site(context, async |site| plan.run(site).await)?))
 }
 
-/// Prints mirrors without notes. Right after a change those would describe a state that passes by itself.
-pub(crate) fn print_table(context: &Context, all: &[Mirror]) -> Result<()> {
+/// Mirrors without notes. Right after a change those would describe a state that passes by itself.
+pub(super) fn changed(all: Vec<Mirror>) -> Report {
+    Report::new(all, |all| print_table(&all))
+}
+
+fn print_table(all: &[Mirror]) {
     let row = |it: &Mirror| {
         [
             it.volume.clone(),
@@ -79,13 +84,12 @@ pub(crate) fn print_table(context: &Context, all: &[Mirror]) -> Result<()> {
             or_dash(it.group.as_ref()),
         ]
     };
-    show(context, (&all, all), ["MIRROR", "ROLE", "PEER", "STATE", "TO COPY", "FAILOVER", "VM"], row)
+    crate::table::print_table(["MIRROR", "ROLE", "PEER", "STATE", "TO COPY", "FAILOVER", "VM"], all.iter().map(row));
 }
 
-pub(crate) fn print(context: &Context, all: &[Mirror]) -> Result<()> {
-    print_table(context, all)?;
+pub(crate) fn print(all: &[Mirror]) {
+    print_table(all);
     let note =
         |it: &Mirror| Some(format!("volume {}: {}", it.volume, it.error.as_ref().or(it.failover_obstacle.as_ref())?));
-    print_notes(all.iter().filter(|_| !context.json()).filter_map(note));
-    Ok(())
+    print_notes(all.iter().filter_map(note));
 }

@@ -1,10 +1,12 @@
 //! `cairn volume move`.
 
-use super::{print_notes, show, with_site};
+use super::{print_notes, with_site};
 use crate::context::Context;
+use crate::report::Report;
 use crate::units::format_time;
-use anyhow::{Result, bail};
+use anyhow::{Result, anyhow};
 use cairn_bridge::moves::{self, Move, MoveState, NewMove};
+use cairn_command::facts::Mark;
 use cairn_types::{VolumeId, format_size};
 use clap::Args;
 
@@ -12,6 +14,7 @@ use clap::Args;
 #[derive(Args, Debug)]
 pub struct MoveArgs {
     /// Name or id of the volume.
+    #[arg(add = Mark::Volume)]
     pub name: String,
     /// The peer that gets it.
     #[arg(long, value_name = "CLUSTER", required_unless_present = "cancel")]
@@ -38,7 +41,7 @@ fn note(it: &Move) -> Option<String> {
     it.error.as_ref().map(|error| format!("volume {}: {error}", it.volume))
 }
 
-pub(crate) fn run(context: &Context, args: &MoveArgs) -> Result<()> {
+pub(crate) fn run(context: &Context, args: &MoveArgs) -> Result<Report> {
     let outcome = with_site(context, async |site| {
         let Some(to) = args.to.clone() else { return moves::cancel(site, &args.name).await };
         let new = NewMove { volume: args.name.clone(), to, bandwidth_limit: args.bandwidth_limit.unwrap_or(0) };
@@ -51,17 +54,13 @@ pub(crate) fn run(context: &Context, args: &MoveArgs) -> Result<()> {
         }
         moves::wait(site, VolumeId(started.volume_id), |now| print_notes(note(now))).await
     })?;
-    show(context, (&outcome, std::slice::from_ref(&outcome)), HEADER, row)?;
-    print_notes(note(&outcome));
-    if args.wait && outcome.state == MoveState::Cancelled {
-        bail!("the move was cancelled");
-    }
-    Ok(())
+    let (note, is_cancelled) = (note(&outcome), args.wait && outcome.state == MoveState::Cancelled);
+    let check = if is_cancelled { Err(anyhow!("the move was cancelled")) } else { Ok(()) };
+    Ok(Report::row(outcome, HEADER, row).remarks("note", note).checked(check))
 }
 
-pub(crate) fn list(context: &Context) -> Result<()> {
+pub(crate) fn list(context: &Context) -> Result<Report> {
     let all = with_site(context, async |site| moves::list(site.store()).await)?;
-    show(context, (&all, &all), HEADER, row)?;
-    print_notes(all.iter().filter_map(note));
-    Ok(())
+    let notes = Vec::from_iter(all.iter().filter_map(note));
+    Ok(Report::table(all, HEADER, row).remarks("note", notes))
 }

@@ -1,15 +1,17 @@
 //! `cairn cluster cmd` and `cairn -M`: commands that run in another member of the multi-cluster.
 
-use super::{print_json, print_notes, with_site};
+use super::{print_notes, with_site};
 use crate::context::Context;
-use crate::exit::{DONE, FAILED, usage};
-use crate::verbs::iscsi::{Iscsi, IscsiCommand};
+use crate::exit::{self, DONE, usage};
+use crate::report::Report;
+use crate::thing::with_field;
+use crate::verbs::iscsi::{Iscsi, LunCommand};
 use crate::verbs::nbd::NbdVerb;
-use crate::verbs::nvme::{Action, NvmeCommand};
+use crate::verbs::nvme::{Action, NamespaceCommand};
 use crate::verbs::snapshot::SnapshotVerb;
 use crate::verbs::volume::VolumeVerb;
 use crate::{Verb, confirm, quote};
-use anyhow::{Result, bail};
+use anyhow::{Context as _, Result, bail};
 use cairn_bridge::{CommandOutput, members};
 use cairn_service::Handle;
 use serde_json::Value;
@@ -26,7 +28,13 @@ fn run_in(context: &Context, cluster: &str, mut words: Vec<String>) -> Result<Co
     with_site(context, async |site| members::command(site, cluster, words).await)
 }
 
-pub(crate) fn print(output: &CommandOutput) {
+/// Passes on what a command has printed in another cluster, and its exit code.
+pub(crate) fn relay(output: &CommandOutput) -> Report {
+    print(output);
+    Report::done().exit(output.code)
+}
+
+fn print(output: &CommandOutput) {
     match cairn_command::json::is_value(&output.stdout) && cairn_command::json::is_active() {
         true => println!("{}", output.stdout.trim_end()),
         false => output.stdout.lines().for_each(|line| println!("{}", quote::escape(line))),
@@ -34,11 +42,9 @@ pub(crate) fn print(output: &CommandOutput) {
     output.stderr.lines().for_each(|line| eprintln!("{}", quote::escape(line)));
 }
 
-/// Runs a command in a member, prints what it printed, and returns its exit code.
-pub(super) fn forward(context: &Context, cluster: &str, words: Vec<String>) -> Result<i32> {
-    let output = run_in(context, cluster, words)?;
-    print(&output);
-    Ok(output.code)
+/// Runs a command in a member.
+pub(super) fn forward(context: &Context, cluster: &str, words: Vec<String>) -> Result<Report> {
+    Ok(relay(&run_in(context, cluster, words)?))
 }
 
 /// The arguments without those that choose the cluster.
@@ -71,7 +77,7 @@ fn subjects(verb: &Verb) -> Option<(Vec<&String>, bool)> {
     use {SnapshotVerb as S, VolumeVerb as V};
     Some(match verb {
         Verb::Volume(
-            V::Info { name, .. }
+            V::Show { name, .. }
             | V::Set { name, .. }
             | V::Rename { name, .. }
             | V::Flatten { name, .. }
@@ -84,7 +90,7 @@ fn subjects(verb: &Verb) -> Option<(Vec<&String>, bool)> {
         Verb::Snapshot(S::Create { words, name: Some(_), .. }) => (words.iter().collect(), false),
         Verb::Snapshot(S::Create { words, .. }) => (words.iter().take((words.len() - 1).max(1)).collect(), false),
         Verb::Snapshot(S::List { volume, .. }) => (volume.iter().collect(), false),
-        Verb::Snapshot(S::Info { snapshot, .. } | S::Rename { snapshot, .. } | S::Send { snapshot, .. }) => {
+        Verb::Snapshot(S::Show { snapshot, .. } | S::Rename { snapshot, .. } | S::Send { snapshot, .. }) => {
             (vec![snapshot], false)
         }
         Verb::Snapshot(S::Delete { snapshots, yes }) => (snapshots.iter().collect(), !yes),
@@ -94,11 +100,11 @@ fn subjects(verb: &Verb) -> Option<(Vec<&String>, bool)> {
     })
 }
 
-/// Does what `-M` adds to a command. Returns the exit code if that was all, and none if it is to run here.
-pub(crate) fn route(context: &Context, verb: &Verb) -> Result<Option<i32>> {
+/// Does what `-M` adds to a command. Returns the report if that was all, and none if it is to run here.
+pub(crate) fn route(context: &Context, verb: &Verb) -> Result<Option<Report>> {
     match verb {
         Verb::Volume(VolumeVerb::List { .. }) | Verb::Snapshot(SnapshotVerb::List { volume: None, .. }) => {
-            return list_everywhere(context);
+            return list_everywhere(context, verb);
         }
         Verb::Vhost(crate::verbs::vhost::VhostVerb::Serve(args)) => {
             return args.volumes.iter().try_for_each(|name| bring_here(context, name)).map(|()| None);
@@ -107,13 +113,13 @@ pub(crate) fn route(context: &Context, verb: &Verb) -> Result<Option<i32>> {
             return volumes.iter().try_for_each(|name| bring_here(context, name)).map(|()| None);
         }
         // Nothing moves for a target that does not exist.
-        Verb::Iscsi(IscsiCommand::Iscsi(Iscsi::LunAdd { name, volume: Some(volume), size: None, .. })) => {
+        Verb::Iscsi(Iscsi::Lun(LunCommand::Create { name, volume: Some(volume), size: None, .. })) => {
             context.with_cluster(async |client, cluster| {
                 Ok(cairn_iscsi::config::target(&Handle::attach(client, cluster), &name.target, false).await?)
             })?;
             return bring_here(context, volume).map(|()| None);
         }
-        Verb::Nvme(NvmeCommand::Nvme(Action::NsAdd { name, volume, .. })) => {
+        Verb::Nvme(Action::Namespace(NamespaceCommand::Create { name, volume, .. })) => {
             context.with_cluster(async |client, cluster| {
                 Ok(cairn_nvme::config::get(&Handle::attach(client, cluster), name).await?)
             })?;
@@ -155,32 +161,40 @@ fn bring_here(context: &Context, name: &str) -> Result<()> {
 }
 
 /// A listing of each member that is reachable. As JSON it is one list, whose entries have the field `cluster`.
-fn list_everywhere(context: &Context) -> Result<Option<i32>> {
+fn list_everywhere(context: &Context, verb: &Verb) -> Result<Option<Report>> {
     let (up, down) = with_site(context, async |site| members::names(site).await)?;
     print_notes(down.iter().map(|name| format!("cluster {name} is unreachable, and is left out")));
     if up.is_empty() {
         return Ok(None);
     }
-    let here = context.name()?.to_owned();
-    let local = std::process::Command::new(std::env::current_exe()?)
-        .arg(format!("--cluster={here}"))
-        .args(own_words())
-        .output()?;
-    let [stdout, stderr] = [local.stdout, local.stderr].map(|it| String::from_utf8_lossy(&it).into_owned());
-    let local = CommandOutput { code: local.status.code().unwrap_or(FAILED), stdout, stderr };
-    let (mut merged, mut code) = (Vec::new(), DONE);
-    let others = up.iter().map(|name| (name, run_in(context, name, own_words())));
-    for (cluster, output) in [(&here, Ok(local))].into_iter().chain(others) {
-        match output {
-            Ok(output) if output.code == DONE && context.json() => {
-                let mut items: Vec<serde_json::Map<String, Value>> = serde_json::from_str(&output.stdout)?;
-                items.iter_mut().for_each(|item| drop(item.insert("cluster".to_owned(), cluster.as_str().into())));
-                merged.extend(items);
-            }
+    let (mut merged, mut code, here) = (Vec::new(), DONE, context.name()?);
+    let mut merge = |cluster: &str, list: Value| {
+        let items = list.as_array().with_context(|| format!("cluster {cluster} has answered with no list"))?;
+        merged.extend(items.iter().map(|item| with_field(item, "cluster", cluster)));
+        anyhow::Ok(())
+    };
+    let title = |cluster: &str| {
+        if !context.json() {
+            println!("Cluster {cluster}:")
+        }
+    };
+    title(here);
+    match crate::verbs::run(context, verb) {
+        Ok(report) if context.json() => merge(here, report.value()?)?,
+        Ok(report) => code = report.print(false)?,
+        Err(error) => {
+            eprintln!("cairn: {}", exit::in_words(&error));
+            code = exit::code_of(&error);
+        }
+    }
+    for cluster in &up {
+        match run_in(context, cluster, own_words()) {
+            // A bridge carries the output of a command, so a member's list arrives as JSON.
+            Ok(output) if output.code == DONE && context.json() => merge(cluster, output.stdout.parse()?)?,
             Ok(mut output) => {
-                match context.json() {
-                    true => output.stdout.clear(),
-                    false => println!("Cluster {cluster}:"),
+                title(cluster);
+                if context.json() {
+                    output.stdout.clear();
                 }
                 print(&output);
                 code = code.max(output.code);
@@ -188,10 +202,7 @@ fn list_everywhere(context: &Context) -> Result<Option<i32>> {
             Err(error) => eprintln!("note: cluster {cluster} is left out: {error}"),
         }
     }
-    if context.json() {
-        print_json(&merged)?;
-    }
-    Ok(Some(code))
+    Ok(Some(Report::json(merged).exit(code)))
 }
 
 #[cfg(test)]

@@ -1,15 +1,19 @@
 //! `cairn replication …`: replication and disaster recovery.
 
-use super::{mirrors, or_dash, print_json, print_notes, show, with_site};
+use super::noted;
+use super::{mirrors, or_dash, print_notes, with_site};
 use crate::context::Context;
 use crate::exit::usage;
+use crate::report::Report;
+use crate::table::print_table;
 use crate::units::{format_seconds, format_time, period, rate};
-use anyhow::{Result, bail};
+use anyhow::{Result, anyhow, bail};
 use cairn_bridge::mirror::{self, NewMirror};
 use cairn_bridge::replication::{
     self, Failback, Failover, GroupDetails, GroupDisk, GroupPoint, NewReplication, RecoveryTest, Replication,
     ReplicationRule, ReplicationSubject, Switched, TestClone,
 };
+use cairn_command::facts::{Facts, Mark};
 use cairn_types::{VolumeId, format_size};
 use clap::{Args, Subcommand, ValueEnum};
 
@@ -19,42 +23,32 @@ const EVERY_SECONDS_MAX: u64 = 31 * 86_400;
 #[derive(Subcommand, Debug)]
 pub enum ReplicationCommand {
     /// Replicates a volume, or every volume with a tag, to a peer. Run it again to change the given settings.
-    Create {
-        /// What to replicate.
-        #[command(flatten)]
-        subject: Subject,
-        /// The peer.
-        #[arg(long, value_name = "CLUSTER")]
-        to: String,
-        /// When the peer gets a write.
-        #[arg(long, value_enum, default_value = "async")]
-        mode: Mode,
-        /// Time between recovery points, from 10s. Default: 15m.
-        #[arg(long, value_name = "TIME", value_parser = |text: &str| period(text, EVERY_SECONDS_MAX))]
-        every: Option<u64>,
-        /// Recovery points that the peer keeps. Default: 4.
-        #[arg(long, value_name = "N")]
-        keep: Option<u16>,
-        /// Most bytes per second for each volume, such as 10M.
-        #[arg(long, value_name = "SIZE", value_parser = rate)]
-        bandwidth_limit: Option<u64>,
-    },
+    #[command(add = Facts::changes("POST /replications").for_operators())]
+    Create(Settings),
+    /// Changes a replication, as `create` does.
+    #[command(add = Facts::changes("POST /replications").for_operators())]
+    Set(Settings),
     /// Lists the replications to and from this cluster, with the age of the newest recovery point.
+    #[command(add = Facts::READS.for_viewers())]
     List,
     /// Shows a virtual machine's disks, its lag, its recovery points and its last test.
+    #[command(add = Facts::READS.for_operators())]
     Show {
         /// The value of the tag `vm`, or a volume.
         group: String,
     },
     /// Lists the rules that replicate by tag.
+    #[command(add = Facts::READS.for_viewers())]
     Rules,
     /// Takes a recovery point now, and returns when it has arrived.
+    #[command(add = Facts::changes("POST /replications/sync").for_operators())]
     Sync {
         /// The volumes.
-        #[arg(required = true)]
+        #[arg(required = true, add = Mark::Volume)]
         volumes: Vec<String>,
     },
     /// Ends a replication. The replica stays in the peer, locked.
+    #[command(add = Facts::changes("DELETE /replications").for_operators())]
     Delete {
         /// What was replicated.
         #[command(flatten)]
@@ -64,6 +58,7 @@ pub enum ReplicationCommand {
         to: Option<String>,
     },
     /// In the cluster of the replicas: clones a recovery point, or a mirror's present state. Replication goes on.
+    #[command(add = Facts::changes("POST /replications/test").for_operators())]
     Test {
         /// The replicas.
         #[command(flatten)]
@@ -79,6 +74,7 @@ pub enum ReplicationCommand {
         start: bool,
     },
     /// Makes the replicas writable and the primaries replicas. Nothing is lost; stop the clients first.
+    #[command(add = Facts::changes("POST /replications/failover").for_operators())]
     Failover {
         /// The volumes.
         #[command(flatten)]
@@ -95,12 +91,14 @@ pub enum ReplicationCommand {
     },
     /// Makes the secondaries of synchronously replicated volumes the primaries. Nothing is lost. For a whole
     /// machine, give --vm.
+    #[command(add = Facts::changes("POST /mirrors/{volume}/switchover").for_operators())]
     Switchover {
         /// The volumes. Their clients in the old primary's cluster lose them.
         #[command(flatten)]
         group: Group,
     },
     /// Returns volumes to the cluster that they came from. What only that had is kept as a snapshot.
+    #[command(add = Facts::changes("POST /replications/failback").for_operators())]
     Failback {
         /// The volumes.
         #[command(flatten)]
@@ -109,6 +107,29 @@ pub enum ReplicationCommand {
         #[arg(long)]
         prepare: bool,
     },
+}
+
+/// The settings of a replication.
+#[derive(Args, Debug)]
+pub struct Settings {
+    /// What to replicate.
+    #[command(flatten)]
+    subject: Subject,
+    /// The peer.
+    #[arg(long, value_name = "CLUSTER")]
+    to: String,
+    /// When the peer gets a write.
+    #[arg(long, value_enum, default_value = "async")]
+    mode: Mode,
+    /// Time between recovery points, from 10s. Default: 15m.
+    #[arg(long, value_name = "TIME", value_parser = |text: &str| period(text, EVERY_SECONDS_MAX))]
+    every: Option<u64>,
+    /// Recovery points that the peer keeps. Default: 4.
+    #[arg(long, value_name = "N")]
+    keep: Option<u16>,
+    /// Most bytes per second for each volume, such as 10M.
+    #[arg(long, value_name = "SIZE", value_parser = rate)]
+    bandwidth_limit: Option<u64>,
 }
 
 /// Kinds of replication.
@@ -125,6 +146,7 @@ pub enum Mode {
 #[group(required = true, multiple = false)]
 pub struct Subject {
     /// Name or id of the volume.
+    #[arg(add = Mark::Volume)]
     volume: Option<String>,
     /// Every volume that has this tag, now or later.
     #[arg(long, value_name = "KEY[=VALUE]", value_parser = cairn_command::lists::tag)]
@@ -135,7 +157,7 @@ pub struct Subject {
 #[derive(Args, Debug)]
 pub struct Group {
     /// Names or ids of the volumes.
-    #[arg(required_unless_present = "vm")]
+    #[arg(required_unless_present = "vm", add = Mark::Volume)]
     volumes: Vec<String>,
     /// The replicated volumes whose tag `vm` has this value; may be repeated.
     #[arg(long, value_name = "NAME")]
@@ -149,7 +171,7 @@ pub struct Group {
 }
 
 impl Group {
-    fn switch_mirrors(&self, context: &Context, force: bool) -> Result<()> {
+    fn switch_mirrors(&self, context: &Context, force: bool) -> Result<Report> {
         // A second switchover goes back, so a script that names each disk in turn must move only that one.
         let switch = mirror::Switch { volumes: self.volumes.clone(), alone: self.alone || !force, force };
         mirrors::switch(context, switch, &self.vm, self.yes)
@@ -169,19 +191,14 @@ impl Group {
     }
 }
 
-pub(super) fn run(context: &Context, command: &ReplicationCommand) -> Result<()> {
+/// Runs the command.
+pub fn run(context: &Context, command: &ReplicationCommand) -> Result<Report> {
     use ReplicationCommand as C;
     match command {
-        C::Create { mode: Mode::Sync, subject, to, every, keep, bandwidth_limit } => {
-            let is_plain = every.is_none() && keep.is_none() && bandwidth_limit.is_none();
-            let Some(volume) = subject.volume.clone().filter(|_| is_plain) else {
-                return Err(usage("--mode sync takes one volume, and no --tag, --every, --keep or --bandwidth-limit"));
-            };
-            let new = NewMirror { volume, to: to.clone() };
-            let created = with_site(context, async |site| mirror::create(site, new).await)?;
-            note_placement(context, &[created.volume_id], to)?;
-            mirrors::print_table(context, &[created])
-        }
+        C::Create(settings) | C::Set(settings) => match settings.mode {
+            Mode::Sync => create_mirror(context, settings),
+            Mode::Async => create(context, settings),
+        },
         C::Switchover { group } => group.switch_mirrors(context, false),
         C::Failover { group, force, point, .. } if mirrors::are_all_mirrored(context, &group.volumes, &group.vm)? => {
             if point.is_some() {
@@ -192,20 +209,18 @@ pub(super) fn run(context: &Context, command: &ReplicationCommand) -> Result<()>
         C::Delete { subject: Subject { volume: Some(name), .. }, .. }
             if mirrors::are_mirrored(context, std::slice::from_ref(name))? =>
         {
-            with_site(context, async |site| mirror::delete(site, name).await).map(print_notes)
+            with_site(context, async |site| mirror::delete(site, name).await).map(noted)
         }
-        C::Create { subject, to, every, keep, bandwidth_limit, .. } => {
-            create(context, subject, to, (*every, *keep, *bandwidth_limit))
-        }
+
         C::List => list(context),
         C::Sync { volumes } => {
-            print(context, &with_site(context, async |site| replication::sync(site, volumes.clone()).await)?)
+            with_site(context, async |site| replication::sync(site, volumes.clone()).await).map(listing)
         }
         C::Show { group } => show_group(context, group),
         C::Rules => list_rules(context),
         C::Delete { subject: Subject { volume, tag }, to } => {
             let subject = ReplicationSubject { volume: volume.clone(), tag: tag.clone(), to: to.clone() };
-            with_site(context, async |site| replication::delete(site, subject).await).map(print_notes)
+            with_site(context, async |site| replication::delete(site, subject).await).map(noted)
         }
         C::Test { group, point, suffix, start } => {
             let (alone, point, suffix) = (group.alone, point.clone(), Some(suffix.clone()));
@@ -215,16 +230,16 @@ pub(super) fn run(context: &Context, command: &ReplicationCommand) -> Result<()>
                 replication::test(site, RecoveryTest { volumes, alone, point, suffix, start: *start }).await
             })?;
             let row = |it: &TestClone| [it.volume.clone(), it.point.clone(), format_time(it.point_ns)];
-            show(context, (&clones, &clones), ["CLONE", "RECOVERY POINT", "TAKEN"], row)
+            Ok(Report::table(clones, ["CLONE", "RECOVERY POINT", "TAKEN"], row))
         }
-        C::Failover { group, to, force, point } => switch(context, group.yes, |whole| {
+        C::Failover { group, to, force, point } => switch(group.yes, |whole| {
             let (alone, to, force, point) = (group.alone, to.clone(), *force, point.clone());
             with_site(context, async |site| {
                 let volumes = group.names(site).await?;
                 replication::failover(site, Failover { volumes, alone, to, force, point, whole }).await
             })
         }),
-        C::Failback { group, prepare } => switch(context, group.yes, |whole| {
+        C::Failback { group, prepare } => switch(group.yes, |whole| {
             let (alone, prepare) = (group.alone, *prepare);
             with_site(context, async |site| {
                 let volumes = group.names(site).await?;
@@ -235,7 +250,7 @@ pub(super) fn run(context: &Context, command: &ReplicationCommand) -> Result<()>
 }
 
 /// Runs a failover or a failback. Before it splits a group it asks on a terminal, and elsewhere it warns.
-fn switch(context: &Context, yes: bool, attempt: impl Fn(bool) -> Result<Vec<Switched>>) -> Result<()> {
+fn switch(yes: bool, attempt: impl Fn(bool) -> Result<Vec<Switched>>) -> Result<Report> {
     let mut outcome = attempt(!yes && std::io::IsTerminal::is_terminal(&std::io::stdin()));
     if let Some(left) = outcome.as_ref().err().and_then(replication::left_behind) {
         match crate::confirm::ask(&format!("warning: {left}. Continue?"))? {
@@ -244,25 +259,25 @@ fn switch(context: &Context, yes: bool, attempt: impl Fn(bool) -> Result<Vec<Swi
             None => {}
         }
     }
-    report(context, &outcome?)
+    outcome.map(switched)
 }
 
-fn list_rules(context: &Context) -> Result<()> {
+fn list_rules(context: &Context) -> Result<Report> {
     let all = with_site(context, async |site| replication::rules(site).await)?;
     let row = |it: &ReplicationRule| {
         let (every, origin) =
             (format_seconds(it.schedule.every_seconds), if it.reversed { "failover" } else { "user" });
         [it.tag.clone(), it.peer.clone(), every, it.schedule.keep.to_string(), origin.to_owned()]
     };
-    show(context, (&all, &all), ["TAG", "PEER", "EVERY", "KEEP", "SET BY"], row)
+    Ok(Report::table(all, ["TAG", "PEER", "EVERY", "KEEP", "SET BY"], row))
 }
 
-fn show_group(context: &Context, name: &str) -> Result<()> {
+fn show_group(context: &Context, name: &str) -> Result<Report> {
     let details = with_site(context, async |site| replication::group(site, name).await)?;
-    if context.json() {
-        return print_json(&details);
-    }
-    let GroupDetails { group, points, last_test, notes } = details;
+    Ok(Report::new(details, print_group))
+}
+
+fn print_group(GroupDetails { group, points, last_test, notes }: GroupDetails) {
     let (lag, target) = (or_dash(group.lag_seconds.map(format_seconds)), format_seconds(group.target_seconds));
     let tested = last_test.map_or("never".to_owned(), |it| format!("{}, of {}", format_time(it.tested_ns), it.point));
     println!("Group:     {}\nState:     {}", group.name, group.state);
@@ -272,26 +287,34 @@ fn show_group(context: &Context, name: &str) -> Result<()> {
             (or_dash(it.lag_seconds.map(format_seconds)), or_dash(it.schedule.map(|it| it.keep.to_string())));
         [it.volume.clone(), it.mode.to_owned(), it.role.to_owned(), it.peer.clone(), it.state.to_owned(), lag, keep]
     };
-    show(context, (&group.disks, &group.disks), ["VOLUME", "MODE", "ROLE", "PEER", "STATE", "LAG", "KEEP"], row)?;
+    print_table(["VOLUME", "MODE", "ROLE", "PEER", "STATE", "LAG", "KEEP"], group.disks.iter().map(row));
     if !points.is_empty() {
         let row = |it: &GroupPoint| {
             let places = it.is_local.then_some("this cluster").into_iter().chain(it.peers.iter().map(String::as_str));
             [it.name.clone(), format_time(it.point_ns), places.collect::<Vec<_>>().join(", ")]
         };
         println!();
-        show(context, (&points, &points), ["RECOVERY POINT", "TAKEN", "KEPT IN"], row)?;
+        print_table(["RECOVERY POINT", "TAKEN", "KEPT IN"], points.iter().map(row));
     }
     print_notes(group.unprotected.iter().map(|name| format!("not protected: {name}")).chain(notes));
-    Ok(())
+}
+
+fn create_mirror(context: &Context, settings: &Settings) -> Result<Report> {
+    let Settings { subject, to, every, keep, bandwidth_limit, .. } = settings;
+    let is_plain = every.is_none() && keep.is_none() && bandwidth_limit.is_none();
+    let Some(volume) = subject.volume.clone().filter(|_| is_plain) else {
+        return Err(usage("--mode sync takes one volume, and no --tag, --every, --keep or --bandwidth-limit"));
+    };
+    let new = NewMirror { volume, to: to.clone() };
+    let created = with_site(context, async |site| mirror::create(site, new).await)?;
+    note_placement(context, &[created.volume_id], to)?;
+    Ok(mirrors::changed(vec![created]))
 }
 
 /// Starts a replication, or changes one. That keeps the settings that are not given.
-fn create(
-    context: &Context,
-    subject: &Subject,
-    to: &str,
-    given: (Option<u64>, Option<u16>, Option<u64>),
-) -> Result<()> {
+fn create(context: &Context, settings: &Settings) -> Result<Report> {
+    let (Settings { every, keep, bandwidth_limit, .. }, subject, to) =
+        (settings, &settings.subject, settings.to.as_str());
     let volume = subject.volume.as_ref().map(|name| crate::verbs::volume::find(context, name)).transpose()?;
     let old = with_site(context, async |site| {
         let (rules, all) = (replication::rules(site).await?, replication::list(site.store()).await?);
@@ -300,21 +323,21 @@ fn create(
             all.iter().find(|it| it.peer == to && volume.as_ref().is_some_and(|info| info.volume.0 == it.volume_id));
         Ok(rule.map(|it| it.schedule).or(own.map(|it| it.schedule)).filter(|it| it.every_seconds > 0))
     })?;
-    let (every, keep, bandwidth_limit) = given;
+
     let new = NewReplication {
         volume: subject.volume.clone(),
         tag: subject.tag.clone(),
         to: to.to_owned(),
-        every_seconds: every,
-        keep,
-        bandwidth_limit,
+        every_seconds: *every,
+        keep: *keep,
+        bandwidth_limit: *bandwidth_limit,
     };
     let all = with_site(context, async |site| replication::create(site, new).await)?;
     crate::verbs::volume::warn(all.iter().flat_map(|it| it.warnings.clone()));
     if old.is_none() {
         note_placement(context, &all.iter().map(|it| it.volume_id).collect::<Vec<_>>(), to)?;
     }
-    print(context, &all)
+    Ok(listing(all))
 }
 
 /// Says that replicas do not take the placement of volumes that have no template.
@@ -331,22 +354,33 @@ fn note_placement(context: &Context, volumes: &[u64], peer: &str) -> Result<()> 
 }
 
 /// As JSON it is one list, in which the synchronous replications have the field `mode`.
-fn list(context: &Context) -> Result<()> {
+fn list(context: &Context) -> Result<Report> {
     let read = async |site: &cairn_bridge::Site| {
         Ok::<_, cairn_admin::Error>((replication::list(site.store()).await?, mirror::list(site.store()).await?))
     };
     let (all, mirrored) = with_site(context, read)?;
-    if context.json() {
-        let entries = all.iter().map(serde_json::to_value).chain(mirrored.iter().map(serde_json::to_value));
-        return print_json(&entries.collect::<Result<Vec<_>, _>>()?);
-    }
-    if mirrored.is_empty() || !all.is_empty() {
-        print(context, &all)?;
-    }
-    if mirrored.is_empty() { Ok(()) } else { mirrors::print(context, &mirrored) }
+    let entries = all.iter().map(serde_json::to_value).chain(mirrored.iter().map(serde_json::to_value));
+    Ok(Report::new(entries.collect::<Result<Vec<_>, _>>()?, move |_| {
+        if mirrored.is_empty() || !all.is_empty() {
+            print(&all);
+            print_notes(errors(&all));
+        }
+        if !mirrored.is_empty() {
+            mirrors::print(&mirrored);
+        }
+    }))
 }
 
-fn print(context: &Context, all: &[Replication]) -> Result<()> {
+fn listing(all: Vec<Replication>) -> Report {
+    let errors = errors(&all);
+    Report::new(all, |all| print(&all)).remarks("note", errors)
+}
+
+fn errors(all: &[Replication]) -> Vec<String> {
+    all.iter().filter_map(|it| Some(format!("volume {}: {}", it.volume, it.error.as_ref()?))).collect()
+}
+
+fn print(all: &[Replication]) {
     let row = |it: &Replication| {
         [
             it.volume.clone(),
@@ -360,14 +394,12 @@ fn print(context: &Context, all: &[Replication]) -> Result<()> {
             or_dash((it.schedule.keep > 0).then(|| it.schedule.keep.to_string())),
         ]
     };
-    show(context, (&all, all), ["VOLUME", "ROLE", "PEER", "STATE", "EVERY", "AGE", "LAST SENT", "VM", "KEEP"], row)?;
-    print_notes(all.iter().filter_map(|it| Some(format!("volume {}: {}", it.volume, it.error.as_ref()?))));
-    Ok(())
+    print_table(["VOLUME", "ROLE", "PEER", "STATE", "EVERY", "AGE", "LAST SENT", "VM", "KEEP"], all.iter().map(row));
 }
 
-fn report(context: &Context, all: &[Switched]) -> Result<()> {
+fn switched(all: Vec<Switched>) -> Report {
     let now = cairn_env_real::clock::wall_ns();
-    let row = |it: &Switched| {
+    let row = move |it: &Switched| {
         let outcome = match (&it.error, it.lost_after_ns, &it.diverged) {
             (Some(error), ..) => format!("failed: {error}"),
             (_, Some(time), _) => {
@@ -379,10 +411,10 @@ fn report(context: &Context, all: &[Switched]) -> Result<()> {
         };
         [it.volume.clone(), or_dash(it.primary.as_ref()), outcome]
     };
-    show(context, (&all, all), ["VOLUME", "WRITABLE IN", "OUTCOME"], row)?;
-    crate::verbs::volume::warn(all.iter().filter_map(|it| it.warning.clone()));
-    match all.iter().filter(|it| it.error.is_some()).count() {
+    let warnings = Vec::from_iter(all.iter().filter_map(|it| it.warning.clone()));
+    let check = match all.iter().filter(|it| it.error.is_some()).count() {
         0 => Ok(()),
-        failed => bail!("{failed} of {} volumes have not switched", all.len()),
-    }
+        failed => Err(anyhow!("{failed} of {} volumes have not switched", all.len())),
+    };
+    Report::table(all, ["VOLUME", "WRITABLE IN", "OUTCOME"], row).remarks("warning", warnings).checked(check)
 }

@@ -1,13 +1,18 @@
 //! `cairn alert channel …`: where alerts are delivered.
 
-use super::{print_json, print_table, with_alerts};
+use super::{print_table, with_alerts};
 use crate::context::Context;
-use anyhow::{Context as _, Result, bail, ensure};
+use crate::report::Report;
+use crate::thing::Thing;
+use anyhow::{Context as _, Result, anyhow, ensure};
 use cairn_alerts::{ChannelChange, ChannelInfo, ChannelKind, MailSecurity, Secret, Severity, utc};
+use cairn_command::facts::{Facts, Mark};
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand};
 use std::io::Read;
 use std::path::{Path, PathBuf};
+
+const CHANNEL: Thing = Thing::new("alert channel", "channel");
 
 const FILE_SIZE_MAX: u64 = 64 << 10;
 
@@ -15,9 +20,17 @@ const FILE_SIZE_MAX: u64 = 64 << 10;
 #[derive(Subcommand, Debug)]
 pub enum ChannelCommand {
     /// Lists the channels and the state of their delivery. Secrets are not shown.
+    #[command(add = Facts::READS)]
     List,
+    /// Shows one channel.
+    #[command(add = Facts::READS)]
+    Show {
+        /// Name of the channel.
+        name: String,
+    },
     /// Creates a channel.
-    Add {
+    #[command(add = Facts::changes("POST /channels"))]
+    Create {
         /// Name of the channel.
         name: String,
         /// How it delivers.
@@ -28,6 +41,7 @@ pub enum ChannelCommand {
         settings: Box<Settings>,
     },
     /// Changes the given settings of a channel. An empty value clears a setting.
+    #[command(add = Facts::changes("PATCH /channels/{name}"))]
     Set {
         /// Name of the channel.
         name: String,
@@ -36,11 +50,13 @@ pub enum ChannelCommand {
         settings: Box<Settings>,
     },
     /// Deletes a channel.
+    #[command(add = Facts::changes("DELETE /channels/{name}"))]
     Delete {
         /// Name of the channel.
         name: String,
     },
     /// Sends a test message from this host. Exits with 1 unless it is accepted for every recipient.
+    #[command(add = Facts::READS)]
     Test {
         /// Name of the channel.
         name: String,
@@ -59,6 +75,7 @@ pub struct Settings {
     enabled: Option<bool>,
     /// Slack and webhook: the URL. Other users of this host can see it while the command runs.
     #[arg(long, conflicts_with = "url_file", value_parser = |text: &str| Ok::<_, String>(Secret(text.to_owned())))]
+    #[arg(add = Mark::Secret)]
     url: Option<Secret>,
     /// Slack and webhook: reads the URL from a file, or from standard input for `-`.
     #[arg(long, value_name = "FILE")]
@@ -137,40 +154,40 @@ impl Settings {
     }
 }
 
-pub(super) fn run(context: &Context, command: &ChannelCommand) -> Result<()> {
-    let print_one =
-        |channel: ChannelInfo| if context.json() { print_json(&channel) } else { print_channels(&[channel]) };
+pub(super) fn run(context: &Context, command: &ChannelCommand) -> Result<Report> {
+    let report = |channel: ChannelInfo| Report::new(channel, |channel| print_channels(&[channel]));
+    let all = || with_alerts(context, async |alerts| alerts.channels().await);
     match command {
-        ChannelCommand::List => {
-            let channels = with_alerts(context, async |alerts| alerts.channels().await)?;
-            if context.json() { print_json(&channels) } else { print_channels(&channels) }
-        }
-        ChannelCommand::Add { name, kind, settings } => {
+        ChannelCommand::List => Ok(Report::new(all()?, |all| print_channels(&all))),
+        ChannelCommand::Show { name } => CHANNEL.show(all()?, name),
+        ChannelCommand::Create { name, kind, settings } => {
             let settings = settings.to_change()?;
-            print_one(with_alerts(context, async |alerts| alerts.add_channel(name, *kind, settings).await)?)
+            with_alerts(context, async |alerts| alerts.add_channel(name, *kind, settings).await).map(report)
         }
         ChannelCommand::Set { name, settings } => {
             let settings = settings.to_change()?;
-            print_one(with_alerts(context, async |alerts| alerts.change_channel(name, settings).await)?)
+            with_alerts(context, async |alerts| alerts.change_channel(name, settings).await).map(report)
         }
-        ChannelCommand::Delete { name } => with_alerts(context, async |alerts| alerts.remove_channel(name).await),
+        ChannelCommand::Delete { name } => {
+            with_alerts(context, async |alerts| alerts.remove_channel(name).await).map(Report::from)
+        }
         ChannelCommand::Test { name } => {
             let cluster = context.name()?;
             let outcome = with_alerts(context, async |alerts| alerts.test_channel(cluster, name).await)?;
-            if context.json() {
-                print_json(&outcome)?;
-            }
-            if let Some(error) = outcome.error {
-                let how = if outcome.delivered { "delivered only in part" } else { "not delivered" };
-                bail!("the test message to channel {name} was {how}: {error}");
-            }
-            eprintln!("the test message to channel {name} was accepted");
-            Ok(())
+            let how = if outcome.delivered { "delivered only in part" } else { "not delivered" };
+            let check = match &outcome.error {
+                Some(error) => Err(anyhow!("the test message to channel {name} was {how}: {error}")),
+                None => {
+                    eprintln!("the test message to channel {name} was accepted");
+                    Ok(())
+                }
+            };
+            Ok(Report::json(outcome).checked(check))
         }
     }
 }
 
-fn print_channels(channels: &[ChannelInfo]) -> Result<()> {
+fn print_channels(channels: &[ChannelInfo]) {
     let row = |it: &ChannelInfo| {
         let state = match (&it.last_error, it.last_delivery) {
             _ if !it.enabled => "disabled".to_owned(),
@@ -181,5 +198,4 @@ fn print_channels(channels: &[ChannelInfo]) -> Result<()> {
         [it.name.clone(), it.kind.name().to_owned(), it.min_severity.label().to_owned(), it.destination.clone(), state]
     };
     print_table(["NAME", "KIND", "MIN SEVERITY", "DESTINATION", "STATE"], channels.iter().map(row));
-    Ok(())
 }

@@ -175,7 +175,7 @@ fn every_suggested_command_is_quoted_for_the_shell_and_accepted_by_the_parser() 
 #[test]
 fn the_guide_lists_the_catalogue() {
     let row = |rule: &cairn_alerts::Rule| {
-        let [name, severities, hold, description] = super::alert::rule_row(rule.info(None));
+        let [name, severities, hold, description] = super::alert::rule_row(&rule.info(None));
         format!("| `{name}` | {severities} | {hold} | {description} |\n")
     };
     let rows: String = RULES.iter().map(row).collect();

@@ -1,6 +1,7 @@
 //! `cairn ha accept`.
 
 use crate::context::Context;
+use crate::report::Report;
 use anyhow::Result;
 use cairn_bridge::{Site, machines};
 use cairn_service::Local;
@@ -16,7 +17,7 @@ pub struct AcceptArgs {
     revoke: bool,
 }
 
-pub fn run(context: &Context, args: &AcceptArgs) -> Result<()> {
+pub fn run(context: &Context, args: &AcceptArgs) -> Result<Report> {
     let accepted = context.with_cluster(async |client, cluster| {
         let site = Site::new(&Local { client: client.clone(), cluster: cluster.clone() });
         match &args.peer {
@@ -26,9 +27,5 @@ pub fn run(context: &Context, args: &AcceptArgs) -> Result<()> {
         }
         Ok(machines::accepted(&site).await?)
     })?;
-    if context.json() {
-        return super::show::json(&accepted);
-    }
-    accepted.iter().for_each(|peer| println!("{}", crate::quote::escape(peer)));
-    Ok(())
+    Ok(Report::new(accepted, |all| all.iter().for_each(|peer| println!("{}", crate::quote::escape(peer)))))
 }

@@ -1,11 +1,13 @@
-//! `cairn ha add`.
+//! `cairn ha create`.
 
 use super::{conclude, has_started, host};
 use crate::context::Context;
 use crate::exit::usage;
+use crate::report::Report;
 use crate::units;
 use anyhow::{Result, anyhow};
 use cairn_admin::dependents::HA_RESOURCE_TAG;
+use cairn_command::facts::Mark;
 use cairn_export::Cluster;
 use cairn_ha::host::Host;
 use cairn_ha::model::{Address, Kind, Protocol, check_name};
@@ -23,7 +25,7 @@ enum Portal {
     Nfs,
 }
 
-/// Options of `ha add`.
+/// Options of `ha create`.
 #[derive(Args, Debug)]
 #[command(group = ArgGroup::new("kind").required(true))]
 pub struct AddArgs {
@@ -66,7 +68,7 @@ pub struct AddArgs {
     #[arg(long, value_name = "DURATION", value_parser = units::seconds)]
     timeout: Option<u64>,
     /// A volume that it uses, and that is then guarded; may be repeated. The disks of a domain on this host are found.
-    #[arg(long = "volume", value_name = "VOLUME")]
+    #[arg(long = "volume", value_name = "VOLUME", add = Mark::Volume)]
     volumes: Vec<String>,
     /// Leaves it stopped.
     #[arg(long)]
@@ -146,7 +148,7 @@ async fn volumes_of(cluster: &Cluster, host: &Host, args: &AddArgs) -> Result<Ve
     Ok(volumes)
 }
 
-pub fn run(context: &Context, args: &AddArgs) -> Result<()> {
+pub fn run(context: &Context, args: &AddArgs) -> Result<Report> {
     let mut new = NewResource {
         name: args.name.clone(),
         kind: args.resource_kind()?,
@@ -170,6 +172,6 @@ pub fn run(context: &Context, args: &AddArgs) -> Result<()> {
         if let (Kind::Domain { domain }, None) = (&new.kind, &new.node) {
             eprintln!("warning: other hosts were not checked; if {domain} runs on one of them, it may run twice");
         }
-        conclude(context, store, &group, args.wait, has_started).await
+        conclude(store, &group, args.wait, has_started).await
     })
 }

@@ -6,6 +6,7 @@ use crate::exit::{UNREACHABLE, code_of, usage};
 use crate::units;
 use crate::verbs::hosts::say;
 use anyhow::{Result, anyhow, bail};
+use cairn_command::facts::Facts;
 use cairn_hosts::shutdown::Shutdown;
 use cairn_hosts::units::Units;
 use clap::{Args, Subcommand};
@@ -26,6 +27,7 @@ pub struct Patience {
 #[derive(Subcommand, Debug)]
 pub enum PowerCommand {
     /// Stops HA resources, then clients, then servers, so that all hosts can be powered off.
+    #[command(add = Facts::changes("POST /cluster/stop").ending_cluster())]
     Stop {
         /// The time limits.
         #[command(flatten)]
@@ -35,9 +37,10 @@ pub enum PowerCommand {
         yes: bool,
     },
     /// Waits for the servers after `cluster stop`, then starts clients, then HA resources where they were.
+    #[command(add = Facts::changes("POST /cluster/start"))]
     Start(Patience),
     /// Stops, starts and upgrades the cluster for the API. The unit cairn-maintenance@ runs it.
-    #[command(hide = true)]
+    #[command(hide = true, add = Facts::READS)]
     Serve,
 }
 

@@ -1,8 +1,9 @@
 //! `cairn ha join` and `cairn ha leave`.
 
-use super::{host, show, with_store};
+use super::{host, with_store};
 use crate::context::Context;
 use crate::exit::usage;
+use crate::report::Report;
 use crate::verbs::nbd::group_id;
 use anyhow::{Context as _, Result, anyhow, bail};
 use cairn_client::cluster::host_name;
@@ -51,7 +52,7 @@ pub struct JoinArgs {
     watchdog_command: Option<PathBuf>,
 }
 
-pub fn join(context: &Context, args: &JoinArgs) -> Result<()> {
+pub fn join(context: &Context, args: &JoinArgs) -> Result<Report> {
     let host = host(context)?;
     if host.is_quickstart() && (args.watchdog || !args.interfaces.is_empty()) {
         return Err(usage("a quickstart leaves this machine alone, so it takes neither --watchdog nor --interface"));
@@ -91,7 +92,7 @@ pub fn join(context: &Context, args: &JoinArgs) -> Result<()> {
     if member.watchdog == "none" {
         eprintln!("warning: without --watchdog, a resource that cannot be stopped here may also start elsewhere");
     }
-    if context.json() { show::json(&settings) } else { Ok(()) }
+    Ok(Report::json(settings))
 }
 
 pub fn leave(context: &Context, node: Option<&str>) -> Result<()> {

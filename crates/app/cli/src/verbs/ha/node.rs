@@ -1,11 +1,13 @@
-//! `cairn node drain` and `cairn node resume`.
+//! `cairn node`, and its `drain` and `resume`.
 
-use super::{LOOK_PERIOD, show};
+use super::LOOK_PERIOD;
 use crate::context::Context;
 use crate::quote::escape;
+use crate::report::Report;
 use crate::units::{self, format_seconds};
-use crate::verbs::{hosts, join, nodes};
-use anyhow::{Result, bail};
+use crate::verbs::{auth, hosts, join, nodes};
+use anyhow::{Result, anyhow};
+use cairn_command::facts::{Facts, Mark};
 use cairn_ha::maintenance;
 use cairn_service::Handle;
 use clap::Subcommand;
@@ -16,6 +18,9 @@ pub enum NodeCommand {
     /// Commands that add hosts.
     #[command(flatten)]
     Join(join::JoinCommand),
+    /// Checks the password with the cluster and stores the cluster key on this host.
+    #[command(add = Facts::changes_without_route("it gives a key to a host that the cluster cannot ask yet"))]
+    Auth(auth::AuthNodeArgs),
     /// Commands that change or remove a host.
     #[command(flatten)]
     Change(hosts::ChangeCommand),
@@ -31,6 +36,7 @@ pub enum NodeCommand {
 #[derive(Subcommand, Debug)]
 pub enum MaintenanceCommand {
     /// Says whether a host can be stopped safely, moves its resources away, and holds rebuilds back.
+    #[command(add = Facts::changes("POST /ha/nodes/{name}/drain"))]
     Drain {
         /// Name of an HA node, or host name of a chunk server.
         node: String,
@@ -38,51 +44,55 @@ pub enum MaintenanceCommand {
         #[arg(long = "for", value_name = "DURATION", default_value = "30m", value_parser = units::seconds)]
         seconds: u64,
         /// Only says whether it is safe, and exits with 1 if it is not.
-        #[arg(long)]
+        #[arg(long, add = Mark::DryRun)]
         dry_run: bool,
         /// Drains it even if it cannot be stopped safely.
         #[arg(short, long, conflicts_with = "dry_run")]
         force: bool,
     },
     /// Ends the maintenance of a host.
+    #[command(add = Facts::changes("POST /ha/nodes/{name}/resume"))]
     Resume {
         /// The host.
         node: String,
     },
 }
 
-pub fn run(context: &Context, command: &NodeCommand) -> Result<()> {
+/// Runs the command.
+pub fn run(context: &Context, command: &NodeCommand) -> Result<Report> {
     match command {
         NodeCommand::Join(command) => join::run(context, command),
+        NodeCommand::Auth(args) => auth::run(context, args).map(Report::from),
         NodeCommand::Change(command) => hosts::change(context, command),
         NodeCommand::Trust(command) => nodes::run(context, command),
         NodeCommand::Maintenance(command) => maintain(context, command),
     }
 }
 
-fn maintain(context: &Context, command: &MaintenanceCommand) -> Result<()> {
+fn maintain(context: &Context, command: &MaintenanceCommand) -> Result<Report> {
     context.with_local(async |local| {
         let store = Handle::attach(&local.client, &local.cluster).store();
         let (MaintenanceCommand::Resume { node } | MaintenanceCommand::Drain { node, .. }) = command;
         let node = &cairn_ha::hosts::node_called(&store, node).await?;
         let (seconds, dry_run, force) = match command {
-            MaintenanceCommand::Resume { .. } => return Ok(maintenance::resume(local, node).await?),
+            MaintenanceCommand::Resume { .. } => return Ok(maintenance::resume(local, node).await?.into()),
             MaintenanceCommand::Drain { seconds, dry_run, force, .. } => (*seconds, *dry_run, *force),
         };
         let (plan, name) = (maintenance::plan_drain(local, node).await?, escape(node));
-        if context.json() {
-            show::json(&plan)?;
-        } else {
-            println!("{name} {} be stopped safely.", if plan.safe { "can" } else { "cannot" });
+        let (is_refused, shown) = (!plan.safe && !force, name.to_string());
+        let report = Report::new(plan, move |plan| {
+            println!("{shown} {} be stopped safely.", if plan.safe { "can" } else { "cannot" });
             plan.problems.iter().for_each(|problem| println!("  problem: {}", escape(problem)));
             plan.notes.iter().for_each(|note| println!("  {}", escape(note)));
-        }
-        if !plan.safe && !force {
-            bail!("nothing was changed; --force drains {name} anyway");
+        });
+        if is_refused {
+            return Ok(report.checked(Err(anyhow!("nothing was changed; --force drains {name} anyway"))));
         }
         if dry_run {
-            return Ok(());
+            return Ok(report);
         }
+        // The drain may take long.
+        report.print(context.json())?;
         maintenance::drain(local, node, seconds, force).await?;
         while !maintenance::evacuation(&store, node).await?.is_empty() {
             tokio::time::sleep(LOOK_PERIOD).await;
@@ -91,6 +101,6 @@ fn maintain(context: &Context, command: &MaintenanceCommand) -> Result<()> {
         eprintln!(
             "{name} is drained, and rebuilds are held back for {time}; afterwards run `cairn node resume {name}`"
         );
-        Ok(())
+        Ok(Report::done())
     })
 }

@@ -1,19 +1,12 @@
 //! Prints the state of high availability.
 
-use crate::context::Context;
 use crate::quote::escape;
 use crate::table::print_screen_table;
 use crate::units::format_time;
-use anyhow::Result;
 use cairn_ha::status::{GroupStatus, Status};
 use cairn_top::ha::{nodes, resources};
 
-pub fn json(value: &impl serde::Serialize) -> Result<()> {
-    println!("{}", serde_json::to_string_pretty(value)?);
-    Ok(())
-}
-
-fn groups(groups: &[GroupStatus]) {
+pub fn groups(groups: &[GroupStatus]) {
     print_screen_table(resources(groups));
     for (group, error) in groups.iter().filter_map(|group| Some((group, group.error.as_ref()?))) {
         let past = if group.state == "running" { "runs, after this error: " } else { "" };
@@ -28,18 +21,7 @@ fn groups(groups: &[GroupStatus]) {
     }
 }
 
-pub fn group(context: &Context, group: Option<&GroupStatus>) -> Result<()> {
-    if context.json() {
-        return json(&group);
-    }
-    group.into_iter().for_each(|group| groups(std::slice::from_ref(group)));
-    Ok(())
-}
-
-pub fn status(context: &Context, status: &Status) -> Result<()> {
-    if context.json() {
-        return json(status);
-    }
+pub fn status(status: Status) {
     if status.stage.is_some() {
         println!("The cluster is stopped; `cairn cluster start` starts it.");
     }
@@ -58,13 +40,4 @@ pub fn status(context: &Context, status: &Status) -> Result<()> {
         println!();
         groups(&status.groups);
     }
-    Ok(())
-}
-
-pub fn config(context: &Context, status: &Status) -> Result<()> {
-    if context.json() {
-        return json(&status.config);
-    }
-    status.config.iter().for_each(|(key, value)| println!("{key}={value}"));
-    Ok(())
 }

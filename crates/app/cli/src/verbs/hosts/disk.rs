@@ -1,12 +1,15 @@
 //! `cairn disk`: lists, adds, replaces and removes disks.
 
 use super::leaving;
-use super::plan::{DryRun, runner};
+use super::plan::{self, DryRun};
 use crate::context::Context;
 use crate::exit::usage;
-use crate::verbs::{cs, diagnose::print_table};
+use crate::report::Report;
+use crate::thing::Thing;
+use crate::verbs::cs;
 use anyhow::Result;
 use cairn_admin::cluster::Server;
+use cairn_command::facts::Facts;
 use cairn_hosts::planner::Options;
 use cairn_hosts::procedures::plan::Plan;
 use cairn_hosts::procedures::site::{self, STATE_DIR, Site};
@@ -17,23 +20,37 @@ use clap::{Args, Subcommand};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
+const DISK: Thing = Thing::new("disk", "disk").by(&["id", "device", "repository"]);
+const HEADER: [&str; 8] = ["ID", "HOST", "STATE", "TIER", "USED", "SIZE", "DEVICE", "DIRECTORY"];
+
 /// The subcommands of `cairn disk`.
 #[derive(Subcommand, Debug)]
 pub enum DiskCommand {
     /// Lists the disks of all hosts. For those of this host, it shows the present device.
+    #[command(add = Facts::READS)]
     List,
+    /// Shows one disk.
+    #[command(add = Facts::READS)]
+    Show {
+        /// The id of its chunk server, its device or its directory.
+        #[arg(value_name = "ID|DEV|DIR")]
+        disk: String,
+    },
     /// Puts disks of this host into service. A disk that has a chunk server of this cluster keeps it.
-    Add {
+    #[command(add = Facts::changes("POST /hosts/{host}/disks"))]
+    Create {
         /// Block devices, whose content is lost, or the mount points of disks.
         #[arg(required = true, value_name = "DEV|DIR")]
         disks: Vec<PathBuf>,
         /// Tier of the chunk servers, 0 to 3.
         #[arg(short = 't', default_value_t = 0, value_parser = clap::value_parser!(u8).range(0..=3))]
         tier: u8,
+        /// How the disk is set up.
         #[command(flatten)]
         new: NewArgs,
     },
     /// Puts a new disk of this host in the place of one that works or is lost.
+    #[command(add = Facts::changes("POST /hosts/{host}/disks"))]
     Replace {
         /// The id of the chunk server, or its device or mount point on this host.
         #[arg(value_name = "ID|DEV|DIR")]
@@ -44,26 +61,29 @@ pub enum DiskCommand {
         /// Goes on even if the old disk is down and has the only replica of some data, which is then declared lost.
         #[arg(long)]
         lose_data: bool,
+        /// How the disk is set up.
         #[command(flatten)]
         new: NewArgs,
     },
     /// Moves the data off a disk, or drops a lost one, and disables its unit.
-    Remove {
+    #[command(add = Facts::changes("POST /servers/{id}/drain"))]
+    Delete {
         /// The id of the chunk server, or its device or mount point on this host.
         #[arg(value_name = "ID|DEV|DIR")]
         old: String,
+        /// How it is removed.
         #[command(flatten)]
         how: leaving::LeaveOptions,
     },
     /// Lists and adds the disks of this host for the API. The unit cairn-disks@ runs it.
-    #[command(hide = true)]
+    #[command(hide = true, add = Facts::READS)]
     Serve,
 }
 
 /// Options for the disks of a host.
 #[derive(Args, Debug)]
 pub struct StoreOptions {
-    /// Space to use on each disk. Default: as for `make-cs`.
+    /// Space to use on each disk. Default: as for `cs create`.
     #[arg(long, value_parser = crate::size)]
     size: Option<u64>,
     /// Port of the first chunk server; the others follow it. Default: after the host's fixed ports, or any free ones.
@@ -107,15 +127,17 @@ pub struct NewArgs {
     plan: DryRun,
 }
 
-pub fn run(context: &Context, command: &DiskCommand) -> Result<()> {
+/// Runs the command.
+pub fn run(context: &Context, command: &DiskCommand) -> Result<Report> {
     match command {
-        DiskCommand::List => show(context),
-        DiskCommand::Serve => super::requested::serve(context),
-        DiskCommand::Add { disks, tier, new } => {
+        DiskCommand::List => Ok(Report::table(list(context)?, HEADER, row)),
+        DiskCommand::Show { disk } => DISK.show(list(context)?, disk),
+        DiskCommand::Serve => super::requested::serve(context).map(Report::from),
+        DiskCommand::Create { disks, tier, new } => {
             let mut site = Site::new(context, new.store.with_ip(new.ip))?;
             let (disks, mut plan) = (site.planner.examine(disks)?, Plan::default());
             site.plan_disks(&mut plan, disks, *tier, (&inventory_of_member(context)?, &[]))?;
-            runner(context, new.plan.dry_run, new.store.yes)(plan)
+            plan::run(context, new.plan.dry_run, new.store.yes, plan)
         }
         DiskCommand::Replace { old, disk, lose_data, new } => {
             let path = match disk {
@@ -125,39 +147,37 @@ pub fn run(context: &Context, command: &DiskCommand) -> Result<()> {
             let mut site = Site::new(context, new.store.with_ip(new.ip))?;
             let (disk, mut plan) = (site.planner.examine(&[path])?.remove(0), Plan::default());
             site.plan_replacement(&mut plan, ((old, cs::server_id(old).ok()), disk), *lose_data, new.plan.dry_run)?;
-            runner(context, new.plan.dry_run, new.store.yes)(plan)
+            plan::run(context, new.plan.dry_run, new.store.yes, plan)
         }
-        DiskCommand::Remove { old, how } => {
+        DiskCommand::Delete { old, how } => {
             let plan = site::plan_removal(context, (old, cs::server_id(old).ok()), how.lose_data, how.plan.dry_run)?;
-            runner(context, how.plan.dry_run, how.yes)(plan)
+            plan::run(context, how.plan.dry_run, how.yes, plan)
         }
     }
 }
 
-fn show(context: &Context) -> Result<()> {
+/// A chunk server, and on this host its present device.
+#[derive(serde::Serialize)]
+struct Disk {
+    #[serde(flatten)]
+    server: Server,
+    device: Option<String>,
+}
+
+fn list(context: &Context) -> Result<Vec<Disk>> {
     let (inventory, own) = (inventory(context)?, context.host()?);
-    let row = |cs: &CsInfo| {
+    let describe = |cs: &CsInfo| {
         let dir = Path::new(&cs.repository);
         let identity = cairn_cs::read_identity(dir).ok().filter(|_| cs.location.host == own);
         let device = identity.and_then(|it| cairn_cs::device::find(dir, &it).ok()??.canonicalize().ok());
-        (Server::from(cs), device.map(|path| path.display().to_string()))
+        Disk { server: Server::from(cs), device: device.map(|path| path.display().to_string()) }
     };
-    let rows: Vec<_> = inventory.hosts.iter().flat_map(|host| &host.chunk_servers).map(row).collect();
-    if context.json() {
-        let with_device = |(server, device): &(Server, Option<String>)| {
-            let mut value = serde_json::json!(server);
-            value["device"] = device.clone().into();
-            value
-        };
-        println!("{:#}", rows.iter().map(with_device).collect::<serde_json::Value>());
-        return Ok(());
-    }
-    let cells = rows.into_iter().map(|(it, device)| {
-        let [used, size] = [it.used, it.capacity].map(|bytes| format_size(bytes).to_string());
-        let device = device.unwrap_or_else(|| "-".to_owned());
-        let state = it.probation.map_or_else(|| it.state.to_owned(), |cause| format!("{},{cause}", it.state));
-        [it.id.to_string(), it.host, state, it.tier.to_string(), used, size, device, it.repository]
-    });
-    print_table(["ID", "HOST", "STATE", "TIER", "USED", "SIZE", "DEVICE", "DIRECTORY"], cells);
-    Ok(())
+    Ok(inventory.hosts.iter().flat_map(|host| &host.chunk_servers).map(describe).collect())
+}
+
+fn row(Disk { server: it, device }: &Disk) -> [String; 8] {
+    let [used, size] = [it.used, it.capacity].map(|bytes| format_size(bytes).to_string());
+    let device = device.clone().unwrap_or_else(|| "-".to_owned());
+    let state = it.probation.map_or_else(|| it.state.to_owned(), |cause| format!("{},{cause}", it.state));
+    [it.id.to_string(), it.host.clone(), state, it.tier.to_string(), used, size, device, it.repository.clone()]
 }

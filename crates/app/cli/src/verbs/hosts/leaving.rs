@@ -1,7 +1,8 @@
-//! `cairn node remove`.
+//! `cairn node delete`.
 
-use super::plan::{DryRun, runner};
+use super::plan::{DryRun, run_procedure};
 use crate::context::Context;
+use crate::report::Report;
 use anyhow::Result;
 use cairn_hosts::procedures::leaving;
 use clap::Args;
@@ -19,7 +20,7 @@ pub struct LeaveOptions {
     pub plan: DryRun,
 }
 
-/// Options of `node remove`.
+/// Options of `node delete`.
 #[derive(Args, Debug)]
 pub struct RemoveArgs {
     /// Name, address or id of the host.
@@ -28,13 +29,15 @@ pub struct RemoveArgs {
     how: LeaveOptions,
 }
 
-/// Runs `node remove`.
-pub fn remove_host(context: &Context, RemoveArgs { host, how }: &RemoveArgs) -> Result<()> {
+/// Runs `node delete`.
+pub fn remove_host(context: &Context, RemoveArgs { host, how }: &RemoveArgs) -> Result<Report> {
     let forget = |name: &str| {
         context.with_local(async |local| {
             let alerts = cairn_alerts::Alerts::new(&cairn_service::Handle::attach(&local.client, &local.cluster));
             Ok(alerts.forget_stopped(name, None).await?)
         })
     };
-    leaving::remove_host(context, host, how.lose_data, &forget, &runner(context, how.plan.dry_run, how.yes))
+    run_procedure(context, how.plan.dry_run, how.yes, |run| {
+        leaving::remove_host(context, host, how.lose_data, &forget, run)
+    })
 }

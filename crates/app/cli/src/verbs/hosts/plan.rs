@@ -1,10 +1,12 @@
-//! Asks whether a plan is to be done, and prints its result.
+//! Asks whether a plan is to be done, and reports its result.
 
 use crate::context::Context;
 use crate::exit::usage;
+use crate::report::Report;
 use anyhow::{Result, bail};
+use cairn_command::facts::Mark;
 use cairn_hosts::planner::Consent;
-use cairn_hosts::procedures::plan::Plan;
+use cairn_hosts::procedures::plan::{Plan, Runner};
 use clap::Args;
 use serde_json::json;
 
@@ -12,24 +14,31 @@ use serde_json::json;
 #[derive(Args, Debug)]
 pub struct DryRun {
     /// Shows the plan, and changes nothing.
-    #[arg(long)]
+    #[arg(long, add = Mark::DryRun)]
     pub dry_run: bool,
 }
 
 /// Shows a plan and, unless it is a dry run, does it.
-pub fn runner(context: &Context, dry_run: bool, yes: bool) -> impl Fn(Plan<'_>) -> Result<()> {
-    move |plan| {
-        let (steps, notes) = plan.texts();
-        let mut results = plan.execute(context, dry_run, &|it| confirm(if yes { Consent::Given } else { it }))?;
-        if context.json() {
-            let fields = [("steps", json!(steps)), ("notes", json!(notes)), ("done", json!(!dry_run))];
-            results.extend(fields.map(|(name, value)| (name.to_owned(), value)));
-            println!("{:#}", json!(results));
-        } else {
-            results.values().filter_map(|value| value.as_str()).for_each(|line| println!("{line}"));
-        }
-        Ok(())
-    }
+pub fn run(context: &Context, dry_run: bool, yes: bool, plan: Plan<'_>) -> Result<Report> {
+    let (steps, notes) = plan.texts();
+    let mut results = plan.execute(context, dry_run, &|it| confirm(if yes { Consent::Given } else { it }))?;
+    let fields = [("steps", json!(steps)), ("notes", json!(notes)), ("done", json!(!dry_run))];
+    results.extend(fields.map(|(name, value)| (name.to_owned(), value)));
+    Ok(Report::new(results, |results| {
+        results.values().filter_map(|value| value.as_str()).for_each(|line| println!("{line}"))
+    }))
+}
+
+/// As [`run`], for a procedure that ends by handing its plan to a [`Runner`].
+pub fn run_procedure(
+    context: &Context,
+    dry_run: bool,
+    yes: bool,
+    procedure: impl FnOnce(Runner<'_>) -> Result<()>,
+) -> Result<Report> {
+    let report = std::cell::Cell::new(Report::done());
+    procedure(&|plan| run(context, dry_run, yes, plan).map(|it| report.set(it)))?;
+    Ok(report.into_inner())
 }
 
 fn confirm(consent: Consent) -> Result<()> {

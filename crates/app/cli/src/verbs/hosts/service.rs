@@ -1,17 +1,22 @@
 //! `cairn service`: which services run on which hosts.
 
 use crate::context::Context;
+use crate::report::Report;
+use crate::thing::Thing;
 use crate::verbs::diagnose::print_table;
 use anyhow::{Context as _, Result, bail};
 use cairn_admin::Local;
 use cairn_admin::access::Role;
 use cairn_admin::access::tokens::{self, NewToken};
+use cairn_command::facts::Facts;
 use cairn_command::operations::with_store;
 use cairn_hosts::inventory::Inventory;
 use cairn_hosts::poll;
 use cairn_hosts::procedures::list;
 use cairn_hosts::services::{self, Kind, Options, Placed, State};
 use clap::{Args, Subcommand};
+
+const SERVICE: Thing = Thing::new("service", "placed service").by(&["service"]).shared();
 
 /// How long the agents may take, and how long one that has just been enabled may take to appear.
 const START_SECONDS_MAX: u64 = 120;
@@ -22,11 +27,23 @@ const LINK_SECONDS: u64 = 86_400;
 #[derive(Subcommand, Debug)]
 pub enum ServiceCommand {
     /// Runs a service on hosts, or changes its options there, and waits until it accepts connections.
-    Add(AddArgs),
+    #[command(add = Facts::changes("PUT /services/{service}/hosts/{host}"))]
+    Create(AddArgs),
     /// Lists the placed services and their states.
+    #[command(add = Facts::READS)]
     List,
+    /// Shows a service on each of its hosts.
+    #[command(add = Facts::READS)]
+    Show {
+        /// console, s3, iscsi, nvme, nfs or bridge.
+        service: String,
+    },
+    /// Changes the options of a service, as `create` does.
+    #[command(add = Facts::changes("PUT /services/{service}/hosts/{host}"))]
+    Set(AddArgs),
     /// Stops a service and disables its unit.
-    Remove {
+    #[command(add = Facts::changes("DELETE /services/{service}/hosts/{host}"))]
+    Delete {
         /// console, s3, iscsi, nvme, nfs or bridge.
         service: Kind,
         /// The hosts, separated by commas. Default: all that have it.
@@ -34,10 +51,11 @@ pub enum ServiceCommand {
         hosts: Vec<String>,
     },
     /// Prints a link that logs in to the console as an administrator, for a day.
+    #[command(add = Facts::changes("POST /tokens"))]
     Login,
 }
 
-/// Options of `service add`.
+/// Options of `service create`.
 #[derive(Args, Debug)]
 pub struct AddArgs {
     /// console, s3, iscsi, nvme, nfs or bridge.
@@ -65,20 +83,22 @@ pub struct AddArgs {
     domain: Vec<String>,
 }
 
-pub fn run(context: &Context, command: &ServiceCommand) -> Result<()> {
+/// Runs the command.
+pub fn run(context: &Context, command: &ServiceCommand) -> Result<Report> {
     let words = |hosts: &[String]| hosts.iter().filter(|it| !it.trim().is_empty()).cloned().collect::<Vec<_>>();
     match command {
-        ServiceCommand::List => show(context, &context.with_local(async |local| read(local).await)?),
-        ServiceCommand::Add(args) => {
+        ServiceCommand::List => Ok(Report::new(context.with_local(async |local| read(local).await)?, print)),
+        ServiceCommand::Show { service } => SERVICE.show(context.with_local(async |local| read(local).await)?, service),
+        ServiceCommand::Create(args) | ServiceCommand::Set(args) => {
             let AddArgs { service, hosts, listen, port, tls, tls_cert, tls_key, domain } = args;
             let (listen, tls_cert, tls_key) = (listen.clone(), tls_cert.clone(), tls_key.clone());
             let options = Options { listen, port: *port, tls: *tls, tls_cert, tls_key, domains: domain.clone() };
             let placed = add(context, *service, &words(hosts), &options)?;
-            show(context, &placed)?;
-            check(&placed, |state| matches!(state, State::Running | State::Manual | State::Stopped))
-                .context("the cluster keeps the wish, and the agents go on trying")
+            let settled = check(&placed, |state| matches!(state, State::Running | State::Manual | State::Stopped))
+                .context("the cluster keeps the wish, and the agents go on trying");
+            Ok(Report::new(placed, print).checked(settled))
         }
-        ServiceCommand::Remove { service, hosts } => {
+        ServiceCommand::Delete { service, hosts } => {
             if words(hosts).is_empty() && !hosts.is_empty() {
                 return Err(crate::exit::usage("--hosts names no host"));
             }
@@ -86,21 +106,17 @@ pub fn run(context: &Context, command: &ServiceCommand) -> Result<()> {
         }
         ServiceCommand::Login => {
             let link = login_link(context)?;
-            match context.json() {
-                true => println!("{:#}", serde_json::json!({"console": link})),
-                false => println!("{link}"),
-            }
-            Ok(())
+            Ok(Report::text(serde_json::json!({"console": link}), link))
         }
     }
 }
 
-pub async fn read(local: &Local) -> Result<Vec<Placed>> {
+pub(crate) async fn read(local: &Local) -> Result<Vec<Placed>> {
     Ok(services::list(local, &Inventory::read(local).await?).await?)
 }
 
 /// Places a service, and returns its states once they are settled.
-pub fn add(context: &Context, kind: Kind, hosts: &[String], options: &Options) -> Result<Vec<Placed>> {
+pub(crate) fn add(context: &Context, kind: Kind, hosts: &[String], options: &Options) -> Result<Vec<Placed>> {
     context.with_local(async |local| {
         let (ids, mut placed) = (services::add(local, kind, hosts, options).await?, Vec::new());
         for (seconds, awaited) in [(AGENT_SECONDS_MAX, State::Unknown), (START_SECONDS_MAX, State::Starting)] {
@@ -116,14 +132,14 @@ pub fn add(context: &Context, kind: Kind, hosts: &[String], options: &Options) -
 }
 
 /// Fails with the first service whose state is not good.
-pub fn check(placed: &[Placed], is_good: impl Fn(State) -> bool) -> Result<()> {
+pub(crate) fn check(placed: &[Placed], is_good: impl Fn(State) -> bool) -> Result<()> {
     placed.iter().filter(|it| !is_good(it.state)).try_for_each(|Placed { service, host, state, detail, .. }| {
         let detail = detail.as_ref().map(|text| format!(": {text}")).unwrap_or_default();
         bail!("{service} on {host} has the state {}{detail}", state.word())
     })
 }
 
-fn remove(context: &Context, kind: Kind, hosts: &[String]) -> Result<()> {
+fn remove(context: &Context, kind: Kind, hosts: &[String]) -> Result<Report> {
     let (removed, left) = context.with_local(async |local| {
         let (removed, mut left) = (services::remove(local, kind, hosts).await?, Vec::new());
         let look = async || {
@@ -148,15 +164,16 @@ fn remove(context: &Context, kind: Kind, hosts: &[String]) -> Result<()> {
             _ => eprintln!("{kind} is no longer placed on {host}"),
         }
     }
-    if context.json() { show(context, &removed) } else { Ok(()) }
+    Ok(Report::json(removed))
 }
 
 /// A link to a running console, that of this host if it has one, with a new token.
-pub fn login_link(context: &Context) -> Result<String> {
+pub(crate) fn login_link(context: &Context) -> Result<String> {
     let (placed, own) = (context.with_local(async |local| read(local).await)?, context.host()?.to_string());
     let running = placed.into_iter().filter(|it| it.service == Kind::Console && it.state == State::Running);
     let url = running.max_by_key(|it| it.host_id == own).and_then(|it| it.endpoint);
-    let url = url.context("no placed console is running; see `cairn service list`, or `cairn service add console`")?;
+    let url =
+        url.context("no placed console is running; see `cairn service list`, or `cairn service create console`")?;
     let new = serde_json::json!({"name": "console-login", "role": Role::Admin, "expires_in_seconds": LINK_SECONDS});
     let new: NewToken = serde_json::from_value(new)?;
     let created = with_store(context, async |store| tokens::create(store, cairn_service::Batch::new(), new).await)?;
@@ -164,11 +181,9 @@ pub fn login_link(context: &Context) -> Result<String> {
     Ok(format!("{url}/#token={}", created.token))
 }
 
-fn show(context: &Context, placed: &[Placed]) -> Result<()> {
-    if context.json() {
-        println!("{}", serde_json::to_string_pretty(placed)?);
-    } else if placed.is_empty() {
-        eprintln!("no service is placed; `cairn service add console --hosts HOST` places one");
+fn print(placed: Vec<Placed>) {
+    if placed.is_empty() {
+        eprintln!("no service is placed; `cairn service create console --hosts HOST` places one");
     } else {
         let row = |it: &Placed| {
             let [endpoint, detail] = [&it.endpoint, &it.detail].map(|text| text.clone().unwrap_or_default());
@@ -176,5 +191,4 @@ fn show(context: &Context, placed: &[Placed]) -> Result<()> {
         };
         print_table(["SERVICE", "HOST", "STATE", "ENDPOINT", "DETAIL"], placed.iter().map(row));
     }
-    Ok(())
 }

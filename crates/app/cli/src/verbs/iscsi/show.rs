@@ -1,16 +1,10 @@
 //! The output of `cairn iscsi`.
 
-use crate::context::Context;
+use crate::report::Report;
 use crate::table::print_table;
-use anyhow::Result;
 use cairn_iscsi::config::{AccountInfo, LunInfo, TargetInfo, TargetStatus};
 use cairn_types::format_size;
 use cairn_types::text::escape;
-
-fn print_json(value: &impl serde::Serialize) -> Result<()> {
-    println!("{}", serde_json::to_string_pretty(value)?);
-    Ok(())
-}
 
 fn or_dash(text: Option<impl ToString>) -> String {
     text.map(|text| text.to_string()).filter(|text| !text.is_empty()).unwrap_or_else(|| "-".to_owned())
@@ -24,10 +18,7 @@ fn status(target: &TargetInfo) -> &'static str {
     }
 }
 
-pub(super) fn targets(context: &Context, targets: &[TargetInfo]) -> Result<()> {
-    if context.json() {
-        return print_json(&targets);
-    }
+pub(super) fn targets(targets: Vec<TargetInfo>) -> Report {
     let row = |target: &TargetInfo| {
         let portals: Vec<_> = target.addresses.iter().filter(|it| it.up).map(|it| it.address.as_str()).collect();
         let (luns, sessions) = (target.luns.len().to_string(), target.sessions.len().to_string());
@@ -40,20 +31,16 @@ pub(super) fn targets(context: &Context, targets: &[TargetInfo]) -> Result<()> {
             or_dash(Some(portals.join(","))),
         ]
     };
-    print_table(["NAME", "IQN", "STATUS", "LUNS", "SESSIONS", "PORTALS"], targets.iter().map(row));
-    Ok(())
+    Report::table(targets, ["NAME", "IQN", "STATUS", "LUNS", "SESSIONS", "PORTALS"], row)
 }
 
-pub(super) fn target(context: &Context, target: &TargetInfo) -> Result<()> {
-    if context.json() {
-        return print_json(target);
-    }
+pub(super) fn target(target: TargetInfo) {
     let list = |list: &Option<Vec<String>>| match list.as_deref() {
         None => "off".to_owned(),
         Some([]) => "on, and admits nobody".to_owned(),
         Some(entries) => entries.join(", "),
     };
-    println!("Name:        {}\nIQN:         {}\nStatus:      {}", target.name, target.iqn, status(target));
+    println!("Name:        {}\nIQN:         {}\nStatus:      {}", target.name, target.iqn, status(&target));
     println!("CHAP:        {}\nAllow-list:  {}", list(&target.users), list(&target.allow));
     if target.users.is_none() && target.allow.is_none() {
         println!("Open to:     {}", if target.loopback_only { "loopback only" } else { "anyone (insecure)" });
@@ -75,7 +62,6 @@ pub(super) fn target(context: &Context, target: &TargetInfo) -> Result<()> {
     if target.status == TargetStatus::NoGateway {
         eprintln!("note: no gateway offers this target; run `cairn iscsi serve`");
     }
-    Ok(())
 }
 
 fn lun_row(lun: &LunInfo) -> [String; 7] {
@@ -100,16 +86,8 @@ pub(super) fn kept(lun: &LunInfo) {
     }
 }
 
-pub(super) fn accounts(context: &Context, accounts: &[AccountInfo]) -> Result<()> {
-    if context.json() {
-        return print_json(&accounts);
-    }
+pub(super) fn accounts(accounts: &[AccountInfo]) {
     let row =
         |it: &AccountInfo| [it.user.clone(), or_dash(it.mutual_user.as_ref()), or_dash(Some(it.targets.join(",")))];
     print_table(["USER", "MUTUAL USER", "TARGETS"], accounts.iter().map(row));
-    Ok(())
-}
-
-pub(super) fn account(context: &Context, account: &AccountInfo) -> Result<()> {
-    if context.json() { print_json(account) } else { accounts(context, std::slice::from_ref(account)) }
 }

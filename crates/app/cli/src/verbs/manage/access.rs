@@ -3,21 +3,28 @@
 use crate::context::Context;
 use crate::exit::usage;
 use crate::password::Password;
+use crate::report::Report;
 use crate::table::print_table;
+use crate::thing::Thing;
 use crate::units::format_time;
 use anyhow::Result;
 use cairn_admin::access::Role;
 use cairn_admin::access::tokens::{self, NewToken, Token, TokenUpdate};
 use cairn_admin::access::users::{self, User};
+use cairn_command::facts::Facts;
 pub(crate) use cairn_command::operations::with_store;
 use cairn_service::{Batch, Store};
 use clap::{Args, Subcommand};
 use std::path::{Path, PathBuf};
 
+const USER: Thing = Thing::new("user", "user");
+const TOKEN: Thing = Thing::new("token", "token").by(&["id", "name"]);
+
 /// Commands for users.
 #[derive(Subcommand, Debug)]
 pub enum UserCommand {
     /// Creates a user. The password is read from the terminal or from standard input.
+    #[command(add = Facts::changes("POST /users"))]
     Create {
         /// Name of the user.
         name: String,
@@ -29,8 +36,16 @@ pub enum UserCommand {
         password_file: Option<PathBuf>,
     },
     /// Lists the users.
+    #[command(add = Facts::READS)]
     List,
+    /// Shows one user.
+    #[command(add = Facts::READS)]
+    Show {
+        /// Name of the user.
+        name: String,
+    },
     /// Changes the role or the password of a user. A new password ends the user's sessions.
+    #[command(add = Facts::changes("PATCH /users/{name}"))]
     Set {
         /// Name of the user.
         name: String,
@@ -45,6 +60,7 @@ pub enum UserCommand {
         password_file: Option<PathBuf>,
     },
     /// Deletes a user, with the user's tokens and sessions.
+    #[command(add = Facts::changes("DELETE /users/{name}"))]
     Delete {
         /// Name of the user.
         name: String,
@@ -55,6 +71,7 @@ pub enum UserCommand {
 #[derive(Subcommand, Debug)]
 pub enum TokenCommand {
     /// Creates a token and prints it. It cannot be shown again.
+    #[command(add = Facts::changes("POST /tokens"))]
     Create {
         /// What it is for, such as `prometheus`.
         name: String,
@@ -75,6 +92,7 @@ pub enum TokenCommand {
         expires_in: Option<u64>,
     },
     /// Replaces the keys or the templates that a token with a tag may use.
+    #[command(add = Facts::changes("PATCH /tokens/{id}"))]
     Set {
         /// Id of the token, or its name if no other token has it.
         id: String,
@@ -83,8 +101,17 @@ pub enum TokenCommand {
         given: Given,
     },
     /// Lists the tokens.
+    #[command(add = Facts::READS)]
     List,
+    /// Shows one token.
+    #[command(add = Facts::READS)]
+    Show {
+        /// Id of the token, or its name if no other token has it.
+        #[arg(value_name = "ID|NAME")]
+        id: String,
+    },
     /// Deletes a token.
+    #[command(add = Facts::changes("DELETE /tokens/{id}"))]
     Delete {
         /// Id of the token, or its name if no other token has it.
         id: String,
@@ -119,7 +146,8 @@ fn read_password(file: Option<&Path>) -> Result<String> {
     Password::ask_with("Password: ", file, true).map(|password| password.text().to_owned())
 }
 
-pub(super) fn user(context: &Context, command: &UserCommand) -> Result<()> {
+/// Runs a `user` command.
+pub fn user(context: &Context, command: &UserCommand) -> Result<Report> {
     let user = match command {
         UserCommand::Create { name, role, password_file } => {
             let password = read_password(password_file.as_deref())?;
@@ -136,17 +164,21 @@ pub(super) fn user(context: &Context, command: &UserCommand) -> Result<()> {
             })?
         }
         UserCommand::Delete { name } => {
-            return with_store(context, async |store| users::delete(store, Batch::new(), name).await);
+            return with_store(context, async |store| users::delete(store, Batch::new(), name).await).map(Report::from);
         }
         UserCommand::List => {
             let all = with_store(context, async |store| users::list(store).await)?;
-            return print(context, &all, || print_users(&all));
+            return Ok(Report::new(all, |all| print_users(&all)));
+        }
+        UserCommand::Show { name } => {
+            return USER.show(with_store(context, async |store| users::list(store).await)?, name);
         }
     };
-    print(context, &user, || print_users(std::slice::from_ref(&user)))
+    Ok(Report::new(user, |user| print_users(&[user])))
 }
 
-pub(super) fn token(context: &Context, command: &TokenCommand) -> Result<()> {
+/// Runs a `token` command.
+pub fn token(context: &Context, command: &TokenCommand) -> Result<Report> {
     match command {
         TokenCommand::Create { name, role, tag, given, user, expires_in } => {
             let TokenUpdate { keys, templates } = given.checked(context)?;
@@ -154,7 +186,7 @@ pub(super) fn token(context: &Context, command: &TokenCommand) -> Result<()> {
             let (name, user, tag) = (name.clone(), user.clone(), tag.clone());
             let new = NewToken { name, role: *role, user, tag, keys, templates, expires_in_seconds: *expires_in };
             let created = with_store(context, async |store| tokens::create(store, Batch::new(), new).await)?;
-            print(context, &created, || println!("{}", created.token))
+            Ok(Report::new(created, |created| println!("{}", created.token)))
         }
         TokenCommand::Set { given: Given { keys: None, templates: None }, .. } => {
             Err(usage("give --key or --template"))
@@ -164,14 +196,16 @@ pub(super) fn token(context: &Context, command: &TokenCommand) -> Result<()> {
             let update =
                 async |store: &Store| tokens::update(store, Batch::new(), &id_of(store, id).await?, change).await;
             let token = with_store(context, update)?;
-            print(context, &token, || print_tokens(std::slice::from_ref(&token)))
+            Ok(Report::new(token, |token| print_tokens(&[token])))
         }
         TokenCommand::List => {
             let all = with_store(context, async |store| tokens::list(store).await)?;
-            print(context, &all, || print_tokens(&all))
+            Ok(Report::new(all, |all| print_tokens(&all)))
         }
+        TokenCommand::Show { id } => TOKEN.show(with_store(context, async |store| tokens::list(store).await)?, id),
         TokenCommand::Delete { id } => {
             with_store(context, async |store| tokens::delete(store, Batch::new(), &id_of(store, id).await?).await)
+                .map(Report::from)
         }
     }
 }
@@ -186,14 +220,6 @@ async fn id_of(store: &Store, word: &str) -> cairn_admin::Result<String> {
         [one] => Ok(one.id.clone()),
         _ => Err(cairn_admin::Error::Refused(format!("several tokens are named {word}; give an id"))),
     }
-}
-
-pub(super) fn print(context: &Context, value: &impl serde::Serialize, as_text: impl FnOnce()) -> Result<()> {
-    match context.json() {
-        true => println!("{}", serde_json::to_string_pretty(value)?),
-        false => as_text(),
-    }
-    Ok(())
 }
 
 fn print_users(users: &[User]) {

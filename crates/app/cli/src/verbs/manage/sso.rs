@@ -1,9 +1,11 @@
 //! `cairn sso …`.
 
 use crate::context::Context;
+use crate::report::Report;
 use crate::verbs::diagnose::channel::read;
 use anyhow::Result;
 use cairn_admin::access::sso::{self, SsoChange};
+use cairn_command::facts::Facts;
 use cairn_command::operations::with_store;
 use cairn_service::Batch;
 use clap::{Args, Subcommand};
@@ -13,10 +15,13 @@ use std::path::PathBuf;
 #[derive(Subcommand, Debug)]
 pub enum SsoCommand {
     /// Shows the provider and the roles of its groups.
+    #[command(add = Facts::READS)]
     Show,
     /// Sets up single sign-on, or changes it. What is not given stays as it is.
+    #[command(add = Facts::changes("PATCH /sso"))]
     Set(Box<Settings>),
     /// Switches single sign-on off, and ends the sessions of all who came from the provider.
+    #[command(add = Facts::changes("DELETE /sso"))]
     Delete,
 }
 
@@ -81,16 +86,19 @@ impl Settings {
     }
 }
 
-pub(super) fn run(context: &Context, command: &SsoCommand) -> Result<()> {
+/// Runs the command.
+pub fn run(context: &Context, command: &SsoCommand) -> Result<Report> {
     let shown = match command {
         SsoCommand::Show => with_store(context, async |store| sso::require(store).await)?.value.settings,
         SsoCommand::Set(settings) => {
             let change = settings.to_change()?;
             context.with_local(async |local| Ok(cairn_mgmt::sso::set(local, change).await?))?
         }
-        SsoCommand::Delete => return with_store(context, async |store| sso::delete(store, Batch::new()).await),
+        SsoCommand::Delete => {
+            return with_store(context, async |store| sso::delete(store, Batch::new()).await).map(Report::from);
+        }
     };
-    super::access::print(context, &shown, || {
+    Ok(Report::new(shown, |shown| {
         let line = |name: &str, value: &str| println!("{name:<16} {value}");
         line("Issuer", &shown.issuer);
         line("Client id", &shown.client_id);
@@ -101,5 +109,5 @@ pub(super) fn run(context: &Context, command: &SsoCommand) -> Result<()> {
         for (role, groups) in shown.roles() {
             groups.iter().for_each(|group| line(&format!("Role {role}"), group));
         }
-    })
+    }))
 }

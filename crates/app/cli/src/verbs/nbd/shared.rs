@@ -21,7 +21,7 @@ pub(crate) async fn start(local: &Local, config: &ClientConfig, link_ip: IpAddr)
 pub(crate) async fn open(gateway: &Gateway, volume: VolumeId, read_only: bool) -> Result<Rc<dyn BlockDevice>> {
     let unit = gateway.open(volume, read_only).await?;
     let Ok(reached) = tokio::time::timeout(OPEN_MAX, unit.reservations()).await else {
-        bail!("it is in use by a client that does not share it or cannot be reached; `cairn volume info` names that")
+        bail!("it is in use by a client that does not share it or cannot be reached; `cairn volume show` names that")
     };
     reached?;
     Ok(Rc::new(UnitDevice::new(unit)))

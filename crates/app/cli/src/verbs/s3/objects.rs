@@ -1,12 +1,14 @@
 //! `cairn s3 object …`: the content of a bucket, with the rights of its owner.
 
-use super::{show, size_text, time_text};
+use super::{size_text, time_text};
 use crate::context::{Context, block_on_config};
 use crate::exit::usage;
+use crate::report::Report;
 use crate::table::print_table;
 use crate::verbs::clusters::or_dash;
 use anyhow::{Context as _, Result, bail};
 use blocking::Unblock;
+use cairn_command::facts::{Facts, file_is_dash};
 use cairn_objects::Node;
 use cairn_s3::direct::{BucketAccess, DirectError, ListQuery, ListedObject, NewLink, NewObject, ObjectName};
 use cairn_service::Local;
@@ -38,6 +40,7 @@ pub struct ObjectArgs {
 #[derive(Subcommand, Debug)]
 pub enum ObjectCommand {
     /// Lists objects and folders.
+    #[command(add = Facts::READS)]
     List {
         /// The name of the bucket.
         bucket: String,
@@ -55,6 +58,7 @@ pub enum ObjectCommand {
         limit: u32,
     },
     /// Shows the size and the time of an object.
+    #[command(add = Facts::READS)]
     Show {
         /// The name of the bucket.
         bucket: String,
@@ -62,6 +66,7 @@ pub enum ObjectCommand {
         key: String,
     },
     /// Stores a file as an object.
+    #[command(add = Facts::changes("PUT /s3/buckets/{name}/object"))]
     Upload {
         /// The name of the bucket.
         bucket: String,
@@ -77,6 +82,7 @@ pub enum ObjectCommand {
         overwrite: bool,
     },
     /// Writes an object to a new file.
+    #[command(add = Facts::changes("GET /s3/buckets/{name}/object").data_if(file_is_dash))]
     Download {
         /// The object.
         #[command(flatten)]
@@ -85,6 +91,7 @@ pub enum ObjectCommand {
         file: PathBuf,
     },
     /// Prints a URL with which anyone can download an object until it expires.
+    #[command(add = Facts::changes("POST /s3/buckets/{name}/links"))]
     Share {
         /// The object.
         #[command(flatten)]
@@ -97,6 +104,7 @@ pub enum ObjectCommand {
         endpoint: Option<String>,
     },
     /// Deletes an object, or one version for good. A bucket that keeps versions otherwise gets a delete marker.
+    #[command(add = Facts::changes("DELETE /s3/buckets/{name}/object"))]
     Delete {
         /// The object.
         #[command(flatten)]
@@ -126,12 +134,12 @@ pub fn with_bucket<T>(context: &Context, bucket: &str, work: impl AsyncFnOnce(Bu
     })
 }
 
-pub fn run(context: &Context, command: &ObjectCommand) -> Result<()> {
+pub fn run(context: &Context, command: &ObjectCommand) -> Result<Report> {
     match command {
         ObjectCommand::List { bucket, prefix, recursive, versions, limit } => {
             let (prefix, limit) = (prefix.clone().unwrap_or_default(), *limit as usize);
             let query = ListQuery { prefix, is_recursive: *recursive, with_versions: *versions, after: None, limit };
-            show(context, with_bucket(context, bucket, async |it| list(&it, query).await)?, print_objects)
+            Ok(Report::new(with_bucket(context, bucket, async |it| list(&it, query).await)?, print_objects))
         }
         ObjectCommand::Show { bucket, key } => {
             let query =
@@ -139,7 +147,7 @@ pub fn run(context: &Context, command: &ObjectCommand) -> Result<()> {
             let (first, _) = with_bucket(context, bucket, async |it| Ok(it.list(query).await?))?;
             let object = first.into_iter().find(|it| it.key == *key);
             let object = object.with_context(|| format!("bucket {} has no object {}", escape(bucket), escape(key)))?;
-            show(context, object, |it| print_objects(vec![it]))
+            Ok(Report::new(object, |it| print_objects(vec![it])))
         }
         ObjectCommand::Upload { bucket, key, file, content_type, overwrite } => {
             let (input, size) = open(file).with_context(|| format!("read {}", file.display()))?;
@@ -148,26 +156,28 @@ pub fn run(context: &Context, command: &ObjectCommand) -> Result<()> {
                 Err(error @ DirectError::Exists) => bail!("{error}; replace it with --overwrite"),
                 stored => Ok(stored?),
             });
-            show(context, stored?, |it| println!("uploaded {}", escape(&it.key)))
+            Ok(Report::new(stored?, |it| println!("uploaded {}", escape(&it.key))))
         }
-        ObjectCommand::Download { object, file } => download(context, object, file),
+        ObjectCommand::Download { object, file } => download(context, object, file).map(Report::from),
         ObjectCommand::Share { object, expires_in, endpoint } => {
             let new = NewLink { expires_in_seconds: *expires_in, endpoint: endpoint.clone() };
             let link = with_bucket(context, &object.bucket, async |it| Ok(it.share(object.name(), new).await?))?;
-            show(context, link, |link| {
+            Ok(Report::new(link, |link| {
                 println!("{}", link.url);
                 eprintln!(
                     "note: it works until {}, or until key {} is revoked",
                     time_text(link.expires),
                     link.access_key
                 );
-            })
+            }))
         }
         ObjectCommand::Delete { object, yes } => {
             let version = object.version_id.as_ref().map(|id| format!("version {id} of ")).unwrap_or_default();
             let question = format!("Delete {version}{} in bucket {}?", object.key, object.bucket);
             match if *yes { Some(true) } else { crate::confirm::ask(&question)? } {
-                Some(true) => with_bucket(context, &object.bucket, async |it| Ok(it.delete(object.name()).await?)),
+                Some(true) => {
+                    with_bucket(context, &object.bucket, async |it| Ok(it.delete(object.name()).await?.into()))
+                }
                 Some(false) => bail!("nothing was deleted"),
                 None => Err(usage("this deletes an object; confirm with --yes")),
             }

@@ -1,10 +1,12 @@
 //! The commands for the versioning, lifecycle rules and policy of a bucket.
 
 use super::objects::with_bucket;
-use super::{keys, print_fields, show, versioning_text};
+use super::{keys, print_fields, versioning_text};
 use crate::context::Context;
 use crate::exit::usage;
+use crate::report::Report;
 use anyhow::Result;
+use cairn_command::facts::Facts;
 use cairn_s3::direct::{Rule, Settings};
 use cairn_types::text::escape;
 use clap::{Args, Subcommand};
@@ -27,11 +29,13 @@ pub struct DocumentArgs {
 #[derive(Subcommand, Debug)]
 pub enum SettingsCommand {
     /// Shows the versioning, lifecycle rules and policy of a bucket.
+    #[command(add = Facts::READS)]
     GetConfig {
         /// The name of the bucket.
         bucket: String,
     },
     /// Makes a bucket keep old versions, or stop making new ones.
+    #[command(add = Facts::changes("PUT /s3/buckets/{name}/versioning"))]
     SetVersioning {
         /// The name of the bucket.
         bucket: String,
@@ -40,12 +44,14 @@ pub enum SettingsCommand {
         state: String,
     },
     /// Replaces the lifecycle rules of a bucket by a list such as `[{"prefix": "logs/", "expire_days": 30}]`.
+    #[command(add = Facts::changes("PUT /s3/buckets/{name}/lifecycle"))]
     SetLifecycle(DocumentArgs),
     /// Replaces the policy of a bucket.
+    #[command(add = Facts::changes("PUT /s3/buckets/{name}/policy"))]
     SetPolicy(DocumentArgs),
 }
 
-pub fn run(context: &Context, command: &SettingsCommand) -> Result<()> {
+pub fn run(context: &Context, command: &SettingsCommand) -> Result<Report> {
     let read = |args: &DocumentArgs| args.file.as_deref().filter(|_| !args.remove).map(keys::read).transpose();
     let settings = match command {
         SettingsCommand::GetConfig { bucket } => with_bucket(context, bucket, async |it| Ok(it.settings().await?)),
@@ -65,7 +71,7 @@ pub fn run(context: &Context, command: &SettingsCommand) -> Result<()> {
     if settings.policy_is_public {
         eprintln!("warning: the policy of this bucket allows something to everyone");
     }
-    show(context, settings, print)
+    Ok(Report::new(settings, print))
 }
 
 fn print(settings: Settings) {

@@ -2,6 +2,7 @@
 
 use crate::context::Context;
 use crate::quote::escape;
+use crate::report::Report;
 use crate::table::print_table;
 use crate::units::format_time;
 use crate::verbs::volume::show;
@@ -18,30 +19,23 @@ fn full_name(snapshot: &SnapshotInfo) -> String {
     escape(&format!("{}@{}", snapshot.volume_name, snapshot.label.name)).into_owned()
 }
 
-pub(super) fn print_one(context: &Context, snapshot: &SnapshotInfo, protected: &Protected) -> Result<()> {
-    if context.json() {
-        println!("{}", serde_json::to_string_pretty(&protected.describe(snapshot))?);
-        return Ok(());
-    }
+pub(super) fn one(snapshot: SnapshotInfo, protected: &Protected) -> Report {
+    let is_protected = protected.contains(&snapshot);
+    Report::new(protected.describe(&snapshot), move |_| print_one(&snapshot, is_protected))
+}
+
+pub(super) fn print_one(snapshot: &SnapshotInfo, is_protected: bool) {
     println!("snapshot        {}", full_name(snapshot));
     println!("global id       {}", snapshot.label.id);
     println!("size            {} ({} bytes)", format_size(snapshot.size), snapshot.size);
     println!("created         {}", format_time(snapshot.label.created_ns));
     println!("state           {}", Snapshot::from(snapshot).state);
-    if protected.contains(snapshot) {
+    if is_protected {
         println!("protected       yes");
     }
-    Ok(())
 }
 
-pub(super) fn print_many(context: &Context, snapshots: &[SnapshotInfo], protected: &Protected) -> Result<()> {
-    if context.json() {
-        println!(
-            "{}",
-            serde_json::to_string_pretty(&snapshots.iter().map(|it| protected.describe(it)).collect::<Vec<_>>())?
-        );
-        return Ok(());
-    }
+fn print_many(snapshots: &[SnapshotInfo], protected: &Protected) {
     let names: BTreeMap<LayerId, String> =
         snapshots.iter().map(|snapshot| (snapshot.layer, full_name(snapshot))).collect();
     let row = |snapshot: &SnapshotInfo| {
@@ -52,10 +46,9 @@ pub(super) fn print_many(context: &Context, snapshots: &[SnapshotInfo], protecte
         [names[&snapshot.layer].clone(), size, created, state.to_owned(), parent.to_owned()]
     };
     print_table(["SNAPSHOT", "SIZE", "CREATED", "STATE", "PARENT"], snapshots.iter().map(row));
-    Ok(())
 }
 
-pub(super) fn info(context: &Context, name: &str, wait: bool) -> Result<()> {
+pub(super) fn info(context: &Context, name: &str, wait: bool) -> Result<Report> {
     let (protected, snapshot, ancestors, usage) = context.with_cluster(async |_, cluster| {
         let snapshot = cluster.snapshot(name).await?;
         let mut ancestors: Vec<String> = Vec::new();
@@ -71,22 +64,19 @@ pub(super) fn info(context: &Context, name: &str, wait: bool) -> Result<()> {
         let usage = space.and_then(|space| space.snapshots.get(&snapshot.layer).copied());
         Ok((Protected::read(cluster, Some(snapshot.volume)).await?, snapshot, ancestors, usage))
     })?;
-    if context.json() {
-        let mut json = serde_json::to_value(protected.describe(&snapshot))?;
-        (json["ancestors"], json["space"]) = (ancestors.into(), show::usage_json(usage.as_ref()));
-        println!("{}", serde_json::to_string_pretty(&json)?);
-        return Ok(());
-    }
-    print_one(context, &snapshot, &protected)?;
-    println!(
-        "ancestors       {}",
-        if ancestors.is_empty() { "none".into() } else { escape(&ancestors.join(", ")).into_owned() }
-    );
-    usage.iter().for_each(|usage| println!("space           {}", show::usage_text(usage)));
-    Ok(())
+    let mut json = serde_json::to_value(protected.describe(&snapshot))?;
+    (json["ancestors"], json["space"]) = (ancestors.clone().into(), show::usage_json(usage.as_ref()));
+    Ok(Report::new(json, move |_| {
+        print_one(&snapshot, protected.contains(&snapshot));
+        println!(
+            "ancestors       {}",
+            if ancestors.is_empty() { "none".into() } else { escape(&ancestors.join(", ")).into_owned() }
+        );
+        usage.iter().for_each(|usage| println!("space           {}", show::usage_text(usage)));
+    }))
 }
 
-pub(super) fn run(context: &Context, volume: Option<&str>, tree: bool) -> Result<()> {
+pub(super) fn run(context: &Context, volume: Option<&str>, tree: bool) -> Result<Report> {
     let is_tree = tree && !context.json();
     let (volume, snapshots, protected, heads) = context.with_cluster(async |_, cluster| {
         let volume = match volume {
@@ -103,11 +93,11 @@ pub(super) fn run(context: &Context, volume: Option<&str>, tree: bool) -> Result
             if is_tree { heads(cluster).await? } else { Vec::new() },
         ))
     })?;
-    if !is_tree {
-        return print_many(context, &snapshots, &protected);
-    }
-    tree_lines(&snapshots, &heads, volume).iter().for_each(|line| println!("{line}"));
-    Ok(())
+    let described = Vec::from_iter(snapshots.iter().map(|it| protected.describe(it)));
+    Ok(Report::new(described, move |_| match is_tree {
+        true => tree_lines(&snapshots, &heads, volume).iter().for_each(|line| println!("{line}")),
+        false => print_many(&snapshots, &protected),
+    }))
 }
 
 /// The volumes that descend from a snapshot, with that snapshot.

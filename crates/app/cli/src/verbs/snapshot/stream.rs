@@ -2,6 +2,7 @@
 
 use crate::context::Context;
 use crate::exit::usage;
+use crate::report::Report;
 use anyhow::{Context as _, Result, bail};
 use blocking::Unblock;
 use cairn_admin::{Local, inheritance, sectors, volumes};
@@ -68,7 +69,7 @@ pub(super) fn send(context: &Context, snapshot: &str, from: Option<&str>, path: 
     })
 }
 
-pub(super) fn receive(context: &Context, volume: &str, force: bool, path: Option<&Path>) -> Result<()> {
+pub(super) fn receive(context: &Context, volume: &str, force: bool, path: Option<&Path>) -> Result<Report> {
     let file: File = match path {
         Some(path) => File::open(path).with_context(|| format!("open {}", path.display()))?,
         None if std::io::stdin().is_terminal() => {
@@ -91,6 +92,6 @@ pub(super) fn receive(context: &Context, volume: &str, force: bool, path: Option
             let info = cluster.volume(&snapshot.volume.0.to_string()).await?;
             crate::verbs::volume::warn(inheritance::missed_defaults(local, &info).await?);
         }
-        super::list::print_one(context, &snapshot, &Default::default())
+        Ok(super::list::one(snapshot, &Default::default()))
     })
 }

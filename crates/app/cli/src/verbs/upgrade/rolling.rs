@@ -1,6 +1,7 @@
 //! `cairn upgrade --rolling`: restarts the outdated units of one host after the other.
 
 use crate::context::Context;
+use crate::report::Report;
 use crate::verbs::hosts::say;
 use anyhow::{Context as _, Result};
 use cairn_hosts::rolling::{Restarts, Rollout};
@@ -21,7 +22,7 @@ pub fn help(context: &Context) -> Result<()> {
     })
 }
 
-pub fn run(context: &Context, dry_run: bool, seconds: u64) -> Result<()> {
+pub fn run(context: &Context, dry_run: bool, seconds: u64) -> Result<Report> {
     context.patient().with_local(async |local| {
         let rollout = Rollout::lock(local, seconds, &say).await?;
         let hosts = rollout.plan().await?;
@@ -29,10 +30,7 @@ pub fn run(context: &Context, dry_run: bool, seconds: u64) -> Result<()> {
             true => eprintln!("this was a dry run; nothing was changed"),
             false => rollout.run(&hosts).await?,
         }
-        if context.json() {
-            let hosts = Vec::from_iter(hosts.iter().map(Restarts::from));
-            println!("{:#}", serde_json::json!({"hosts": hosts, "done": !dry_run}));
-        }
-        Ok(())
+        let hosts = Vec::from_iter(hosts.iter().map(Restarts::from));
+        Ok(Report::json(serde_json::json!({"hosts": hosts, "done": !dry_run})))
     })
 }

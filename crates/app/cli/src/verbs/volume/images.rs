@@ -6,9 +6,11 @@ use crate::confirm;
 use crate::context::Context;
 use crate::exit::usage;
 use crate::quote::escape;
+use crate::report::Report;
 use crate::verbs::{nbd::stop_signal, placement};
 use anyhow::{Context as _, Result, bail};
 use cairn_admin::images::{self, Format, Import, Input, Output, Progress, Snapshot, Subject};
+use cairn_command::facts::Mark;
 use cairn_env_real::{clock, runtime};
 use cairn_layers::admin::Target;
 use cairn_types::{Duration, InodeId, Instant, format_size};
@@ -69,7 +71,7 @@ pub struct ImportArgs {
 #[derive(Args, Debug)]
 pub struct ExportArgs {
     /// The volume, which may be in use, or a snapshot.
-    #[arg(value_name = "VOLUME[@SNAPSHOT]")]
+    #[arg(value_name = "VOLUME[@SNAPSHOT]", add = Mark::Volume)]
     name: String,
     /// The image: a file, a block device, or - for standard output.
     file: PathBuf,
@@ -84,7 +86,7 @@ pub struct ExportArgs {
     progress: bool,
 }
 
-pub(super) fn import(context: &Context, args: &ImportArgs) -> Result<()> {
+pub(super) fn import(context: &Context, args: &ImportArgs) -> Result<Report> {
     let file: File = match is_standard(&args.file) {
         true if std::io::stdin().is_terminal() => return Err(usage("redirect an image to standard input")),
         true => std::io::stdin().as_fd().try_clone_to_owned()?.into(),
@@ -106,11 +108,11 @@ pub(super) fn import(context: &Context, args: &ImportArgs) -> Result<()> {
         eprintln!("imported a {} image", imported.format.name());
         imported.note().iter().for_each(|note| eprintln!("note: {note}"));
         placement::warn_if_unmet(&local.client, InodeId(imported.volume.0)).await;
-        show::one(context, (&local.cluster, local.client.cluster().unwrap_or_default()), imported.volume, None).await
+        show::one(local, imported.volume, None).await
     })
 }
 
-pub(super) fn export(context: &Context, args: &ExportArgs) -> Result<()> {
+pub(super) fn export(context: &Context, args: &ExportArgs) -> Result<Report> {
     let format = args.format.map_or_else(|| format_of(&args.file), |format| Ok(format.into()))?;
     if is_standard(&args.file) && std::io::stdout().is_terminal() {
         return Err(usage("the image is binary: redirect standard output, or name a file"));
@@ -137,13 +139,13 @@ pub(super) fn export(context: &Context, args: &ExportArgs) -> Result<()> {
             .with_context(|| format!("export {}", escape(&args.name)))
     })?;
     let (name, file, format) = (subject.name(), args.file.to_string_lossy(), format.name());
-    if is_reported && context.json() {
-        let report = json!({"source": name, "file": file, "format": format, "size": size, "image_size": image_size});
-        println!("{report:#}");
-    } else if is_reported {
-        eprintln!("exported {} to {} as a {format} image of {}", escape(&name), escape(&file), format_size(image_size));
+    if !is_reported {
+        return Ok(Report::done());
     }
-    Ok(())
+    let value = json!({"source": name, "file": file, "format": format, "size": size, "image_size": image_size});
+    let text =
+        format!("exported {} to {} as a {format} image of {}", escape(&name), escape(&file), format_size(image_size));
+    Ok(Report::new(value, move |_| eprintln!("{text}")))
 }
 
 fn is_standard(path: &Path) -> bool {

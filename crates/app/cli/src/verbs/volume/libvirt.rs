@@ -3,8 +3,10 @@
 use crate::address;
 use crate::context::Context;
 use crate::exit::usage;
+use crate::report::Report;
 use crate::verbs::nbd::UNIX_PATH_MAX;
 use anyhow::{Context as _, Result, bail};
+use cairn_command::facts::Mark;
 use cairn_iscsi::config::{self, SectorFormat};
 use cairn_layers::admin::Target;
 use cairn_service::Handle;
@@ -17,6 +19,7 @@ const NBD_PORT: u16 = 10809;
 #[derive(clap::Args, Debug)]
 pub struct DiskArgs {
     /// Name or id of the volume, or a snapshot as VOLUME@NAME. The NBD export must have the volume's name.
+    #[arg(add = Mark::Volume)]
     name: String,
     /// Address of the NBD server.
     #[arg(long, value_name = "HOST[:PORT]", default_value = "127.0.0.1", conflicts_with_all = ["unix", "iscsi"])]
@@ -45,14 +48,13 @@ struct Source {
     read_only: bool,
 }
 
-/// Prints the element.
-pub(super) fn run(context: &Context, args: &DiskArgs) -> Result<()> {
+/// Writes the element.
+pub(super) fn run(context: &Context, args: &DiskArgs) -> Result<Report> {
     let xml = match &args.vhost_user {
         Some(socket) => vhost_user_disk(context, args, socket)?,
         None => network_disk(context, args)?,
     };
-    println!("{}", if context.json() { serde_json::json!({ "xml": xml }).to_string() } else { xml });
-    Ok(())
+    Ok(Report::text(serde_json::json!({ "xml": xml }), xml).compact())
 }
 
 /// The server sets the serial number and read-only access, and libvirt refuses them here.
@@ -118,7 +120,7 @@ async fn iscsi_source(handle: &Handle, volume: &VolumeInfo) -> Result<Source> {
     let targets = config::targets(handle).await?;
     let mut luns = targets.iter().flat_map(|target| target.luns.iter().map(move |lun| (target, lun)));
     let Some((target, lun)) = luns.find(|(_, lun)| lun.volume_id == volume.volume.0) else {
-        bail!("volume {} is not an iSCSI LUN; add it to a target with `cairn iscsi lun-add`", volume.name)
+        bail!("volume {} is not an iSCSI LUN; add it to a target with `cairn iscsi lun create`", volume.name)
     };
     let mut portals = target.addresses.iter().filter(|it| it.up).filter_map(|it| it.address.parse::<SocketAddr>().ok());
     let portal = portals.find(|it| !it.ip().is_unspecified()).with_context(|| {

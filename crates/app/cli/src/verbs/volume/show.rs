@@ -1,7 +1,8 @@
-//! Printing volumes: `volume info`, `volume list`, and the summary after a change.
+//! Printing volumes: `volume show`, `volume list`, and the summary after a change.
 
 use crate::context::Context;
 use crate::quote::escape;
+use crate::report::Report;
 use crate::table::print_table;
 use anyhow::Result;
 use cairn_admin::dependents::{self, Dependent, Operation};
@@ -12,7 +13,9 @@ use cairn_admin::{Local, locks};
 use cairn_export::Cluster;
 use cairn_layers::admin::{Space, Usage};
 use cairn_types::{ClientId, ClusterId, Duration, GlobalId, VolumeId, format_size};
+use cairn_wire::mds::VolumeInfo;
 use cairn_wire::mds::catalog::VolumeDetails;
+use cairn_wire::mds::layers::SnapshotInfo;
 use serde_json::{Value, json};
 
 /// How long the space of a volume is counted, unless the user waits for it.
@@ -52,34 +55,44 @@ fn dependent_json(dependent: &Dependent, is_held: bool) -> Value {
     })
 }
 
-/// Prints one volume. `count_space` adds its space and snapshots, and says whether to wait for the count.
-pub(super) async fn one(
-    context: &Context,
-    (cluster, cluster_id): (&Cluster, ClusterId),
-    volume: VolumeId,
-    count_space: Option<bool>,
-) -> Result<()> {
+/// One volume. `count_space` adds its space, snapshots and dependents, and says whether to wait for the count.
+pub(super) async fn one(local: &Local, volume: VolumeId, count_space: Option<bool>) -> Result<Report> {
+    let (cluster, cluster_id) = (&local.cluster, local.client.cluster().unwrap_or_default());
     let info = cluster.volume(&volume.0.to_string()).await?;
-    let mut details = cluster.details(&[volume]).await?.remove(0);
-    let (snapshots, space) = match count_space {
-        Some(wait) => (cluster.snapshots(Some(volume)).await?, space(cluster, volume, wait).await),
-        None => (Vec::new(), None),
+    let details = cluster.details(&[volume]).await?.remove(0);
+    let (snapshots, space, dependents) = match count_space {
+        Some(wait) => (
+            cluster.snapshots(Some(volume)).await?,
+            space(cluster, volume, wait).await,
+            dependents::of(cluster, &info).await?,
+        ),
+        None => Default::default(),
     };
-    let usage_of = |layer| space.as_ref().and_then(|space| space.snapshots.get(layer));
-    if context.json() {
-        let mut json = serde_json::to_value(Volume::new(cluster_id, &info, details))?;
-        if count_space.is_some() {
-            json["space"] = usage_json(space.as_ref().map(|space| &space.volume));
-            let entries =
-                snapshots.iter().map(|one| json!({"name": one.label.name, "space": usage_json(usage_of(&one.layer))}));
-            json["snapshots"] = entries.collect();
-            let all = dependents::of(cluster, &info).await?;
-            json["dependents"] = all.iter().map(|it| dependent_json(it, info.holder.is_some())).collect();
-        }
-        println!("{}", serde_json::to_string_pretty(&json)?);
-        return Ok(());
+    let usage_of = |it: &SnapshotInfo| space.as_ref().and_then(|space| space.snapshots.get(&it.layer)).copied();
+    let snapshots = Vec::from_iter(snapshots.iter().map(|it| (it.label.name.clone(), usage_of(it))));
+    let usage = space.map(|space| space.volume);
+    let mut json = serde_json::to_value(Volume::new(cluster_id, &info, details.clone()))?;
+    if count_space.is_some() {
+        json["space"] = usage_json(usage.as_ref());
+        json["snapshots"] =
+            snapshots.iter().map(|(name, it)| json!({"name": name, "space": usage_json(it.as_ref())})).collect();
+        json["dependents"] = dependents.iter().map(|it| dependent_json(it, info.holder.is_some())).collect();
     }
-    let row = |key: &str, value: &dyn std::fmt::Display| println!("{key:<16}{}", escape(&value.to_string()));
+    let is_locked = locks::is_locked(cluster, volume).await?;
+    let forwarder = if is_locked { locks::forwarders(cluster).await?.get(&volume).copied() } else { None };
+    Ok(Report::new(json, move |_| {
+        print_settings(cluster_id, &info, details, usage);
+        print_use(&info, is_locked, forwarder, &dependents);
+        print_snapshots(snapshots);
+    }))
+}
+
+fn row(key: &str, value: &dyn std::fmt::Display) {
+    println!("{key:<16}{}", escape(&value.to_string()));
+}
+
+fn print_settings(cluster_id: ClusterId, info: &VolumeInfo, mut details: VolumeDetails, usage: Option<Usage>) {
+    let volume = info.volume;
     row("name", &info.name);
     row("id", &volume.0);
     row("global id", &locks::global_id(GlobalId { cluster: cluster_id, id: volume.0 }, &details.tags));
@@ -110,52 +123,50 @@ pub(super) async fn one(
             (details.limits.bandwidth > 0).then(|| format!("{}/s", format_size(details.limits.bandwidth))),
         ),
         ("tags", (!tags.is_empty()).then(|| tags.join(" "))),
-        ("space", space.as_ref().map(|space| usage_text(&space.volume))),
+        ("space", usage.as_ref().map(usage_text)),
     ] {
         value.into_iter().for_each(|value| row(key, &value));
     }
-    let mut user = info.holder.map(|(client, epoch)| format!("{client} ({epoch})"));
-    if cairn_admin::trash::contains(&info) {
+}
+
+fn print_use(info: &VolumeInfo, is_locked: bool, forwarder: Option<ClientId>, dependents: &[Dependent]) {
+    if cairn_admin::trash::contains(info) {
         row("deleted", &"it is in the trash; see `cairn volume trash`");
     }
-    if locks::is_locked(cluster, volume).await? {
+    if is_locked {
         row("locked", &"it is a replica, a copy, a side of a mirror, or a stand-in for a volume of a peer");
-        user = user.or(locks::forwarders(cluster).await?.get(&volume).map(|it| format!("{it}, through the peer")));
     }
+    let holder = info.holder.map(|(client, epoch)| format!("{client} ({epoch})"));
+    let user = holder.or(forwarder.map(|it| format!("{it}, through the peer")));
     row("in use by", &user.unwrap_or("nobody".to_owned()));
-    if count_space.is_some() {
-        let all = dependents::of(cluster, &info).await?;
-        all.iter()
-            .filter(|it| **it != Dependent::Original)
-            .for_each(|it| row("dependent", &format!("it {}", it.describe())));
+    for dependent in dependents.iter().filter(|it| **it != Dependent::Original) {
+        row("dependent", &format!("it {}", dependent.describe()));
     }
-    let rows = snapshots.iter().map(|snapshot| {
-        let size = |pick: fn(&Usage) -> u64| {
-            usage_of(&snapshot.layer).map_or("?".to_owned(), |usage| format_size(pick(usage)).to_string())
-        };
-        [snapshot.label.name.clone(), size(|usage| usage.exclusive), size(|usage| usage.shared)]
-    });
+}
+
+fn print_snapshots(snapshots: Vec<(String, Option<Usage>)>) {
+    let size = |bytes: Option<u64>| bytes.map_or("?".to_owned(), |bytes| format_size(bytes).to_string());
     if !snapshots.is_empty() {
+        let rows = snapshots
+            .into_iter()
+            .map(|(name, usage)| [name, size(usage.map(|it| it.exclusive)), size(usage.map(|it| it.shared))]);
         println!();
         print_table(["SNAPSHOT", "EXCLUSIVE", "SHARED"], rows);
     }
-    Ok(())
 }
 
-/// Adds a line about a volume that is not healthy.
-pub(super) async fn warn_of_health(local: &Local, volume: VolumeId) -> Result<()> {
+/// A warning about a volume that is not healthy.
+pub(super) async fn bad_health(local: &Local, volume: VolumeId) -> Result<Option<String>> {
     let info = local.cluster.volume(&volume.0.to_string()).await?;
     let details = local.cluster.details(&[volume]).await?.remove(0);
     let mut shown = [Volume::new(local.client.cluster().unwrap_or_default(), &info, details)];
     health::fill(local, &mut shown, HEALTH_PATIENCE).await?;
-    if let Some(health) = shown[0].health.filter(|it| *it != VolumeHealth::Healthy) {
-        eprintln!("warning: its health is {}; see `cairn explain volume:{}`", health.name(), volume.0);
-    }
-    Ok(())
+    let health = shown[0].health.filter(|it| *it != VolumeHealth::Healthy);
+    Ok(health.map(|it| format!("its health is {}; see `cairn explain volume:{}`", it.name(), volume.0)))
 }
 
-/// Prints the volumes that have all of `tags`. Those of the S3 store are left out unless they are asked for.
-pub(super) async fn list(context: &Context, local: &Local, tags: &[String], all: bool, health: bool) -> Result<()> {
+/// The volumes that have all of `tags`. Those of the S3 store are left out unless they are asked for.
+pub(super) async fn list(context: &Context, local: &Local, tags: &[String], all: bool, health: bool) -> Result<Report> {
     let (cluster, cluster_id) = (&local.cluster, local.client.cluster().unwrap_or_default());
     let (volumes, details) = cairn_admin::volumes::list(cluster).await?;
     let wanted: Vec<_> = tags.iter().map(|word| split_tag(word)).collect();
@@ -168,19 +179,14 @@ pub(super) async fn list(context: &Context, local: &Local, tags: &[String], all:
         health::fill(local, &mut listed, HEALTH_PATIENCE).await?;
         cairn_admin::usage::leave_out_headers(cluster, &mut listed, SPACE_PATIENCE).await;
     }
-    if context.json() {
-        println!("{}", serde_json::to_string_pretty(&listed)?);
-        return Ok(());
-    }
-    let forwarders = locks::forwarders(cluster).await?;
-    let rows = listed.iter().map(|volume| {
+    let forwarders = if context.json() { Default::default() } else { locks::forwarders(cluster).await? };
+    let row = move |volume: &Volume| {
         let replicas = volume.encoding.as_ref().unwrap_or(&volume.replicas).clone();
         let [size, used] = [volume.size, volume.used].map(|bytes| format_size(bytes).to_string());
         let holder = volume.holder.map(|it| ClientId(it.client)).or(forwarders.get(&VolumeId(volume.id)).copied());
         let holder = holder.map_or("-".to_owned(), |client| client.to_string());
         let health = volume.health.map_or("-", VolumeHealth::name).to_owned();
         [volume.name.clone(), size, replicas, volume.chunks.to_string(), volume.tier.to_string(), used, health, holder]
-    });
-    print_table(["NAME", "SIZE", "REPLICAS", "CHUNKS", "TIER", "USED", "HEALTH", "IN USE BY"], rows);
-    Ok(())
+    };
+    Ok(Report::table(listed, ["NAME", "SIZE", "REPLICAS", "CHUNKS", "TIER", "USED", "HEALTH", "IN USE BY"], row))
 }

@@ -4,7 +4,7 @@ use super::show;
 use crate::confirm;
 use crate::context::Context;
 use crate::quote::escape;
-use crate::table::print_table;
+use crate::report::Report;
 use crate::units::{self, format_seconds, format_time};
 use anyhow::{Result, bail};
 use cairn_admin::access::Scope;
@@ -42,7 +42,7 @@ fn retention(text: &str) -> Result<u64, String> {
     trash::check_retention(seconds).map(|()| seconds).map_err(|error| error.to_string())
 }
 
-pub(super) fn put(context: &Context, info: &VolumeInfo, seconds: u64, args: &TrashArgs, yes: bool) -> Result<()> {
+pub(super) fn put(context: &Context, info: &VolumeInfo, seconds: u64, args: &TrashArgs, yes: bool) -> Result<Report> {
     let (name, time) = (escape(&info.name), format_seconds(seconds));
     if !yes {
         match confirm::ask(&format!("Move volume {} ({}) to the trash for {time}?", info.name, format_size(info.size)))?
@@ -56,27 +56,20 @@ pub(super) fn put(context: &Context, info: &VolumeInfo, seconds: u64, args: &Tra
     }
     context.with_local(async |local| Ok(trash::put(local, info.volume, seconds).await?))?;
     eprintln!("volume {name} is in the trash for {time}; `cairn volume restore {}` brings it back", info.volume.0);
-    if context.json() {
-        let trashed = json!({"id": info.volume.0, "name": info.name, "seconds_left": seconds});
-        println!("{}", json!({"ok": true, "trashed": trashed}));
-    }
-    Ok(())
+    let trashed = json!({"id": info.volume.0, "name": info.name, "seconds_left": seconds});
+    Ok(Report::json(json!({"ok": true, "trashed": trashed})).compact())
 }
 
-pub(super) fn list(context: &Context) -> Result<()> {
+pub(super) fn list(context: &Context) -> Result<Report> {
     let all =
         context.with_local(async |local| Ok(trash::describe(local, trash::list(local, &Scope::ALL).await?).await?))?;
-    if context.json() {
-        println!("{}", serde_json::to_string_pretty(&all)?);
-        return Ok(());
-    }
+
     let row = |it: &TrashedVolume| {
         let [size, allocated] = [it.size, it.allocated].map(|bytes| format_size(bytes).to_string());
         let deleted = it.deleted_ns.map_or("-".to_owned(), format_time);
         [it.name.clone(), it.id.to_string(), size, allocated, it.snapshots.to_string(), deleted, time_left(it)]
     };
-    print_table(["NAME", "ID", "SIZE", "ALLOCATED", "SNAPSHOTS", "DELETED", "TIME LEFT"], all.iter().map(row));
-    Ok(())
+    Ok(Report::table(all, ["NAME", "ID", "SIZE", "ALLOCATED", "SNAPSHOTS", "DELETED", "TIME LEFT"], row))
 }
 
 fn time_left(volume: &TrashedVolume) -> String {
@@ -89,17 +82,17 @@ fn time_left(volume: &TrashedVolume) -> String {
     }
 }
 
-pub(super) fn restore(context: &Context, name: &str, new_name: Option<String>) -> Result<()> {
+pub(super) fn restore(context: &Context, name: &str, new_name: Option<String>) -> Result<Report> {
     context.with_local(async |local| {
         let entry = trash::find(local, &Scope::ALL, name).await?;
         let option = format!("a new name, as in `cairn volume restore {} NEW_NAME`", entry.info.volume.0);
         trash::restore(local, &entry, new_name, &option).await?;
-        show::one(context, (&local.cluster, local.client.cluster().unwrap_or_default()), entry.info.volume, None).await
+        show::one(local, entry.info.volume, None).await
     })
 }
 
 /// Purges the volumes with these names, or without any the whole trash. One that fails does not stop the others.
-pub(super) fn purge(context: &Context, names: &[String], yes: bool) -> Result<()> {
+pub(super) fn purge(context: &Context, names: &[String], yes: bool) -> Result<Report> {
     let mut entries = context.with_local(async |local| match names {
         [] => Ok(trash::list(local, &Scope::ALL).await?),
         _ => Ok(futures::future::try_join_all(names.iter().map(|it| trash::find(local, &Scope::ALL, it))).await?),
@@ -119,11 +112,8 @@ pub(super) fn purge(context: &Context, names: &[String], yes: bool) -> Result<()
         let has_purged_some = errors.len() + 1 < entries.len();
         Err(if has_purged_some { cairn_admin::Error::Partial(last.into()) } else { last }.into())
     })?;
-    if context.json() {
-        let purged: Vec<_> = entries.iter().map(|it| json!({"id": it.info.volume.0, "name": it.name()})).collect();
-        println!("{}", json!({"ok": true, "purged": purged}));
-    }
-    Ok(())
+    let purged: Vec<_> = entries.iter().map(|it| json!({"id": it.info.volume.0, "name": it.name()})).collect();
+    Ok(Report::json(json!({"ok": true, "purged": purged})).compact())
 }
 
 fn confirm_purge(entries: &[Entry]) -> Result<()> {

@@ -6,10 +6,12 @@ mod daemon;
 use crate::context::Context;
 use crate::exit::{Ended, usage};
 use crate::quote::shell;
+use crate::report::Report;
 use crate::table::print_table;
 use anyhow::{Context as _, Result, bail, ensure};
 use cairn_admin::attachments::{self, Attachment};
 use cairn_admin::{Local, volumes};
+use cairn_command::facts::{Facts, Mark};
 use cairn_device::Driver;
 use cairn_device::state::{self, Phase, ROOT, Slot, State};
 use cairn_layers::admin::Target;
@@ -30,19 +32,22 @@ const OPENER_POLLS_MAX: u32 = 40;
 #[derive(Subcommand, Debug)]
 pub enum AttachCommand {
     /// Makes a volume the block device /dev/cairn/NAME. A background process serves it until `detach`.
+    #[command(add = Facts::changes("POST /attachments"))]
     Attach(AttachArgs),
     /// Removes the block device of a volume, if it has one. A device that is mounted or open is refused.
+    #[command(add = Facts::changes("DELETE /attachments/{host}/{volume}"))]
     Detach(DetachArgs),
     /// Lists the attached volumes of all hosts.
+    #[command(add = Facts::READS)]
     Attachments,
     /// Restarts the server of a device whenever it ends.
-    #[command(hide = true)]
+    #[command(hide = true, add = Facts::DAEMON)]
     SuperviseDevice {
         /// Id of the attachment.
         id: String,
     },
     /// Serves a device.
-    #[command(hide = true)]
+    #[command(hide = true, add = Facts::DAEMON)]
     ServeDevice {
         /// Id of the attachment.
         id: String,
@@ -59,6 +64,7 @@ enum DriverArg {
 #[derive(Args, Debug)]
 pub struct AttachArgs {
     /// Name or id of the volume, or a snapshot as VOLUME@NAME, which is read-only.
+    #[arg(add = Mark::Volume)]
     pub name: String,
     /// Refuses writes. Several hosts can attach a volume read-only.
     #[arg(long)]
@@ -78,6 +84,7 @@ pub struct AttachArgs {
 #[derive(Args, Debug)]
 pub struct DetachArgs {
     /// Name or id of the volume, or a snapshot as VOLUME@NAME.
+    #[arg(add = Mark::Volume)]
     name: String,
     /// Removes the device even if it is in use. Data that the kernel has not written yet is lost.
     #[arg(long, conflicts_with = "host")]
@@ -88,7 +95,7 @@ pub struct DetachArgs {
 }
 
 /// Runs one of them.
-pub(super) fn run(context: &Context, command: &AttachCommand) -> Result<()> {
+pub(super) fn run(context: &Context, command: &AttachCommand) -> Result<Report> {
     match command {
         AttachCommand::Attach(args) => {
             let attached = match &args.host {
@@ -97,22 +104,18 @@ pub(super) fn run(context: &Context, command: &AttachCommand) -> Result<()> {
                 })?,
                 None => attach(context, args)?,
             };
-            println!("{}", if context.json() { serde_json::to_string_pretty(&attached)? } else { attached.device });
-            Ok(())
+            Ok(Report::new(attached, |attached| println!("{}", attached.device)))
         }
         AttachCommand::Detach(DetachArgs { name, force, host }) => {
             match host {
                 Some(host) => context.with_local(async |local| Ok(attachments::detach(local, host, name).await?))?,
                 None => detach(context, name, *force)?,
             }
-            if context.json() {
-                println!("{:#}", serde_json::json!({ "volume": name, "attached": false }));
-            }
-            Ok(())
+            Ok(Report::json(serde_json::json!({ "volume": name, "attached": false })))
         }
         AttachCommand::Attachments => list(context),
-        AttachCommand::SuperviseDevice { id } => daemon::supervise(context, id),
-        AttachCommand::ServeDevice { id } => daemon::serve(context, id),
+        AttachCommand::SuperviseDevice { id } => daemon::supervise(context, id).map(Report::from),
+        AttachCommand::ServeDevice { id } => daemon::serve(context, id).map(Report::from),
     }
 }
 
@@ -333,16 +336,14 @@ fn claim(node: &Path, name: &str) -> Result<File> {
     }
 }
 
-fn list(context: &Context) -> Result<()> {
+fn list(context: &Context) -> Result<Report> {
     let all = context
         .with_cluster(async |client, cluster| Ok(attachments::list(&Handle::attach(client, cluster).store()).await?))?;
-    if context.json() {
-        println!("{}", serde_json::to_string_pretty(&all)?);
-        return Ok(());
-    }
+
     let row = |Attachment { volume, host, device, kernel_device, read_only, .. }| {
         [volume, host, kernel_device, if read_only { "read-only" } else { "read-write" }.to_owned(), device]
     };
-    print_table(["VOLUME", "HOST", "KERNEL DEVICE", "ACCESS", "DEVICE"], all.into_iter().map(row));
-    Ok(())
+    Ok(Report::new(all, move |all| {
+        print_table(["VOLUME", "HOST", "KERNEL DEVICE", "ACCESS", "DEVICE"], all.into_iter().map(row))
+    }))
 }

@@ -1,12 +1,13 @@
-//! Prints the `list` or the `show` of a [`Thing`].
+//! The `show` of a noun that has no layout of its own, and the `list` of some: one line for each field.
 
-use super::things::{Place, Thing};
 use crate::exit::usage;
 use crate::quote::escape;
+use crate::report::Report;
 use crate::table;
 use crate::units::{format_seconds, format_time};
 use anyhow::{Result, bail};
 use cairn_types::format_size;
+use serde::Serialize;
 use serde_json::{Value, json};
 
 /// Fields that hold a time, besides those that end in `_ns`.
@@ -23,46 +24,79 @@ const TITLES: [(&str, &str); 4] =
 /// The ends of names that give a unit, which the text has beside the value instead.
 const UNITS: [&str; 6] = ["_bytes_per_s", "_bytes", "_ns", "_per_s", "_seconds", "_us"];
 
-/// What is wanted of the output of a command.
-#[derive(Debug)]
-pub struct View {
-    pub thing: &'static Thing,
-    /// The argument of `show`; none for `list`.
-    pub wanted: Option<String>,
+/// A kind of thing. It is declared beside the commands of its noun.
+#[derive(Clone, Copy, Debug)]
+pub struct Thing {
+    /// The command that has its verbs.
+    noun: &'static str,
+    /// What messages call one.
+    label: &'static str,
+    /// The fields in which `show` looks for its argument.
+    keys: &'static [&'static str],
+    /// Several may have the same key, so `show` gives a list.
+    is_shared: bool,
+    /// The titles and fields of `list`.
+    columns: &'static [(&'static str, &'static str)],
 }
 
-impl View {
-    /// Prints its part of the values that the source of the thing has printed.
-    pub fn print(&self, values: Vec<Value>, as_json: bool) -> Result<()> {
-        let Thing { noun, label, place, is_shared, columns, .. } = self.thing;
-        let mut items: Vec<Value> = values.into_iter().flat_map(|value| items(value, *place)).collect();
-        if let Some(wanted) = &self.wanted {
-            items.retain(|item| self.thing.keys.split(' ').any(|key| is_called(field(item, key), wanted)));
-            match items.len() {
-                0 => bail!("no {label} matches `{wanted}`; see `cairn {noun} list`"),
-                2.. if !is_shared => {
-                    return Err(usage(format!("more than one {label} matches `{wanted}`; give its id")));
-                }
-                _ => {}
-            }
+impl Thing {
+    /// A thing that is found by its field `name`.
+    pub const fn new(noun: &'static str, label: &'static str) -> Self {
+        Self { noun, label, keys: &["name"], is_shared: false, columns: &[] }
+    }
+
+    pub const fn by(self, keys: &'static [&'static str]) -> Self {
+        Self { keys, ..self }
+    }
+
+    pub const fn shared(self) -> Self {
+        Self { is_shared: true, ..self }
+    }
+
+    pub const fn listed(self, columns: &'static [(&'static str, &'static str)]) -> Self {
+        Self { columns, ..self }
+    }
+
+    /// All of them, with the columns of [`Thing::listed`].
+    pub fn list(self, items: Vec<Value>) -> Report {
+        Report::new(items, move |items| {
+            let row = |item: &Value| self.columns.iter().map(|(_, key)| cell(key, field(item, key))).collect();
+            table::print_rows(self.columns.iter().map(|(title, _)| *title), items.iter().map(row));
+        })
+    }
+
+    /// The one among `items` that is called `wanted`.
+    pub fn show<T: Serialize>(self, items: impl IntoIterator<Item = T>, wanted: &str) -> Result<Report> {
+        self.pick(items.into_iter().map(serde_json::to_value).collect::<Result<_, _>>()?, wanted)
+    }
+
+    /// As [`Thing::show`], for settings.
+    pub fn show_pair<K: Serialize, V: Serialize>(
+        self,
+        pairs: impl IntoIterator<Item = (K, V)>,
+        wanted: &str,
+    ) -> Result<Report> {
+        self.by(&["key"])
+            .pick(pairs.into_iter().map(|(key, value)| json!({"key": key, "value": value})).collect(), wanted)
+    }
+
+    fn pick(self, mut items: Vec<Value>, wanted: &str) -> Result<Report> {
+        let Self { noun, label, .. } = self;
+        items.retain(|item| self.keys.iter().any(|key| is_called(field(item, key), wanted)));
+        let text = items.iter().map(|it| self.text(it)).collect::<Vec<_>>().join("\n\n");
+        match items.len() {
+            0 => bail!("no {label} matches `{wanted}`; see `cairn {noun} list`"),
+            _ if self.is_shared => Ok(Report::text(items, text)),
+            1 => Ok(Report::text(items.remove(0), text)),
+            _ => Err(usage(format!("more than one {label} matches `{wanted}`; give its id"))),
         }
-        match (&self.wanted, as_json) {
-            (Some(_), true) if !is_shared => println!("{:#}", items[0]),
-            (_, true) => println!("{:#}", Value::Array(items)),
-            (Some(_), false) => println!("{}", items.iter().map(|it| self.text(it)).collect::<Vec<_>>().join("\n\n")),
-            (None, false) => {
-                let row = |item: &Value| columns.iter().map(|(_, key)| cell(key, field(item, key))).collect();
-                table::print_rows(columns.iter().map(|(title, _)| *title), items.iter().map(row));
-            }
-        }
-        Ok(())
     }
 
     /// One line for each field, first those that identify the item, and then those of its list.
     fn text(&self, item: &Value) -> String {
         let mut fields = Vec::new();
         flatten("", item, &mut fields);
-        let first = self.thing.keys.split(' ').chain(self.thing.columns.iter().map(|(_, key)| *key));
+        let first = self.keys.iter().copied().chain(self.columns.iter().map(|(_, key)| *key));
         fields.sort_by_key(|(path, _)| first.clone().position(|key| key == path).unwrap_or(usize::MAX));
         let width = fields.iter().map(|(path, _)| title(path).chars().count()).max().unwrap_or(0);
         let line = |(path, text): &(String, String)| escape(&format!("{:width$}  {text}", title(path))).into_owned();
@@ -87,26 +121,11 @@ fn measure(path: &str, number: &serde_json::Number) -> String {
     }
 }
 
-fn items(value: Value, place: Place) -> Vec<Value> {
-    match (place, value) {
-        (Place::Top, Value::Array(all)) => all,
-        (Place::Top, line) => vec![line],
-        (Place::Field(name), whole) => whole[name].as_array().cloned().unwrap_or_default(),
-        (Place::Pairs, whole) => {
-            whole.as_object().into_iter().flatten().map(|(key, value)| json!({"key": key, "value": value})).collect()
-        }
-        (Place::Owned(name, owner_field), owners) => {
-            let mut all = Vec::new();
-            for owner in owners.as_array().into_iter().flatten() {
-                for item in owner[name].as_array().into_iter().flatten() {
-                    let mut item = if item.is_object() { item.clone() } else { json!({"name": item}) };
-                    item[owner_field] = owner["name"].clone();
-                    all.push(item);
-                }
-            }
-            all
-        }
-    }
+/// An item with one more field, such as the name of its owner.
+pub fn with_field(item: &impl Serialize, name: &str, value: impl Serialize) -> Value {
+    let mut item = json!(item);
+    item[name] = json!(value);
+    item
 }
 
 fn field<'a>(item: &'a Value, path: &str) -> &'a Value {
@@ -114,9 +133,13 @@ fn field<'a>(item: &'a Value, path: &str) -> &'a Value {
 }
 
 /// A number may be given as messages print it, such as `CS#1025`.
+pub fn number_in(wanted: &str) -> Option<u64> {
+    wanted.split_once('#').map_or(wanted, |(_, digits)| digits).parse().ok()
+}
+
 fn is_called(key: &Value, wanted: &str) -> bool {
     match key.as_u64() {
-        Some(number) => wanted.split_once('#').map_or(wanted, |(_, digits)| digits).parse() == Ok(number),
+        Some(number) => number_in(wanted) == Some(number),
         None => key == wanted,
     }
 }
@@ -152,11 +175,10 @@ fn cell(path: &str, value: &Value) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::spelling::things::THINGS;
 
     #[test]
     fn fields_are_shown_with_their_units_and_escaped() {
-        let view = View { thing: THINGS.iter().find(|it| it.noun == "user").unwrap(), wanted: None };
+        let view = Thing::new("user", "user");
         let item = json!({
             "created_ns": 86_400_000_000_000_u64, "expires": 86_400, "io": {"read_bytes": 1024}, "name": "a\nb",
             "tags": ["x", "y"], "user": null, "voter": true,
@@ -177,7 +199,7 @@ mod tests {
 
     #[test]
     fn a_chunk_server_is_shown_in_the_words_and_the_order_of_its_list() {
-        let view = View { thing: THINGS.iter().find(|it| it.noun == "cs").unwrap(), wanted: None };
+        let view = crate::verbs::cs::CHUNK_SERVER;
         let item = json!({"addr": "a:1", "capacity": 1024, "flags": "", "host": "h", "id": 1025, "repository": "/cs"});
         let expected =
             "id         1025\nhost       h\naddress    a:1\nsize       1.00 KiB\nfaults     -\ndirectory  /cs";

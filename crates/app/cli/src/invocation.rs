@@ -1,0 +1,73 @@
+//! Reads a command line.
+
+use crate::{Cli, aliases, audit, guess, help};
+use cairn_command::audit::Change;
+use cairn_command::facts::Facts;
+use clap::{CommandFactory, FromArgMatches};
+use std::ffi::OsString;
+
+/// A command line that has been understood.
+pub struct Invocation {
+    pub cli: Cli,
+    /// What the command declares.
+    pub facts: Facts,
+    /// With these arguments, standard output is data.
+    pub writes_data: bool,
+    /// Its audit event, unless it only reads.
+    pub change: Option<Change>,
+    /// The words as every release understands them, with the program first.
+    pub words: Vec<OsString>,
+}
+
+impl Invocation {
+    /// The first word is the program. The error may also be the help that was asked for.
+    pub fn parse(typed: &[OsString]) -> Result<Self, clap::Error> {
+        let mut root = Cli::command();
+        let words = aliases::expand(typed, &root);
+        let matches = root.try_get_matches_from_mut(&words).map_err(|error| refusal(typed).unwrap_or(error))?;
+        let (mut command, mut arguments) = (&root, &matches);
+        while let Some((name, inner)) = arguments.subcommand() {
+            (command, arguments) = (command.find_subcommand(name).expect("the parser has found it"), inner);
+        }
+        let facts = command.get::<Facts>().copied().unwrap_or_default();
+        Ok(Self {
+            cli: Cli::from_arg_matches(&matches)?,
+            facts,
+            writes_data: (facts.writes_data)(arguments),
+            change: audit::change_of(typed, &facts, command, arguments),
+            words: aliases::for_any_release(&words, &root),
+        })
+    }
+}
+
+/// The help or the usage error of a line, in the words that were typed. The tree for it takes longer to build.
+fn refusal(typed: &[OsString]) -> Option<clap::Error> {
+    let root = help::tree();
+    let root = if aliases::is_named(typed, &root) { aliases::graft(root, true) } else { root };
+    let error = help::with_overview(root).try_get_matches_from(typed).err()?;
+    Some(guess::advise(error, typed))
+}
+
+#[cfg(test)]
+pub mod tests {
+    use super::*;
+    use crate::tree::walk;
+
+    pub fn words(line: &str) -> Vec<OsString> {
+        ["cairn"].into_iter().chain(line.split(' ')).map(OsString::from).collect()
+    }
+
+    pub fn parse(line: &str) -> Result<Invocation, clap::Error> {
+        Invocation::parse(&words(line))
+    }
+
+    #[test]
+    fn what_can_be_created_can_be_listed_shown_and_deleted() {
+        for (path, noun) in walk(&Cli::command()) {
+            let has = |verb: &str| noun.find_subcommand(verb).is_some();
+            assert!(!["info", "add", "remove"].into_iter().any(has), "{path} needs show, create or delete instead");
+            assert!(!has("list") || has("show"), "{path} needs show");
+            assert!(!has("create") || (has("list") && has("delete")), "{path}");
+        }
+    }
+}
