@@ -405,7 +405,7 @@ fn mistakes_are_refused_with_their_reason() {
 
     std::fs::create_dir(scratch.path().join("bad")).expect("make a directory");
     std::fs::write(scratch.path().join("bad/mds.json"), "{}").expect("write a file");
-    node.cairn(&["mds", "run", "-r", "bad"]).must_fail("a damaged identity", 1, "cairn rm-mds");
+    node.cairn(&["mds", "run", "-r", "bad"]).must_fail("a damaged identity", 1, "cairn mds delete");
     std::fs::write(scratch.path().join("bad/cs.conf"), "format = 1\n?\n").expect("write a file");
     node.cairn(&["cs", "run", "-r", "bad"]).must_fail("a damaged identity", 1, "is damaged, line 2");
     node.cairn(&["mds", "run", "-r", "full"]).must_fail(

@@ -100,6 +100,6 @@ fn a_volume_in_use_is_named_with_its_user_at_once() {
     assert!(said.contains("nbd busy on"), "the user is named: {said}");
     eprintln!("said after {:.1} s", begun.elapsed().as_secs_f64());
     poll("it gives up and says what to do", HANGS, || {
-        std::fs::read_to_string(&log).ok().filter(|text| text.contains("cairn revoke"))
+        std::fs::read_to_string(&log).ok().filter(|text| text.contains("cairn client delete"))
     });
 }

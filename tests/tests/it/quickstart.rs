@@ -77,7 +77,8 @@ fn damaged_servers_are_named_and_the_cluster_starts_without_them() {
 
     cluster.start_again();
     let said = std::fs::read_to_string(cluster.beside("q.log")).expect("quickstart has a log");
-    let parts = ["cs2 does not start", "cairn doctor cs", "cairn rm-cs -f", "mds3 does not start", "cairn rm-mds 3"];
+    let parts =
+        ["cs2 does not start", "cairn doctor cs", "cairn cs delete -f", "mds3 does not start", "cairn mds delete 3"];
     parts.iter().for_each(|part| assert!(said.contains(part), "{part} is missing: {said}"));
     let blocks = model.check_all(&mut cluster.nbd(), false);
     model.run_steps(&mut cluster.nbd(), 4096, 100);

@@ -430,7 +430,7 @@ impl<P: Process + 'static> Inner<P> {
         let handshake = async {
             let mut shaker = Shaker::accepted(socket, &self.trust).await?;
             match shaker.respond(self).await {
-                // Somebody only looked whether this port is open, as `make-cs` does: not worth a line.
+                // Somebody only looked whether this port is open, as `cs create` does: not worth a line.
                 Err(_) if shaker.knocked => Ok(None),
                 answered => Ok(Some((answered?, shaker))),
             }

@@ -114,7 +114,7 @@ macro_rules! hex_id {
 }
 
 hex_id!(
-    /// Identity of a cluster, drawn at `make-mds -I`. A message of another cluster is refused whatever its name
+    /// Identity of a cluster, drawn at `mds create -I`. A message of another cluster is refused whatever its name
     /// (R0045).
     ClusterId
 );

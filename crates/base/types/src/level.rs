@@ -45,6 +45,8 @@ impl Level {
     pub const CURRENT_NAMES: Self = Self(5);
     /// Packs follow a change of class while they are written, and a packed file can be changed in a full cluster.
     pub const OPEN_PACKS: Self = Self(5);
+    /// Stored events and remembered refusals name commands by noun and verb.
+    pub const COMMAND_NAMES: Self = Self(5);
     /// Of this release.
     pub const CURRENT: Self = Self(5);
     /// The oldest level of a process that this release exchanges messages with.

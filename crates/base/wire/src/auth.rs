@@ -216,7 +216,7 @@ pub enum AuthError {
     },
     /// The peer does not hold the cluster key.
     #[error(
-        "authentication failed: the two sides have different cluster passwords; run `cairn -c NAME auth-node` again"
+        "authentication failed: the two sides have different cluster passwords; run `cairn -c NAME node auth` again"
     )]
     Password,
     /// The frames do not follow the handshake.

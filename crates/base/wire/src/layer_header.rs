@@ -1,4 +1,4 @@
-//! The header block of a layer, from which `recover-metadata` rebuilds chains. Layout: `docs/formats/layers.md`.
+//! The header block of a layer, from which `metadata recover` rebuilds chains. Layout: `docs/formats/layers.md`.
 
 use crate::mds::layers::{LayerInfo, LayerState, Marker, SnapshotLabel};
 use crate::mds::stripes::SealedInfo;

@@ -55,7 +55,7 @@ fn admit(connection: &Connection, connect: &Connect) -> Result<Rc<Controller>, R
     };
     let subsystem = subsystem.ok_or((ConnectField::SubsystemNqn.into(), "there is no such subsystem"))?;
     if !subsystem.access.borrow().admits(&connect.host_nqn, connection.is_loopback()) {
-        return Err((Status::CONNECT_INVALID_HOST.into(), "it is not an allowed host; see `cairn nvme host-add`"));
+        return Err((Status::CONNECT_INVALID_HOST.into(), "it is not an allowed host; see `cairn nvme host create`"));
     }
     let busy = |reason| (Status::CONNECT_CONTROLLER_BUSY.into(), reason);
     if !subsystem.is_online.get() {

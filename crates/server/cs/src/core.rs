@@ -839,7 +839,7 @@ fn why_not_opened(dir: &str, error: &OpenError) -> String {
         OpenError::WrongCluster { .. } | OpenError::WrongStore { .. } => format!(
             "`cs.conf` in {dir} does not belong to the store beside it: {error}; was another disk mounted, or was \
              one of the two copied there? `cairn doctor cs {dir}` identifies the store. Restore the right file; \
-             remove this server with `cairn rm-cs -f` only if its store is lost"
+             remove this server with `cairn cs delete -f` only if its store is lost"
         ),
         OpenError::Io(_) | OpenError::Failed { .. } | OpenError::Truncated { .. } => {
             let cause = std::error::Error::source(error).map(|cause| format!(": {cause}")).unwrap_or_default();
@@ -850,7 +850,7 @@ fn why_not_opened(dir: &str, error: &OpenError) -> String {
         }
         error => format!(
             "the chunk store cannot be opened: {error}; `cairn doctor cs {dir}` shows the damage. If it persists, \
-             remove this server with `cairn rm-cs -f` and create a new one: chunks that have another replica are \
+             remove this server with `cairn cs delete -f` and create a new one: chunks that have another replica are \
              rebuilt from it, and data that would be lost is listed first. `cairn cs salvage` can save that"
         ),
     }

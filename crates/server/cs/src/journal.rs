@@ -44,7 +44,7 @@ pub enum JournalFileError {
     #[error(
         "the journal {} is lost (flag S): {reason}. The store is incomplete without it. If its device is only \
          unmounted, mount it and start the server again; otherwise keep what is left with `cairn cs salvage`, or replace the \
-         server with `cairn replace-cs`",
+         server with `cairn cs replace`",
         .link.display()
     )]
     Lost {

@@ -4,13 +4,13 @@
 //! DIR/mds.list  addresses of all metadata servers as they told them last, one a line, replaced as a whole
 //! DIR/disks.list  numbers of the disks of all chunk servers that had theirs replaced, as the metadata servers told
 //!                 them last: `SERVER NUMBER` lines, replaced as a whole; read when all metadata are lost
-//! DIR/cs.conf   who the server is: `key = value` lines, replaced as a whole; written last of all by `make-cs`
+//! DIR/cs.conf   who the server is: `key = value` lines, replaced as a whole; written last of all by `cs create`
 //! DIR/options.json  how it is to run, for whoever runs it
 //! DIR/settings.conf  its memory and scrub period, if an operator has set them
 //! DIR/store     the chunk store: a preallocated file, or a link to a raw block device
 //! DIR/lock      locked while a process uses the directory
 //! DIR/journal   a link to the journal, if `cs.conf` names one
-//! DIR/pause     locked while `configure-cs` wants the server to close its store
+//! DIR/pause     locked while `cs set-journal` wants the server to close its store
 //! ```
 
 use crate::signature;
@@ -67,7 +67,7 @@ pub struct CsIdentity {
     pub journal: Option<[u8; 16]>,
 }
 
-/// What `make-cs` is told.
+/// What `cs create` is told.
 #[derive(Clone, Debug)]
 pub struct MakeCs {
     /// The directory; made if missing.
@@ -99,7 +99,7 @@ pub struct MakeCs {
 /// Why a repository directory cannot be made or used.
 #[derive(Debug, thiserror::Error)]
 pub enum RepositoryError {
-    /// Not made by `make-cs`.
+    /// Not made by `cs create`.
     #[error("{} is not the directory of a chunk server: {missing} is missing; check the path and whether the disk is mounted", .dir.display())]
     NotACs {
         /// The directory.
@@ -109,8 +109,8 @@ pub enum RepositoryError {
     },
     /// Made already.
     #[error("{} is the directory of a chunk server already; choose another. If its cluster lost all metadata servers, \
-         its data is still there: `cairn recover-metadata` recovers it. Otherwise remove that server with `cairn \
-         rm-cs`, if the cluster still lists it, and then delete this directory",
+         its data is still there: `cairn metadata recover` recovers it. Otherwise remove that server with `cairn \
+         cs delete`, if the cluster still lists it, and then delete this directory",
             .dir.display())]
     Exists {
         /// The directory.
@@ -142,8 +142,8 @@ pub enum RepositoryError {
     },
     /// `cs.conf` cannot be understood.
     #[error("{} is damaged{}: {what}; restore the file from a backup (`cairn doctor cs` shows the cluster and the \
-         store), or remove this server with `cairn rm-cs -f` and create a new one: its replicas are rebuilt from the \
-         others",
+         store), or remove this server with `cairn cs delete -f` and create a new one: its replicas are rebuilt from \
+         the others",
              .path.display(), if *.line == 0 { String::new() } else { format!(", line {line}") })]
     Conf {
         /// The file.

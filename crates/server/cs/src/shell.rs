@@ -31,7 +31,7 @@ const STOP_PATIENCE: Duration = Duration::from_secs(5);
 /// How long the store file of a locked directory may stay locked, and how often to look.
 const RING_PATIENCE: Duration = Duration::from_secs(10);
 const RING_POLL: Duration = Duration::from_millis(5);
-/// How often to look whether `configure-cs` asks for a pause, and whether it has ended.
+/// How often to look whether `cs set-journal` asks for a pause, and whether it has ended.
 const PAUSE_POLL: Duration = Duration::from_millis(500);
 const RESUME_POLL: Duration = Duration::from_millis(20);
 /// How long the server goes on serving while it empties its journal before a pause.
@@ -92,7 +92,7 @@ pub enum CsRunError {
     #[error(transparent)]
     Journal(#[from] JournalFileError),
     /// No metadata server is known.
-    #[error("no metadata server of cluster {0} is known on this host; run `cairn -c {0} auth-node` first")]
+    #[error("no metadata server of cluster {0} is known on this host; run `cairn -c {0} node auth` first")]
     NoMds(String),
     /// The address cannot be listened on.
     #[error("listen on {addr}{}", if .source.kind() == io::ErrorKind::AddrInUse { " (another process uses this address: choose another port with -a)" } else if .source.kind() == io::ErrorKind::AddrNotAvailable { " (if this host has a new address, run `cairn node address NEW_ADDRESS`)" } else { "" })]
@@ -384,7 +384,7 @@ impl RunningCs {
         }
     }
 
-    /// Ends when `configure-cs` asks for a pause and little is left for it to copy.
+    /// Ends when `cs set-journal` asks for a pause and little is left for it to copy.
     async fn asked_to_pause(&self, dir: &Path) {
         wait_for_pause(dir, true, PAUSE_POLL).await;
         self.drain_journal(DRAIN_PATIENCE).await;
@@ -451,7 +451,7 @@ pub fn run(config: &CsRunConfig) -> Result<(), CsRunError> {
                 return Ok(());
             }
             drop(running);
-            log("the store is closed while `cairn configure-cs` changes the journal");
+            log("the store is closed while `cairn cs set-journal` changes the journal");
             tokio::select! {
                 () = &mut asked_to_stop => return Ok(()),
                 () = wait_for_pause(&config.dir, false, RESUME_POLL) => running = resume(config).await?,

@@ -1,4 +1,4 @@
-//! The file `cairn backup-metadata` writes. Table: `docs/formats/metadata.md`.
+//! The file `cairn metadata backup` writes. Table: `docs/formats/metadata.md`.
 //!
 //! A header, blocks of pairs with a checksum each, and an end that counts the pairs, so that a file that was cut is
 //! known as such.

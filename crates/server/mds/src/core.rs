@@ -206,7 +206,7 @@ impl<B: Base> MdsCore<B> {
         if let Some(error) = out.failed.take() {
             effects.fatal = Some(format!(
                 "the disk of the metadata log failed ({error}); the other servers continue. Replace the disk, then \
-                 remove this server with `cairn rm-mds {}` and create a new one",
+                 remove this server with `cairn mds delete {}` and create a new one",
                 self.config.id.0
             ));
         }
@@ -272,7 +272,7 @@ impl<B: Base> MdsCore<B> {
             "THE DISK OF THIS METADATA SERVER LOST WHAT IT HAD WRITTEN: its log ends at entry {last} of term {term}, \
              but {known_by} knows of entry {promised} of term {promised_term}. The other servers will send the \
              missing entries, and until then it votes only for servers that have them. Do not trust the disk of {}: \
-             replace it, then remove this server with `cairn rm-mds {}` and create a new one",
+             replace it, then remove this server with `cairn mds delete {}` and create a new one",
             self.config.repository, self.config.id.0
         ));
     }
@@ -297,7 +297,8 @@ impl<B: Base> MdsCore<B> {
             Err(error) => {
                 effects.fatal = Some(format!(
                     "metadata log in {}: {error}. The other metadata servers have all the metadata: remove this one \
-                     with `cairn rm-mds {}` and create a new one; if there is no other, see `cairn recover-metadata`",
+                     with `cairn mds delete {}` and create a new one; if there is no other, see `cairn metadata \
+                     recover`",
                     self.config.repository, self.config.id.0
                 ));
             }
@@ -314,7 +315,7 @@ impl<B: Base> MdsCore<B> {
         if status.members.voters.keys().all(|mds| *mds == self.config.id) {
             effects.fatal = Some(format!(
                 "the metadata image in {} is lost or damaged, and no other metadata server has the state: restore \
-                 it with `cairn recover-metadata`, from the newest backup if there is one (guide: disaster.md); \
+                 it with `cairn metadata recover`, from the newest backup if there is one (guide: disaster.md); \
                  keep the directory",
                 self.config.repository
             ));

@@ -389,7 +389,7 @@ impl<B: Base> MdsCore<B> {
         }
     }
 
-    /// A metadata server is where `configure-mds` moved it to, and in the directory that it says itself.
+    /// A metadata server is where `mds set` moved it to, and in the directory that it says itself.
     fn look_where_it_is(&mut self, now: Now, info: &MdsInfo) {
         let addr = self.group.moved_to(info).unwrap_or(info.addr);
         let repository = self.repository_of(info.mds, now.mono).unwrap_or_else(|| info.repository.clone());

@@ -77,8 +77,8 @@ impl<B: Base> MdsCore<B> {
         (!late.is_empty()).then(|| {
             format!(
                 "not all nodes are at {level} yet: {named}{more}. Start the newer release there, or remove nodes \
-                 that are permanently gone (`cairn rm-mds`, `rm-cs`, `revoke`); the session of an unreachable client \
-                 expires within seconds"
+                 that are permanently gone (`cairn mds delete`, `cs delete`, `client delete`); the session of an \
+                 unreachable client expires within seconds"
             )
         })
     }

@@ -1,4 +1,4 @@
-//! Whether this server reaches an address: `make-cs` asks, so that a firewall that lets nobody in is found before the
+//! Whether this server reaches an address: `cs create` asks, so that a firewall that lets nobody in is found before the
 //! new server is of any use.
 //!
 //! Whoever asks answers there with the handshake of the cluster, as its server will: what is tried is all that a client

@@ -50,7 +50,7 @@ pub struct Identity {
     pub addr: SocketAddr,
     /// Servers known when it was made, and later when they change: id, address.
     pub servers: Vec<(u64, SocketAddr)>,
-    /// Addresses that `configure-mds` gave, until the metadata say the same.
+    /// Addresses that `mds set` gave, until the metadata say the same.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub moved: Vec<(u64, SocketAddr)>,
 }
@@ -66,9 +66,9 @@ pub enum RepositoryError {
         /// What it holds.
         found: String,
     },
-    /// Not made by `make-mds`.
+    /// Not made by `mds create`.
     #[error(
-        "{} is not the directory of a metadata server (no mds.json); create one with `cairn -c NAME make-mds -r {}`",
+        "{} is not the directory of a metadata server (no mds.json); create one with `cairn -c NAME mds create -r {}`",
         path.display(),
         cairn_types::text::shell_quote(path)
     )]
@@ -78,7 +78,7 @@ pub enum RepositoryError {
     },
     /// `mds.json` cannot be understood.
     #[error("{path} is damaged: {reason}; restore it from a backup, or remove this server from the cluster with `cairn \
-         rm-mds` and create a new one: the others have all the metadata", path = path.display())]
+         mds delete` and create a new one: the others have all the metadata", path = path.display())]
     Damaged {
         /// The file.
         path: PathBuf,

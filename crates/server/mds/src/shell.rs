@@ -46,7 +46,7 @@ pub enum RunError {
     /// The image is damaged again and again.
     #[error(
         "{0}; the image is damaged repeatedly on the disk of {dir}: replace the disk, remove this server with `cairn \
-         rm-mds`, and create a new one",
+         mds delete`, and create a new one",
         dir = .1.display()
     )]
     Damaged(BaseError, PathBuf),
@@ -59,8 +59,8 @@ pub enum RunError {
     /// There is no log.
     #[error(
         "the metadata log {path} is missing. The other metadata servers have all the metadata: remove this one with \
-         `cairn rm-mds {id}` and create a new one in an empty directory; if there is no other, see `cairn \
-         recover-metadata --without-log`",
+         `cairn mds delete {id}` and create a new one in an empty directory; if there is no other, see `cairn \
+         metadata recover --without-log`",
         path = path.display()
     )]
     NoLog {

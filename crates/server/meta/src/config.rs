@@ -116,7 +116,7 @@ pub const PARAMETERS: &[Parameter] = &[
         default: 0,
         min: 0,
         max: 1,
-        doc: "1: the cluster deletes and overwrites no replica by itself; set by recover-metadata until an operator \
+        doc: "1: the cluster deletes and overwrites no replica by itself; set by metadata recover until an operator \
              has checked its report.",
     },
     Parameter {
@@ -224,7 +224,7 @@ fn unknown(level: Level, key: &str) -> MdsError {
         .filter(|known| distance(&last(&short), &last(known)) <= 3 || (short.len() > 2 && known.contains(&short)))
         .collect();
     let hint = if near.is_empty() {
-        "`cairn get-config` lists them".to_owned()
+        "`cairn config list` lists them".to_owned()
     } else {
         format!("did you mean {}?", near.join(" or "))
     };

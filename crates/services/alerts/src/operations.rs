@@ -127,7 +127,7 @@ impl Alerts {
                 }
             }
             _ => Err(Error::Invalid(format!(
-                "`{id}` is not an alert about a drive or a service, so it ends with its cause; `cairn alert silence` \
+                "`{id}` is not an alert about a drive or a service, so it ends with its cause; `cairn silence create` \
                  holds back its messages"
             ))),
         }

@@ -1,4 +1,4 @@
-//! Backups of the metadata. On a target, the file that `backup-metadata` would write is stored like a volume.
+//! Backups of the metadata. On a target, the file that `metadata backup` would write is stored like a volume.
 
 use crate::format::{Blocks, Manifest, PAGE_SPAN, Page, SEGMENT_SIZE, Series, VERSION, VolumeSettings};
 use crate::objects::Objects;

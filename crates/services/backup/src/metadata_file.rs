@@ -1,4 +1,4 @@
-//! Writes the metadata of a running cluster at one moment to a file, for `backup-metadata` and for a download.
+//! Writes the metadata of a running cluster at one moment to a file, for `metadata backup` and for a download.
 
 use crate::metadata::StatePages;
 use cairn_client::LocalClient;

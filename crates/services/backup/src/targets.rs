@@ -163,7 +163,7 @@ pub async fn get(store: &Store, name: Option<&str>) -> Result<BackupTarget> {
     }
     match &list(store).await?[..] {
         [only] => Ok(only.clone()),
-        [] => Err(Error::NotFound("there is no backup target; add one with `cairn backup target add`".to_owned())),
+        [] => Err(Error::NotFound("there is no backup target; add one with `cairn backup target create`".to_owned())),
         all => {
             let names = Vec::from_iter(all.iter().map(|it| it.name.as_str())).join(", ");
             invalid(&format!("say which target is meant: {names}"))

@@ -294,7 +294,7 @@ fn parse_token(text: &str) -> Result<Token> {
 pub async fn add(site: &Site, new: NewPeer) -> Result<PeerInfo> {
     let token = parse_token(&new.token)?;
     let name = new.name.unwrap_or(token.name);
-    site.check_new_peer(&name, &token.fingerprint, "cairn peer add").await?;
+    site.check_new_peer(&name, &token.fingerprint, "cairn peer create").await?;
     if token.is_member != new.member {
         return Err(Error::Refused(match token.is_member {
             true => format!("this invitation lets cluster {name} administer this one too; agree to that with --member"),

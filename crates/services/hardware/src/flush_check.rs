@@ -52,7 +52,11 @@ fn read_number(stream: &mut TcpStream) -> io::Result<u64> {
 
 fn read_magic(stream: &mut TcpStream) -> io::Result<()> {
     let is_ours = read_number(stream)?.to_le_bytes() == MAGIC;
-    if is_ours { Ok(()) } else { Err(io::Error::new(ErrorKind::InvalidData, "the peer is not `cairn hwflush-check`")) }
+    if is_ours {
+        Ok(())
+    } else {
+        Err(io::Error::new(ErrorKind::InvalidData, "the peer is not `cairn drive check-flush`"))
+    }
 }
 
 fn follow(mut stream: TcpStream, counters: &Counters) -> io::Result<()> {

@@ -112,12 +112,13 @@ fn disk(name: &str, device: &Device, users: &[&Storage], policy: Policy, found: 
     if device.is_controller_volume {
         let text = format!(
             "{name} is behind a RAID controller ({}). Switch off the write caches of its disks, make sure that the \
-             controller's cache has a battery, and run `cairn hwflush-check`.",
+             controller's cache has a battery, and run `cairn drive check-flush`.",
             device.model
         );
         found.add("write-cache", Level::Warning, text);
     } else if device.has_write_cache {
-        let text = format!("{name} has a volatile write cache. Test that it obeys flushes with `cairn hwflush-check`.");
+        let text =
+            format!("{name} has a volatile write cache. Test that it obeys flushes with `cairn drive check-flush`.");
         found.add("write-cache", Level::Note, text);
     }
     let (level, kind) = match device.array_level.as_deref() {

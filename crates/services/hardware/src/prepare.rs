@@ -112,7 +112,7 @@ impl Candidate {
             return refuse("is a partition; name the whole drive".to_owned());
         }
         if sys.join("dm").exists() || read_value(sys.join("loop/partscan")).is_some_and(|it| it == "0") {
-            return refuse("cannot have partitions; format it yourself, or use `make-cs --device`".to_owned());
+            return refuse("cannot have partitions; format it yourself, or use `cs create --device`".to_owned());
         }
         let device = std::fs::canonicalize(device).map_err(io)?;
         let claim = Disk::open_file(&device, DiskOptions { fill_ahead: 0, ..DiskOptions::default() })?;

@@ -199,7 +199,7 @@ impl Disk {
                     self.erase(format!("a copy of {id}, which runs on {host}"), force)
                 }
                 Content::Store(_) if server.state.serves() && is_elsewhere => Err(Error::Refused(format!(
-                    "{} holds the store of {id}, which runs on {host}; if it is a copy, erase it with `prepare-drive`",
+                    "{} holds the store of {id}, which runs on {host}; if it is a copy, erase it with `drive prepare`",
                     self.path.display()
                 ))),
                 Content::Store(_) => Ok(Use::Orphan(server.clone(), store)),

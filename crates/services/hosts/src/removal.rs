@@ -39,7 +39,7 @@ impl HostRemoval {
         if let Some(mds) = shared.filter(|_| !host.is_removed && host.agents.iter().any(|agent| agent.has_units)) {
             return Err(Error::Refused(format!(
                 "{name} and another host both have the address of {}; first remove the other host, or run `cairn \
-                 rm-mds {}`",
+                 mds delete {}`",
                 mds.mds, mds.mds.0
             )));
         }

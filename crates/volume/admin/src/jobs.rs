@@ -117,7 +117,9 @@ async fn control(cluster: &Cluster, id: u64, request: JobRequest) -> Result<Vec<
     };
     let kind = find_move(cluster, id).await?.ok_or(error)?.kind;
     let how = match kind {
-        MoveKind::Drain(cs) => format!("`cairn rm-cs {0}` starts it and `cairn rm-cs --cancel {0}` stops it", cs.0),
+        MoveKind::Drain(cs) => {
+            format!("`cairn cs delete {0}` starts it and `cairn cs delete --cancel {0}` stops it", cs.0)
+        }
         MoveKind::Rebalance => "the parameter mds.rebalance.gap starts and stops it".to_owned(),
         MoveKind::Relocate(_) => "it follows the tier and failure domain of its volume".to_owned(),
     };

@@ -47,7 +47,7 @@ pub struct ClusterNode {
     pub joined_ns: u64,
     /// When it was expelled.
     pub expelled_ns: Option<u64>,
-    /// Whether it was removed with `cairn node remove`, or replaced by a new installation. Its key stays valid.
+    /// Whether it was removed with `cairn node delete`, or replaced by a new installation. Its key stays valid.
     pub removed: bool,
     /// Whether it is the host that answers this request.
     pub local: bool,
@@ -132,7 +132,7 @@ async fn check_password_may_end(local: &Local, force: bool) -> Result<Vec<(Strin
     let roster = current(local).await?;
     require_tls(&roster)?;
     if !local.client.trust().host_key().is_some_and(|key| roster.is_member(key)) {
-        let text = "this process has no registered host key and would be locked out; run it as root, after `auth-node`";
+        let text = "this process has no registered host key and would be locked out; run it as root, after `node auth`";
         return Err(Error::Refused(text.to_owned()));
     }
     let (mds, cs) = cluster::topology(&local.client).await?;
@@ -238,7 +238,7 @@ pub async fn expel(local: &Local, node: &ClusterNode, force: bool) -> Result<Lin
     let own: Vec<&str> = servers.iter().filter(|(_, key)| *key == node.key).map(|(name, _)| name.as_str()).collect();
     if !own.is_empty() && !force {
         return Err(Error::Refused(format!(
-            "host {} runs {}; remove its servers first with `cairn node remove`, or cut them off with --force",
+            "host {} runs {}; remove its servers first with `cairn node delete`, or cut them off with --force",
             node.name,
             own.join(", ")
         )));

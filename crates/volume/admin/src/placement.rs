@@ -160,7 +160,7 @@ impl Layout {
         };
         let in_tier = if self.strict_tier { format!(" in tier {tier}") } else { String::new() };
         let advice = match domain {
-            _ if domains == 0 => format!("Add chunk servers{in_tier} with `cairn make-cs`"),
+            _ if domains == 0 => format!("Add chunk servers{in_tier} with `cairn cs create`"),
             FailureDomain::Disk => "Add chunk servers, or lower replicas".to_owned(),
             FailureDomain::Host => "Add hosts, or lower replicas or failure-domain".to_owned(),
             _ => format!(

@@ -114,7 +114,8 @@ impl Removal {
         }
         if all.chunks > 0 && config::values(client).await?.iter().any(|(key, value)| key == HOLD && value == "1") {
             all.hold = Some(format!(
-                "no replica is deleted from {cs} while {HOLD} is 1; check the data, then run `cairn set-config {HOLD}=0`"
+                "no replica is deleted from {cs} while {HOLD} is 1; check the data, then run `cairn config set \
+                 {HOLD}=0`"
             ));
         }
         all.lost = named(client, found).await;
@@ -169,8 +170,8 @@ impl Removal {
         }
         Err(Error::Refused(format!(
             "refused: dropping {cs} may lose the data listed above. Bring {cs} or the unreachable servers back if at all \
-             possible; otherwise `cairn rm-cs -f --lose-data {}` declares the data lost, and it stays unreadable until \
-             it is deleted",
+             possible; otherwise `cairn cs delete -f --lose-data {}` declares the data lost, and it stays unreadable \
+             until it is deleted",
             cs.0
         )))
     }

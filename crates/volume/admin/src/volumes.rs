@@ -410,7 +410,8 @@ pub async fn open(local: &Local, volume: VolumeId, read_only: bool) -> Result<ca
 pub async fn explain_open(local: &Local, error: cairn_export::Error) -> Error {
     let cairn_export::Error::Open(OpenError::Held { holder, .. }) = error else { return error.into() };
     let who = clients::describe(&local.client, holder).await;
-    let text = format!("it is still in use by {who}; stop that, or end it by force with `cairn revoke {}`", holder.0);
+    let text =
+        format!("it is still in use by {who}; stop that, or end it by force with `cairn client delete {}`", holder.0);
     Error::InUse { holder, text }
 }
 
@@ -548,7 +549,7 @@ pub async fn name_holder<T>(client: &LocalClient, volume: &str, outcome: Result<
     match outcome {
         Err(cairn_export::Error::Mds(MdsError::Held { holder, .. })) => {
             let who = clients::describe(client, holder).await;
-            let way_out = format!("Stop that, or end it by force with `cairn revoke {}`", holder.0);
+            let way_out = format!("Stop that, or end it by force with `cairn client delete {}`", holder.0);
             let text = format!("volume {volume} is in use: it is held by {who}; nothing was changed. {way_out}");
             Err(Error::InUse { holder, text })
         }

@@ -32,7 +32,7 @@ pub enum ClusterFileError {
     #[error("`{0}` is not a cluster name: use letters, digits, `-` and `_`")]
     Name(String),
     /// Nothing known of this cluster on this host.
-    #[error("cluster {name} is not known on this host: {path} does not exist; run `cairn -c {name} auth-node`")]
+    #[error("cluster {name} is not known on this host: {path} does not exist; run `cairn -c {name} node auth`")]
     Unknown {
         /// The cluster.
         name: String,

@@ -40,7 +40,7 @@ const MAJORITY_HINT: &str = "; a majority of them must be running: start those t
 fn replaced_hint(cluster: &str) -> String {
     format!(
         "; if all metadata servers were replaced while this host was down, name a current one: cairn -c {cluster} \
-         auth-node -b ADDRESS"
+         node auth -b ADDRESS"
     )
 }
 

@@ -208,7 +208,7 @@ fn beyond_loopback_tls_is_required_unless_switched_off_by_name() {
     // The cluster is unknown, so neither command gets as far as the address.
     let beyond = ["-c", "unknown", "mgmt", "--listen", "192.0.2.1:2580"];
     cluster.cairn(&beyond).must_fail("plain HTTP", 2, "--insecure-no-tls");
-    cluster.cairn(&[&beyond[..], &["--insecure-no-tls"]].concat()).must_fail("switched off", 1, "auth-node");
+    cluster.cairn(&[&beyond[..], &["--insecure-no-tls"]].concat()).must_fail("switched off", 1, "node auth");
 
     let [cert, key] = ["cert.pem", "key.pem"].map(|name| cluster.beside(name).display().to_string());
     let request = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 2 -subj /CN=mgmt \

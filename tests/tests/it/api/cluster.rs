@@ -124,7 +124,7 @@ fn a_drain_returns_a_job_that_says_what_it_waits_for_and_ends() {
         poll("it is in the list of jobs, with its size", HANGS, || api.list("/jobs").into_iter().find(has_size));
     assert_eq!(listed["state"], "running", "{listed}");
     let id = listed["id"].to_string();
-    cluster.cairn(&["job", "cancel", &id]).must_fail("job cancel", 1, "rm-cs --cancel");
+    cluster.cairn(&["job", "cancel", &id]).must_fail("job cancel", 1, "cs delete --cancel");
     api.delete(&path).expect(200);
     assert_eq!(job()["state"], "idle");
     cluster.cairn(&["job", "wait", &id]).must_fail("job wait", 1, "was cancelled");

@@ -38,7 +38,7 @@ const KINDS: [Kind; 12] = [
         name: "idle-lun",
         set_up: "iscsi create -n @; iscsi lun-add -t @ --volume @",
         stops: "delete move",
-        says: ["the stopped target idle-lun", "`cairn iscsi lun-delete -t idle-lun -l 1`"],
+        says: ["the stopped target idle-lun", "`cairn iscsi lun delete -t idle-lun -l 1`"],
     },
     Kind {
         name: "ns",
@@ -50,7 +50,7 @@ const KINDS: [Kind; 12] = [
         name: "idle-ns",
         set_up: "nvme create @; nvme ns-add @ @",
         stops: "delete move",
-        says: ["the stopped subsystem idle-ns", "`cairn nvme ns-remove idle-ns 1`"],
+        says: ["the stopped subsystem idle-ns", "`cairn nvme namespace delete idle-ns 1`"],
     },
     Kind { name: "device", set_up: "", stops: ALL, says: ["the host node7", "`cairn volume detach device`"] },
     Kind { name: "claim", set_up: "", stops: ALL, says: ["Kubernetes node worker3", "`cairn csi unpublish "] },
@@ -64,7 +64,7 @@ const KINDS: [Kind; 12] = [
         name: "idle-guest",
         set_up: "ha add @ --domain db --volume @ --stopped",
         stops: "delete move",
-        says: ["the stopped HA resource idle-guest", "`cairn ha remove idle-guest`"],
+        says: ["the stopped HA resource idle-guest", "`cairn ha delete idle-guest`"],
     },
     Kind {
         name: "mirror",

@@ -99,7 +99,7 @@ export function EditTarget({ target }: { target?: Target }) {
       title={target ? `Edit target ${target.name}` : "Add a backup target"}
       submit={target ? "Save" : "Add"}
       blocked={!name.value || !url.value ? "Enter a name and a place." : rate === undefined && "Correct the limit."}
-      command={cairn(target ? "backup target set" : "backup target add", operands, options)}
+      command={cairn(target ? "backup target set" : "backup target create", operands, options)}
       run={async () => {
         await (target
           ? call(api.PUT("/backup-targets/{name}", { params: { path: { name: target.name } }, body }))

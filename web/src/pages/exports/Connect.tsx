@@ -81,7 +81,7 @@ function Commands({ service, commands, portals, loopbackOnly, isStopped, childre
       {isStopped && <Notice tone="warn">The export is stopped. Start it first.</Notice>}
       {portals.length === 0 ? (
         <Notice tone="warn">
-          No gateway is running. Start one with <code>cairn service add {service} --hosts HOST</code>, and put its
+          No gateway is running. Start one with <code>cairn service create {service} --hosts HOST</code>, and put its
           address in place of {NO_ADDRESS}.
         </Notice>
       ) : loopbackOnly ? (

@@ -56,7 +56,7 @@ function AttributeForm({ path, isDirectory, old }: Subject & { old: Record<strin
       title={`Attributes of ${path}`}
       submit="Save"
       blocked={badScheme || (pairs.length === 0 && "Nothing is changed.")}
-      command={cairn("set-attr -p", [path, ...pairs], { R: recursive.value })}
+      command={cairn("file set -p", [path, ...pairs], { R: recursive.value })}
       run={async () => {
         const request = { params: { query: { path } }, body: { ...body, recursive: recursive.value } };
         const change = await call(api.PATCH("/files/attributes", request));
@@ -89,7 +89,7 @@ export function CloneFile({ path, isDirectory }: Subject) {
       title={`Clone ${path}`}
       submit="Clone"
       blocked={!target.value.startsWith("/") && "Enter a path that begins with a slash."}
-      command={cairn("clone -p", [path, target.value], { R: isDirectory })}
+      command={cairn("file clone -p", [path, target.value], { R: isDirectory })}
       run={async () => {
         await call(api.POST("/files/clones", { body: { source: path, target: target.value, recursive: isDirectory } }));
         return `Cloned ${path} to ${target.value}.`;

@@ -47,7 +47,7 @@ export function Hosts() {
   const empty =
     disks?.length === 0 ? (
       <Empty title="No disks yet">
-        The cluster cannot store data. Add a disk here, or with <code>cairn disk add DEVICE</code> on a host.
+        The cluster cannot store data. Add a disk here, or with <code>cairn disk create DEVICE</code> on a host.
       </Empty>
     ) : (
       <Empty title={search ? "No host or disk matches" : "No disk has a problem"} />

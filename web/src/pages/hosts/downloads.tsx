@@ -52,7 +52,7 @@ export function MetadataBackupAction() {
       run={() => download("/metadata-backup")}
     >
       <p>
-        With this file, <code>cairn recover-metadata</code> brings the cluster back if all metadata servers are lost.
+        With this file, <code>cairn metadata recover</code> brings the cluster back if all metadata servers are lost.
       </p>
       <Notice tone="warn">
         It has the names of all files and the stored secrets of services, such as S3 keys. Keep it in a safe place.

@@ -96,7 +96,7 @@ function EditQuota({ existing }: { existing?: Quota }) {
         (body.quota_files === undefined && "Enter a whole number of files.") ||
         (isRemoved && !existing && "Enter a limit.")
       }
-      command={cairn("set-attr -p", [path || "PATH", ...pairs])}
+      command={cairn("file set -p", [path || "PATH", ...pairs])}
       run={async () => {
         await call(api.PATCH("/directories", { params: { query: { path } }, body }));
         return isRemoved ? `Removed the quota of ${path}.` : `Set the quota of ${path}.`;

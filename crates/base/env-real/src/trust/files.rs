@@ -17,7 +17,7 @@ fn read<T>(dir: &Path, name: &str, parse: impl FnOnce(&[u8]) -> io::Result<T>) -
     match fs::read(&path).and_then(|bytes| parse(&bytes)) {
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied) => Ok(None),
         read => read.map(Some).map_err(|error| {
-            let advice = "run `cairn auth-node` again, or remove the file and run `cairn node join`";
+            let advice = "run `cairn node auth` again, or remove the file and run `cairn node join`";
             io::Error::other(format!("{} is damaged ({error}); {advice}", path.display()))
         }),
     }

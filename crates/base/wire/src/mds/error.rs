@@ -58,7 +58,8 @@ pub enum MdsError {
     /// The arguments make no sense; says which.
     #[error("invalid argument: {0}")]
     Invalid(String),
-    /// An operator ended the session (`cairn revoke`): leases are lost, and the client opens no other one by itself.
+    /// An operator ended the session (`cairn client delete`): leases are lost, and the client opens no other one by
+    /// itself.
     #[error("session {0} was revoked by an operator: this client has no access until it is restarted")]
     SessionRevoked(ClientId),
     /// Said by the client itself: the session ended before the call was sent, so nothing came of it. See

@@ -27,7 +27,7 @@ pub enum MdsRequest {
     /// Ends the session. Leases it still has are void, and count as lost: only [`MdsRequest::LeaseRelease`] gives one
     /// back.
     SessionClose,
-    /// Ends another session by force: `cairn revoke`. Its leases pass on once fenced, and its client is told so
+    /// Ends another session by force: `cairn client delete`. Its leases pass on once fenced, and its client is told so
     /// whenever it comes back ([`MdsError::SessionRevoked`]).
     SessionRevoke {
         /// The session.

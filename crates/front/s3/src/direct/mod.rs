@@ -27,7 +27,7 @@ use std::net::IpAddr;
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the names say it")]
 pub enum DirectError {
-    #[error("no S3 gateway is running; start one with `cairn s3 serve` or `cairn service add s3`")]
+    #[error("no S3 gateway is running; start one with `cairn s3 serve` or `cairn service create s3`")]
     NoGateway,
     #[error("an object with this key exists already")]
     Exists,

@@ -732,7 +732,7 @@ impl CsCore {
             let known: Vec<String> = self.mds.known(&self.config.mds).iter().map(SocketAddr::to_string).collect();
             out.log.push(format!(
                 "none of the known metadata servers is reachable ({}); if all were replaced while this server was \
-                 down, add a current one to bs.list (cairn auth-node -b ADDRESS) and restart this server",
+                 down, add a current one to bs.list (cairn node auth -b ADDRESS) and restart this server",
                 known.join(", ")
             ));
         }

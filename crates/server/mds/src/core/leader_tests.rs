@@ -228,7 +228,7 @@ fn leases_of_a_revoked_client_pass_on_when_its_servers_have_fenced_them_and_its_
     lone.run(200);
     assert_eq!(lone.acquire(ADMIN, admin, volume), Ok(Epoch(epoch.0 + 1)), "the epoch that is fenced already");
     let gone = lone.call(ADMIN, admin, MdsRequest::SessionRevoke { client: holder });
-    assert!(matches!(gone, Err(MdsError::NotFound(_))), "by that `cairn revoke` knows: {gone:?}");
+    assert!(matches!(gone, Err(MdsError::NotFound(_))), "by that `cairn client delete` knows: {gone:?}");
     let told = lone.call(HOLDER, holder, MdsRequest::SessionRenew);
     assert_eq!(told, Err(MdsError::SessionRevoked(holder)), "by that the client knows");
 }

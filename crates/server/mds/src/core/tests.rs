@@ -94,7 +94,7 @@ fn start_without_image(voters: &[u64]) -> (Option<String>, Vec<String>) {
 fn the_only_server_that_lost_its_image_says_what_to_do() {
     let (fatal, _) = start_without_image(&[1]);
     let fatal = fatal.expect("it stops");
-    assert!(fatal.contains("/srv/mds") && fatal.contains("cairn recover-metadata"), "{fatal}");
+    assert!(fatal.contains("/srv/mds") && fatal.contains("cairn metadata recover"), "{fatal}");
 }
 
 #[test]

@@ -147,10 +147,10 @@ impl<K: Kv> Meta<K> {
         let (what, cs) = (self.what_is(first.volume), first.cs);
         let text = format!(
             "chunks offline: {count}; no server with a replica is reachable, and I/O to them waits. The first \
-             belongs to {what}; `cairn rm-cs {} -f --dry-run` lists all that need {cs}, and removes nothing",
+             belongs to {what}; `cairn cs delete {} -f --dry-run` lists all that need {cs}, and removes nothing",
             cs.0
         );
-        self.event(Severity::Error, "MDS-5050", text);
+        self.event(Severity::Error, "MDS-5050", crate::nodes::legacy_wording::stored_text(&text, self.level()));
     }
 
     /// A new leader says how the cluster is, even if nothing changed.

@@ -12,9 +12,11 @@ use cairn_wire::mds::{MdsError, MdsReply};
 
 /// Encodes a reply as every server of a cluster at `level` remembers it.
 pub(crate) fn encode_remembered(answer: &Answer, level: Level) -> Vec<u8> {
-    let old = |text: &String| FRAGMENTS.iter().fold(text.clone(), |text, (now, before)| text.replace(now, before));
+    let fragments = if level < Level::SERVICES { FRAGMENTS } else { &[] };
+    let old = |text: &String| {
+        fragments.iter().fold(stored_text(text, level), |text, (now, before)| text.replace(now, before))
+    };
     let reworded: Answer = match answer {
-        _ if level >= Level::SERVICES => return cairn_wire::encode(answer),
         Err(MdsError::Refused(text)) => Err(MdsError::Refused(old(text))),
         Err(MdsError::Invalid(text)) => Err(MdsError::Invalid(old(text))),
         Err(MdsError::NoSpace(text)) => Err(MdsError::NoSpace(old(text))),
@@ -24,7 +26,24 @@ pub(crate) fn encode_remembered(answer: &Answer, level: Level) -> Vec<u8> {
     cairn_wire::encode(&reworded)
 }
 
-/// The fixed parts of the replies to session calls: as they are now, and as release 0.1.0 has them.
+/// A text as a cluster at `level` stores it: below [`Level::COMMAND_NAMES`], with the aliases of commands.
+pub(crate) fn stored_text(text: &str, level: Level) -> String {
+    let commands = COMMANDS.iter().filter(|_| level < Level::COMMAND_NAMES);
+    commands.fold(text.to_owned(), |text, (now, before)| text.replace(now, before))
+}
+
+/// The commands in refusals and events: as they are now, and as release 0.3.0 has them.
+const COMMANDS: &[(&str, &str)] = &[
+    ("`cairn config list` lists", "`cairn get-config` lists"),
+    ("`cairn cs create`", "`cairn make-cs`"),
+    ("`cairn cs delete ", "`cairn rm-cs "),
+    ("`cairn cs replace ", "`cairn replace-cs "),
+    ("`cairn mds create`", "`cairn make-mds`"),
+    ("`cairn mds delete", "`cairn rm-mds"),
+    ("set by metadata recover until", "set by recover-metadata until"),
+];
+
+/// The fixed parts of the replies to session calls: as release 0.3.0 has them, and as 0.1.0 does.
 const FRAGMENTS: &[(&str, &str)] = &[
     (
         " have no free space for more metadata; free some space on them, or delete files or volumes",
@@ -168,6 +187,19 @@ mod tests {
             Some([first?.to_string(), again?.to_string()])
         };
         requests.into_iter().zip(1..).filter_map(twice).collect()
+    }
+
+    #[test]
+    fn commands_are_remembered_by_their_aliases_until_all_servers_know_the_new_names() {
+        let request = || vec![MdsRequest::ConfigSet { pairs: vec![("qqqqqqqqqqqq".into(), "1".into())] }];
+        for (level, name) in [
+            (Level::SERVICES, "get-config"),
+            (Level::FREE_WORDING, "get-config"),
+            (Level::COMMAND_NAMES, "config list"),
+        ] {
+            let [first, remembered] = refusals(level, request()).remove(0);
+            assert!(first.contains("`cairn config list`") && remembered.contains(name), "{level}: {remembered}");
+        }
     }
 
     #[test]

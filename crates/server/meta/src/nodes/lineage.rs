@@ -203,13 +203,13 @@ impl<K: Kv> Meta<K> {
         };
         let reason = format!(
             "{cs} is rejected and serves nothing: {why}. Its data may be stale and is not used. {advice} the server \
-             with `cairn rm-cs -f {}` and create an empty one: its replicas are rebuilt from the others",
+             with `cairn cs delete -f {}` and create an empty one: its replicas are rebuilt from the others",
             cs.0
         );
         if let Some(known) = self.lineage(cs).filter(|known| !known.reported) {
             let known = Known { reported: true, ..known };
             self.put_record(&keys::server(keys::LINEAGE, cs), &known);
-            self.event(Severity::Error, "MDS-4004", reason.clone());
+            self.event(Severity::Error, "MDS-4004", super::legacy_wording::stored_text(&reason, self.level()));
         }
         MdsReply::CsTurnedAway { reason }
     }

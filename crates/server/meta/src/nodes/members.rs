@@ -42,7 +42,7 @@ impl<K: Kv> Meta<K> {
                 if self.globals.members.len() >= MEMBERS_MAX {
                     return Err(MdsError::Refused(format!(
                         "a cluster has at most {MEMBERS_MAX} metadata servers; to move one, remove it first with \
-                         `cairn rm-mds`: the others keep the quorum meanwhile"
+                         `cairn mds delete`: the others keep the quorum meanwhile"
                     )));
                 }
                 let mds = MdsId(self.globals.next_mds);
@@ -74,7 +74,7 @@ impl<K: Kv> Meta<K> {
         silent.map_or(Ok(()), |(mds, _)| {
             Err(MdsError::Refused(format!(
                 "{mds} is not running, and one more server would make a quorum harder to reach: start it again, or \
-                 replace it: run `cairn rm-mds {}`, then repeat this command",
+                 replace it: run `cairn mds delete {}`, then repeat this command",
                 mds.0
             )))
         })
@@ -90,7 +90,7 @@ impl<K: Kv> Meta<K> {
         let member = self.globals.members.get_mut(&mds).ok_or_else(|| MdsError::NotFound(mds.to_string()))?;
         if staying == 0 {
             return Err(MdsError::Refused(format!(
-                "{mds} is the last voting metadata server: first add another with `cairn make-mds`"
+                "{mds} is the last voting metadata server: first add another with `cairn mds create`"
             )));
         }
         member.leaving = true;

@@ -1,7 +1,7 @@
 //! Cluster membership: metadata servers, chunk servers and client sessions.
 
 pub(crate) mod comparison;
-mod legacy_wording;
+pub(crate) mod legacy_wording;
 pub(crate) mod lineage;
 pub(crate) mod mds_health;
 pub(crate) mod members;

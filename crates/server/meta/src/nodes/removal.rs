@@ -97,7 +97,7 @@ impl<K: Kv> Meta<K> {
             if lost.chunks > 0 {
                 return Err(MdsError::Refused(format!(
                     "{} have no reachable intact replica and may need the one on {cs}: {}; bring {cs} or the other \
-                     servers back; `cairn rm-cs -f --dry-run {}` lists them, and --lose-data declares them lost",
+                     servers back; `cairn cs delete -f --dry-run {}` lists them, and --lose-data declares them lost",
                     lost.count(),
                     lost.names(),
                     cs.0
@@ -153,8 +153,8 @@ impl<K: Kv> Meta<K> {
                 // The answer was lost.
                 true => Ok(MdsReply::CsReplaced { left: 0 }),
                 false => Err(MdsError::Refused(format!(
-                    "{cs} is still a member of the cluster; remove it first, with `cairn rm-cs --wait {0}`, or with \
-                     `cairn rm-cs -f {0}` if its disk is lost",
+                    "{cs} is still a member of the cluster; remove it first, with `cairn cs delete --wait {0}`, or \
+                     with `cairn cs delete -f {0}` if its disk is lost",
                     cs.0
                 ))),
             };
@@ -172,7 +172,7 @@ impl<K: Kv> Meta<K> {
             let lost = self.all_lost(cs)?;
             return Err(MdsError::Refused(format!(
                 "{} had their only replica on {cs}: {}; delete the affected files and volumes first, or add the disk \
-                 as a new server with `cairn make-cs`",
+                 as a new server with `cairn cs create`",
                 lost.count(),
                 lost.names()
             )));

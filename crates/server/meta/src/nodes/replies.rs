@@ -27,6 +27,7 @@ pub(crate) fn encode(answer: &Answer, level: Level) -> Vec<u8> {
     if let Err(MdsError::Refused(text) | MdsError::Invalid(text) | MdsError::NoSpace(text))
     | Ok(MdsReply::CsTurnedAway { reason: text }) = &mut refusal
     {
+        *text = legacy_wording::stored_text(text, level);
         text.truncate(text.floor_char_boundary(REFUSAL_SIZE));
     }
     cairn_wire::encode(&refusal)

@@ -150,11 +150,11 @@ impl<K: Kv> Meta<K> {
     /// What to do with a directory of a server that is known with another one.
     fn why_not_its_store(&self, cs: CsId, lineage: &Lineage) -> String {
         let which = match (lineage.previous, self.disk(cs)) {
-            // Made by `replace-cs`, which did not come to its end.
+            // Made by `cs replace`, which did not come to its end.
             (0, _) => {
                 return format!(
                     "{cs} is registered with another store, and this one has never served: run the same `cairn \
-                     replace-cs {}` again to finish the replacement",
+                     cs replace {}` again to finish the replacement",
                     cs.0
                 );
             }

@@ -1,4 +1,4 @@
-//! Which store is the one a chunk server has now, where others were its own before: `replace-cs` gives it one disk
+//! Which store is the one a chunk server has now, where others were its own before: `cs replace` gives it one disk
 //! after the other. The metadata servers number them, and each store keeps the number it was told ([`Listing::disk`]),
 //! and beside it those of all others that were replaced ([`Listing::disks`]).
 

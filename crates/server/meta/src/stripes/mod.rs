@@ -50,7 +50,7 @@ pub(crate) fn own_family(id: VolumeId) -> Marker {
 }
 
 impl Sealed {
-    /// The index of the chunk of a shard. `recover-metadata` reads the first block of chunks there.
+    /// The index of the chunk of a shard. `metadata recover` reads the first block of chunks there.
     fn shard_index(&self) -> u64 {
         LAYER_HEADER_OFFSET >> self.chunk_shift
     }

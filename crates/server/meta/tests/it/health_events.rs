@@ -230,7 +230,7 @@ fn with_voters(count: u64) -> World {
 fn an_eighth_metadata_server_is_refused_until_one_has_left() {
     let mut world = with_voters(7);
     let Err(MdsError::Refused(why)) = world.call(ClientId(0), add_mds(8)) else { panic!("it is refused") };
-    assert!(why.contains("at most 7") && why.contains("`cairn rm-mds`"), "{why}");
+    assert!(why.contains("at most 7") && why.contains("`cairn mds delete`"), "{why}");
     world.command(Command::MdsLeft { mds: MdsId(2), wall_ns: world.wall_ns }).unwrap();
     world.call(ClientId(0), add_mds(8)).unwrap();
 }
@@ -247,7 +247,7 @@ fn no_metadata_server_is_added_beside_one_that_does_not_run() {
     for lag in [MdsLag::Silent, MdsLag::Stopped] {
         is(&mut world, lag);
         let Err(MdsError::Refused(why)) = world.call(ClientId(0), add_mds(4)) else { panic!("it is refused") };
-        assert!(why.contains("MDS#2 is not running") && why.contains("`cairn rm-mds 2`"), "{why}");
+        assert!(why.contains("MDS#2 is not running") && why.contains("`cairn mds delete 2`"), "{why}");
         world.call(ClientId(0), add_mds(3)).expect("one that was admitted is answered as before");
     }
     is(&mut world, MdsLag::None);

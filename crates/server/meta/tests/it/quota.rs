@@ -67,7 +67,7 @@ fn a_cluster_below_level_3_knows_no_new_parameter() {
     };
     let Ok(MdsReply::Session { client, .. }) = call(ClientId(0), 0, open_session("test")) else { panic!() };
     let refused = call(client, 1, MdsRequest::ConfigSet { pairs: vec![("gen.do_punch_hole".into(), "1".into())] });
-    let of_release = "there is no parameter `gen.do_punch_hole`; `cairn get-config` lists them";
+    let of_release = "there is no parameter `gen.do_punch_hole`; `cairn config list` lists them";
     assert_eq!(refused, Err(MdsError::Invalid(of_release.into())));
     let Ok(MdsReply::Pairs(pairs)) = meta.query(&MdsRequest::ConfigList) else { panic!() };
     assert!(pairs.iter().all(|(key, _)| key.starts_with("mds.")), "{pairs:?}");

@@ -81,5 +81,5 @@ pub fn an_empty_store_is_never_taken_for_the_only_copy_that_was_given_up() {
     let named: Vec<CsId> = cluster.world.chunks(cluster.volume)[0].replicas.iter().map(|replica| replica.cs).collect();
     assert_eq!(named.len(), 1);
     let refused = replace(&mut cluster, named[0]).unwrap_err().to_string();
-    assert!(refused.contains("volume v") && refused.contains("make-cs"), "{refused}");
+    assert!(refused.contains("volume v") && refused.contains("cs create"), "{refused}");
 }

@@ -14,7 +14,7 @@ type Entry = (&'static str, Severity, &'static str, &'static str, &'static [Comm
 
 const NOW: &str = "See whether this applies now, and what helps";
 const CLUSTER: Command = ("cairn explain", "See what needs attention now");
-const CONFIG: Command = ("cairn get-config", "Show all parameters");
+const CONFIG: Command = ("cairn config list", "Show all parameters");
 const NODES: Command = ("cairn node list", "List the hosts that have joined");
 const REPLICATIONS: Command = ("cairn replication list", "List the replications");
 const SERVICES: Command = ("cairn list-services", "List the servers");
@@ -29,7 +29,7 @@ static EVENTS: &[Entry] = &[
         "It can store data once chunk servers have joined.", &[STAT]),
     ("MDS-1002", Warning, "The metadata was recovered from the chunk servers.",
         "Nothing is deleted until mds.recovery.hold is 0.",
-        &[("cairn set-config mds.recovery.hold=0", "When you have checked the data, lift the hold")]),
+        &[("cairn config set mds.recovery.hold=0", "When you have checked the data, lift the hold")]),
     ("HST-1001", Ok, "A service was placed on hosts, or taken off them.",
         "The agents of those hosts start or stop it.", &[("cairn service list", "List the placed services")]),
     ("HST-1002", Ok, "A host was removed, or a new installation took its place.",
@@ -85,8 +85,8 @@ static EVENTS: &[Entry] = &[
         "The cluster survives fewer further failures.", &[CLUSTER]),
     ("MDS-1060", Critical, "A request was rejected after it had changed the metadata. This is a bug in Cairn.",
         "Service continues.",
-        &[("cairn backup-metadata FILE", "Save the metadata as a precaution"),
-          ("cairn get-event -n 1000 -o json", "Collect the events for a bug report")]),
+        &[("cairn metadata backup FILE", "Save the metadata as a precaution"),
+          ("cairn event list -n 1000 -o json", "Collect the events for a bug report")]),
     ("MDS-2001", Warning, "A client session expired or was revoked.",
         "The client lost its leases and its unflushed writes. Other clients can open its files and volumes.", &[STAT]),
     ("MDS-3001", Warning, "No chunk server could take a chunk: space or failure domains are lacking.",
@@ -143,8 +143,8 @@ static EVENTS: &[Entry] = &[
         &[("cairn explain disk-errors", NOW), ("cairn explain replicas-damaged", NOW)]),
     ("MDS-5002", Critical, "A chunk server has chunks that are newer than the metadata.",
         "The metadata may have been restored from an old copy. Do not delete any chunk server directory.",
-        &[("cairn backup-metadata FILE", "Save the metadata before you change anything"),
-          ("cairn recover-metadata --help", "Read how to rebuild the metadata from the chunk servers")]),
+        &[("cairn metadata backup FILE", "Save the metadata before you change anything"),
+          ("cairn metadata recover --help", "Read how to rebuild the metadata from the chunk servers")]),
     ("MDS-5003", Warning, "A chunk server returned with an outdated replica.",
         "The replica is not read until it is rebuilt.", &[("cairn explain chunks-degraded", NOW)]),
     ("MDS-5004", Warning, "A chunk server returned without a replica that it should have.",
@@ -177,7 +177,7 @@ static EVENTS: &[Entry] = &[
         "No chunk is queued for repair.", &[]),
     ("MDS-5040", Ok, "Rebalancing started, because the servers of a tier are unevenly full.",
         "Replicas move in the background, and redundancy never drops.",
-        &[("cairn set-config mds.rebalance.gap=100", "To disable rebalancing")]),
+        &[("cairn config set mds.rebalance.gap=100", "To disable rebalancing")]),
     ("MDS-5041", Ok, "Rebalancing has completed.",
         "The servers of each tier are about equally full.", &[]),
     ("MDS-5042", Ok, "Rebalancing cannot continue: failure domains or local replicas prevent more moves.",
@@ -294,7 +294,7 @@ pub fn event_codes() -> impl Iterator<Item = &'static str> {
 pub(super) fn explain(code: &str, live: Option<(&str, &[ClusterEvent])>) -> Option<Explanation> {
     let (code, severity, cause, effect, commands) = EVENTS.iter().find(|(it, ..)| it.eq_ignore_ascii_case(code))?;
     let finding = commands.iter().fold(Finding::new(*severity, *cause, *effect), |it, (run, why)| it.run(*run, *why));
-    let finding = finding.run(format!("cairn get-event --code {code}"), "List these events");
+    let finding = finding.run(format!("cairn event list --code {code}"), "List these events");
     let Some((cluster, log)) = live else {
         return Some(Explanation::new(code, format!("Event {code}."), vec![finding]));
     };

@@ -83,7 +83,7 @@ impl Hosts {
         for alert in alerts.iter_mut() {
             if let Some(kind) = alert.rule.strip_suffix("-gateway-missing").and_then(|it| it.parse::<Kind>().ok()) {
                 let place = Finding::new(Critical, "", "")
-                    .run(format!("cairn service add {kind} --hosts all"), "Or let the agents run it");
+                    .run(format!("cairn service create {kind} --hosts all"), "Or let the agents run it");
                 alert.explanation.commands.extend(place.for_cluster(&view.stat.name).commands);
             }
         }
@@ -192,7 +192,7 @@ fn as_planned(what: &str, effect: String, planned: &Finding) -> Finding {
 
 fn lost_host(finding: Finding, host: &Host) -> Finding {
     finding
-        .run(format!("cairn node remove {}", shell_quote(&host.name)), "If the host is lost for good, remove it")
+        .run(format!("cairn node delete {}", shell_quote(&host.name)), "If the host is lost for good, remove it")
         .run("cairn node invite", "If it was installed again, give it a token for `cairn node join`")
 }
 
@@ -236,7 +236,7 @@ fn service(Placed { service, host, state, detail, .. }: &Placed, view: &View) ->
     };
     Some(
         finding
-            .run(format!("cairn service remove {service} --hosts {}", shell_quote(host)), "Or take it off that host"),
+            .run(format!("cairn service delete {service} --hosts {}", shell_quote(host)), "Or take it off that host"),
     )
 }
 
@@ -314,7 +314,7 @@ mod tests {
     fn a_host_that_is_down_is_told_from_one_that_is_drained_or_restarts() {
         assert_eq!(explained(|_, _, _| ()), "");
         let lost = explained(|view, _, _| switch_off(view));
-        assert!(lost.contains("cairn -c stor1 node remove node1") && !lost.contains("stor1 -c"), "{lost}");
+        assert!(lost.contains("cairn -c stor1 node delete node1") && !lost.contains("stor1 -c"), "{lost}");
         let drained = explained(|view, _, _| {
             switch_off(view);
             view.ha.maintenance.insert("node1".into(), 2000);

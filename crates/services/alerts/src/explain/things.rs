@@ -62,12 +62,12 @@ fn server_note(cs: &CsInfo) -> Option<Finding> {
                 "An operator is removing it.",
                 "Its replicas move to other servers. Keep it running until it is empty.",
             )
-            .run(format!("cairn rm-cs {} --wait", cs.cs.0), "Wait until it is empty")
-            .run(format!("cairn rm-cs {} --cancel", cs.cs.0), "Or keep the server"),
+            .run(format!("cairn cs delete {} --wait", cs.cs.0), "Wait until it is empty")
+            .run(format!("cairn cs delete {} --cancel", cs.cs.0), "Or keep the server"),
         ),
         CsState::Dropped => Some(
             note("An operator removed it.", "Its directory can never rejoin the cluster.")
-                .run("cairn disk add DEVICE_OR_MOUNT_POINT", "To use its disk again, run this on its host"),
+                .run("cairn disk create DEVICE_OR_MOUNT_POINT", "To use its disk again, run this on its host"),
         ),
         _ => None,
     }

@@ -140,7 +140,7 @@ pub(super) async fn explain(local: &Local, name: &str, view: &View, alerts: &[Al
             finding = finding.run(format!("cairn {kind} list"), "Find its export, and stop that to release it");
         }
         found.push(finding.run(
-            format!("cairn revoke {}", holder.0),
+            format!("cairn client delete {}", holder.0),
             "Only if you cannot stop that client: fence it from all its volumes",
         ));
     }

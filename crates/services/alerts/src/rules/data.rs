@@ -35,7 +35,7 @@ pub(super) fn add_space(finding: Finding) -> Finding {
     finding
         .run("cairn volume list", "Look for volumes to delete")
         .run("cairn snapshot list", "Look for snapshots to delete")
-        .run("cairn disk add DEVICE_OR_MOUNT_POINT", "On a host with a new disk, add it")
+        .run("cairn disk create DEVICE_OR_MOUNT_POINT", "On a host with a new disk, add it")
 }
 
 pub(super) fn lost(view: &View) -> Vec<Condition> {
@@ -73,7 +73,7 @@ pub(super) fn offline(view: &View) -> Vec<Condition> {
             let cause = format!("No current replica of {chunks} is reachable.{}", down_sentence(view));
             let effect = "Reads and writes of these chunks wait until a server with a current replica returns.";
             bring_back(view, Finding::new(SuperCritical, cause, effect))
-                .run(format!("cairn rm-cs {} -f --dry-run", cs.cs.0), "List the affected files and volumes")
+                .run(format!("cairn cs delete {} -f --dry-run", cs.cs.0), "List the affected files and volumes")
         }
         None => Finding::new(
             SuperCritical,
@@ -81,8 +81,8 @@ pub(super) fn offline(view: &View) -> Vec<Condition> {
             "Reads of these chunks fail. Delete the affected files and volumes, or discard the lost ranges, and restore \
              them from a backup.",
         )
-        .run("cairn get-event --code MDS-4014", "Show what was declared lost")
-        .run("cairn get-event --code MDS-5050", "Show when chunks went offline"),
+        .run("cairn event list --code MDS-4014", "Show what was declared lost")
+        .run("cairn event list --code MDS-5050", "Show when chunks went offline"),
     };
     Condition::of_cluster(format!("Reads and writes are waiting on {chunks}"), finding)
 }
@@ -124,8 +124,8 @@ pub(super) fn damaged(view: &View) -> Vec<Condition> {
         format!("Blocks of {replicas} failed their checksum, and no replacement is complete."),
         "Reads use other replicas. A block that is corrupt in every replica fails with EIO until it is overwritten.",
     )
-    .run("cairn get-event --code MDS-5001", "List the corrupt blocks and their servers")
-    .run("cairn get-event --code MDS-5011", "List the blocks that have no good replica");
+    .run("cairn event list --code MDS-5001", "List the corrupt blocks and their servers")
+    .run("cairn event list --code MDS-5011", "List the blocks that have no good replica");
     Condition::of_cluster(format!("Corrupt blocks in {replicas}"), finding)
 }
 
@@ -139,7 +139,7 @@ pub(super) fn suspended(view: &View) -> Vec<Condition> {
     let key =
         if why.contains("max_offline_cs_hosts") { "mds.wd.max_offline_cs_hosts" } else { "mds.wd.max_offline_cs" };
     let finding = bring_back(view, finding)
-        .run(format!("cairn set-config {key}=NUMBER"), "If the servers are permanently lost, raise the limit");
+        .run(format!("cairn config set {key}=NUMBER"), "If the servers are permanently lost, raise the limit");
     Condition::of_cluster("Automatic repair is suspended", finding)
 }
 
@@ -151,7 +151,7 @@ pub(super) fn stuck(view: &View) -> Vec<Condition> {
         "These chunks stay degraded until a server returns or is added.",
     );
     let finding = bring_back(view, finding)
-        .run("cairn disk add DEVICE_OR_MOUNT_POINT", "On a host in another failure domain, add a disk");
+        .run("cairn disk create DEVICE_OR_MOUNT_POINT", "On a host in another failure domain, add a disk");
     Condition::of_cluster("Repair cannot proceed", finding)
 }
 
@@ -175,7 +175,7 @@ pub(super) fn quota(view: &View) -> Vec<Condition> {
     let finding =
         Finding::new(severity, cause, "At the quota, writes that need a new chunk wait or fail. Repair goes on.")
             .run("cairn volume list", "Look for volumes to delete")
-            .run("cairn set-config gen.capacity_quota=SIZE", "Or raise the quota; 0 removes it");
+            .run("cairn config set gen.capacity_quota=SIZE", "Or raise the quota; 0 removes it");
     Condition::of_cluster(format!("The capacity quota is {state}"), finding)
 }
 
@@ -193,9 +193,9 @@ pub(super) fn placement(view: &View) -> Vec<Condition> {
     }
     let cause: Vec<String> = view.shortfalls.iter().take(NAMED_MAX).map(sentence).collect();
     let finding = Finding::new(Warning, cause.join(" "), "The data does not get the redundancy that was configured.")
-        .run("cairn disk add DEVICE_OR_MOUNT_POINT", "On a host in another failure domain, add a disk")
+        .run("cairn disk create DEVICE_OR_MOUNT_POINT", "On a host in another failure domain, add a disk")
         .run("cairn volume set VOLUME replicas=NUMBER", "Or lower the replica count of a volume")
-        .run("cairn set-attr -p / replicas=NUMBER", "Or lower the default for new files and volumes");
+        .run("cairn file set -p / replicas=NUMBER", "Or lower the default for new files and volumes");
     Condition::of_cluster("The cluster has too few failure domains", finding)
 }
 
@@ -229,7 +229,7 @@ pub(super) fn server_full(view: &View) -> Vec<Condition> {
             "A full server gets no new chunks, and writes wait while its growing replicas move to other servers. \
              Rebalancing relieves it if its tier has emptier servers in suitable failure domains.",
         )
-        .run("cairn get-event --code MDS-5042", "See whether failure domains prevent rebalancing");
+        .run("cairn event list --code MDS-5042", "See whether failure domains prevent rebalancing");
         Some(Condition::of_server(cs, &format!("is {percent}% full"), add_space(finding)))
     };
     view.servers().filter_map(condition).collect()

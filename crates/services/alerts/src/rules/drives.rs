@@ -10,7 +10,7 @@ const WORN_OUT_PERCENT: u64 = 95;
 fn condition(drive: &Drive, rule: &str, predicate: &str, finding: Finding) -> Condition {
     let (Drive { host, name, .. }, subject) = (drive, Subject::drive(drive));
     let finding = finding
-        .run("cairn drives", "Show the health of all drives")
+        .run("cairn drive list", "Show the health of all drives")
         .run("lsblk -o NAME,SERIAL,MOUNTPOINT", format!("On {host}, find the directories on it"))
         .run("cairn list-services", "Find the servers in those directories")
         .run(format!("cairn alert forget {}", subject.alert_id(rule)), "If the drive was removed, forget it");

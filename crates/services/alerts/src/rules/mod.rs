@@ -163,7 +163,7 @@ pub fn outage_alert(cluster: &str, observer: &str, reason: &str, since: u64) -> 
     .run("systemctl status 'cairn-mdsd@*'", "On each metadata server host, see whether the server runs")
     .run("journalctl -u 'cairn-mdsd@*' -n 50", "On those hosts, read why it stopped")
     .run("systemctl start cairn-mdsd.target", "On those hosts, start it")
-    .run("cairn recover-metadata --help", "Only if a majority of their directories is permanently lost");
+    .run("cairn metadata recover --help", "Only if a majority of their directories is permanently lost");
     let summary = format!("The metadata servers do not answer {observer}");
     let condition = Condition::new(Subject::Cluster, summary, finding.for_cluster(cluster));
     Condition { rule: OUTAGE, ..condition }.into_alert(since, since)

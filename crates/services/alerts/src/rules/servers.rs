@@ -23,7 +23,7 @@ pub(super) fn none(view: &View) -> Vec<Condition> {
         return Vec::new();
     }
     let finding = Finding::new(Warning, "No chunk server has joined the cluster.", "The cluster cannot store data.")
-        .run("cairn disk add DEVICE_OR_MOUNT_POINT", "On each storage host, add its disks");
+        .run("cairn disk create DEVICE_OR_MOUNT_POINT", "On each storage host, add its disks");
     Condition::of_cluster("The cluster has no chunk servers", finding)
 }
 
@@ -37,7 +37,7 @@ pub(super) fn health_unknown(view: &View) -> Vec<Condition> {
          election, so if it persists, elections keep recurring.",
         "The states of servers and chunks may be out of date.",
     )
-    .run("cairn get-event --code JRN-1036", "List the elections; frequent ones indicate a network or disk problem");
+    .run("cairn event list --code JRN-1036", "List the elections; frequent ones indicate a network or disk problem");
     Condition::of_cluster("The health of the cluster is unknown", finding)
 }
 
@@ -70,13 +70,13 @@ pub(super) fn down(view: &View) -> Vec<Condition> {
             .run(format!("journalctl -u {unit} -n 50"), format!("On {host}, read its log"))
             .run(format!("systemctl restart {unit}"), format!("On {host}, start it again"))
             .run(format!("cairn cs run -r {}", shell_quote(&cs.repository)), "Or start it without systemd")
-            .run(format!("cairn rm-cs {} -f --dry-run", id.0), "Show what would be lost without it");
+            .run(format!("cairn cs delete {} -f --dry-run", id.0), "Show what would be lost without it");
         let finding = match is_rejected {
             true => finding.run(format!("cairn cs salvage -r {}", shell_quote(&cs.repository)), "Keep what it has"),
             false => finding,
         };
         let finding = match cs.draining {
-            true => finding.run(format!("cairn disk remove {}", id.0), "If it is lost, finish its removal"),
+            true => finding.run(format!("cairn disk delete {}", id.0), "If it is lost, finish its removal"),
             false => replace(finding, cs, "If the disk is lost"),
         };
         let predicate = match cs.state {
@@ -146,7 +146,7 @@ pub(super) fn slow(view: &View) -> Vec<Condition> {
             ),
             format!("{PROBATION} Volumes that it held up go on without it where a spare server exists."),
         )
-        .run("cairn get-event --code MDS-4015", "Show which client it held up, and by how much")
+        .run("cairn event list --code MDS-4015", "Show which client it held up, and by how much")
         .run("vmstat 1 5", format!("On {host}, look for swapping and a lack of CPU"))
         .run("ip -s link", format!("On {host}, look for network errors"))
         .run("journalctl -k -p warning -n 100", format!("On {host}, read the kernel log"));
@@ -181,7 +181,7 @@ fn flag_remedy(mut finding: Finding, cs: &CsInfo, flag: CsFlags) -> Finding {
         CsFlags::DAMAGED => {
             finding.effect += "A replica with a corrupt block is rebuilt from another one. ";
             let finding = finding
-                .run("cairn get-event --code MDS-5001", "List the corrupt blocks")
+                .run("cairn event list --code MDS-5001", "List the corrupt blocks")
                 .run(format!("cairn doctor cs {directory} --deep"), "With the server stopped, verify every block");
             replace(finding, cs, "If the disk keeps corrupting blocks")
         }
@@ -235,7 +235,7 @@ pub(super) fn mds_down(view: &View) -> Vec<Condition> {
         let finding = mds_log(Finding::new(severity, cause, effect), mds)
             .run(format!("systemctl restart {}", unit("cairn-mdsd", &mds.repository)), "On that host, start it again")
             .run(format!("cairn mds run -r {}", shell_quote(&mds.repository)), "Or start it without systemd")
-            .run(format!("cairn rm-mds {}", mds.mds.0), "If it is lost, remove it first")
+            .run(format!("cairn mds delete {}", mds.mds.0), "If it is lost, remove it first")
             .run("cairn node join --mds", "Then create a new one, on a host that has none");
         mds_condition(mds, "is down", finding)
     };

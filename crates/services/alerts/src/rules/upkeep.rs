@@ -22,9 +22,9 @@ pub(super) fn drain(view: &View) -> Vec<Condition> {
         let cause =
             format!("{} still holds {}, and none is being copied. {why}", cs.cs, count(cs.stats.chunks, "chunk"));
         let finding = Finding::new(Warning, cause, "The server must keep running. The drain resumes by itself.")
-            .run(format!("cairn rm-cs {} --dry-run", cs.cs.0), "Show what must move, and whether it fits")
-            .run("cairn disk add DEVICE_OR_MOUNT_POINT", "On a host with a new disk, add it")
-            .run(format!("cairn rm-cs {} --cancel", cs.cs.0), "Or keep the server");
+            .run(format!("cairn cs delete {} --dry-run", cs.cs.0), "Show what must move, and whether it fits")
+            .run("cairn disk create DEVICE_OR_MOUNT_POINT", "On a host with a new disk, add it")
+            .run(format!("cairn cs delete {} --cancel", cs.cs.0), "Or keep the server");
         Condition::of_server(cs, "is not draining", finding)
     };
     let is_stalled =
@@ -90,10 +90,10 @@ pub(super) fn recovery_hold(view: &View) -> Vec<Condition> {
     }
     let finding = Finding::new(
         Warning,
-        "mds.recovery.hold is 1, as `recover-metadata` sets it.",
+        "mds.recovery.hold is 1, as `metadata recover` sets it.",
         "The cluster does not delete or overwrite any replica on its own, so it does not reclaim their space.",
     )
-    .run("cairn set-config mds.recovery.hold=0", "When you have checked the recovered data, lift the hold");
+    .run("cairn config set mds.recovery.hold=0", "When you have checked the recovered data, lift the hold");
     Condition::of_cluster("The recovery hold is still set", finding)
 }
 

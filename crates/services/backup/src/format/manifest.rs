@@ -86,7 +86,7 @@ pub(crate) struct SnapshotRecord {
     pub created_ns: u64,
 }
 
-/// The settings of a volume, as `volume info` shows them.
+/// The settings of a volume, as `volume show` shows them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct VolumeSettings {
     pub replicas: Option<String>,

@@ -57,7 +57,7 @@ impl Controller {
         let (cluster, name) = (&self.local.cluster, &info.name);
         dependents::check(&self.local, info, Operation::Delete).await?;
         if self.has_user(id).await? {
-            return Err(Error::refused(format!("volume {name} is in use; `cairn volume info` names its holder")));
+            return Err(Error::refused(format!("volume {name} is in use; `cairn volume show` names its holder")));
         }
         // It leaves the group of its pod, whose policies would go on taking snapshots of it.
         let tags = vec![(names::DELETED_TAG.to_owned(), Some("yes".to_owned())), (names::GROUP_TAG.to_owned(), None)];

@@ -116,7 +116,7 @@ impl Config {
         Timing { stop_ms: watchdog_ms * 10 / 13, watchdog_ms, lock_ms }
     }
 
-    /// The settings as `set-config` takes them.
+    /// The settings as `config set` takes them.
     pub fn pairs(&self) -> BTreeMap<String, String> {
         let actions: Vec<String> = self.watchdog_action.iter().map(word).collect();
         let modes: Vec<String> = self.resource_relocation_mode.iter().map(word).collect();

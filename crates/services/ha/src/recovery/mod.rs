@@ -71,7 +71,7 @@ impl Groups {
     /// Fails unless a group can be added and started.
     pub fn check_new(&self, name: &str, group: &Group) -> Result<()> {
         if self.all().contains_key(name) {
-            return Err(Error::Exists(format!("the HA group {name} exists; remove it with `cairn ha remove {name}`")));
+            return Err(Error::Exists(format!("the HA group {name} exists; remove it with `cairn ha delete {name}`")));
         }
         check(&self.snapshot, name, group)?;
         self.obstacle(name, group).map_or(Ok(()), |why| Err(Error::Refused(format!("{name} cannot be placed: {why}"))))
@@ -135,7 +135,7 @@ impl Groups {
     }
 }
 
-/// The checks of `ha add`, for a whole group.
+/// The checks of `ha create`, for a whole group.
 fn check(snapshot: &Snapshot, name: &str, group: &Group) -> Result<()> {
     check_name("group", name).map_err(Error::Invalid)?;
     let mut state = snapshot.state.clone();

@@ -65,7 +65,7 @@ impl Planner {
         }
         for cs in others.iter().filter(|cs| !cs.state.serves()) {
             plan.note(format!(
-                "{} in {} stays down; name its disk in `cairn disk add`, or run `cairn disk remove {}`",
+                "{} in {} stays down; name its disk in `cairn disk create`, or run `cairn disk delete {}`",
                 cs.cs, cs.repository, cs.cs.0
             ));
         }
@@ -106,8 +106,10 @@ impl Planner {
         let name = Units::of_directory("csd", &dir);
         let is_enabled = self.units.is_none() || self.listed.iter().any(|it| it.name == name && it.is_enabled);
         match &server {
-            Some(cs) if cs.draining => plan
-                .note(format!("{0} on {path} is being removed; `cairn rm-cs {1} --cancel` keeps it", cs.cs, cs.cs.0)),
+            Some(cs) if cs.draining => plan.note(format!(
+                "{0} on {path} is being removed; `cairn cs delete {1} --cancel` keeps it",
+                cs.cs, cs.cs.0
+            )),
             Some(cs) if cs.state.serves() && is_enabled => plan.note(format!("{path} is in service as {}", cs.cs)),
             Some(CsInfo { cs, state: CsState::Failed, .. }) if is_enabled => {
                 return refuse(format!("{path} is the disk of {cs}, which has failed; see `cairn explain {}`", cs.0));
@@ -146,7 +148,10 @@ impl Planner {
             self.plan_disable(plan, old.repository.as_ref(), Some(old.cs));
         }
         if model.as_ref().is_some_and(|old| Path::new(&old.repository).join("journal").is_symlink()) {
-            plan.note(format!("the new server has no journal; add one with `cairn configure-cs -r {}`", dir.display()));
+            plan.note(format!(
+                "the new server has no journal; add one with `cairn cs set-journal -r {}`",
+                dir.display()
+            ));
         }
         if erased.is_some() || replaces {
             plan.ask(Consent::Wanted);

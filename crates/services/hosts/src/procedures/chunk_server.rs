@@ -1,4 +1,4 @@
-//! Creates the directory of a chunk server, for `make-cs` and `quickstart`.
+//! Creates the directory of a chunk server, for `cs create` and `quickstart`.
 
 use anyhow::{Context as _, Result, bail};
 use cairn_cs::MakeCs;
@@ -8,7 +8,7 @@ use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::path::Path;
 
-/// What `make-cs` was told that only the daemon needs: `options.json` in the repository.
+/// What `cs create` was told that only the daemon needs: `options.json` in the repository.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct CsOptions {

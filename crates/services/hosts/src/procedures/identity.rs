@@ -65,7 +65,7 @@ fn plan_steps<'a>(
     // After the new id: these units show a repeated command that this host is a clone.
     if let Some(units) = units.clone().filter(|_| !copies.is_empty()) {
         let names = units::names(&copies);
-        plan.note("the copies keep their files; while the original runs, `cairn disk add --force` reuses a disk");
+        plan.note("the copies keep their files; while the original runs, `cairn disk create --force` reuses a disk");
         let text = format!("stop and disable the copies of the original's servers: {}", names.join(" "));
         plan.step(text, move || Ok(units.disable(&names)?));
     }

@@ -101,7 +101,7 @@ impl<'a> Host<'a> {
         run: Runner<'_>,
     ) -> Result<()> {
         let (context, temporary) = (self.site.context, std::cell::OnceCell::new());
-        // `make-cs` asks the cluster.
+        // `cs create` asks the cluster.
         let run_for_now = || {
             if self.site.planner.units.is_none() && !self.disks.is_empty() {
                 let mut command = Command::new(std::env::current_exe()?);
@@ -206,7 +206,7 @@ impl<'a> Host<'a> {
             for host in meant.filter(|host| all.iter().all(|it| it.id != host.id)).collect::<Vec<_>>() {
                 if !found.is_down(host) {
                     bail!(
-                        "{word} is running, so this host cannot replace it; switch it off, or use `cairn node remove`"
+                        "{word} is running, so this host cannot replace it; switch it off, or use `cairn node delete`"
                     );
                 }
                 all.push(host);

@@ -64,7 +64,7 @@ fn refuse_known_name(context: &dyn HostContext) -> Result<()> {
         let dir = path.parent().unwrap_or(&path).display();
         bail!(
             "this host belongs to a cluster called {name}: choose another name for the new one. If all metadata \
-             servers of the old one are lost, its data is still on its chunk servers, and `cairn recover-metadata` \
+             servers of the old one are lost, its data is still on its chunk servers, and `cairn metadata recover` \
              recovers it. Only if the old cluster is no longer needed, remove {dir}"
         );
     }
@@ -200,8 +200,8 @@ fn check_voters(known: &[MdsInfo]) -> Result<()> {
     }
     bail!(
         "{}: no metadata server can be added while another is down or unreachable. Start it; if its host has a \
-         new address, run `cairn node address` there; if it is lost, remove it first with `cairn node remove` or \
-         `cairn rm-mds`",
+         new address, run `cairn node address` there; if it is lost, remove it first with `cairn node delete` or \
+         `cairn mds delete`",
         silent.join("; ")
     )
 }

@@ -98,7 +98,7 @@ fn add(context: &dyn HostContext, has_units: bool, (new, dry_run): (&NewDisk, bo
     let usage = context.with_local(async |local| Ok(site.planner.judge(local, &disk, &inventory).await?))?;
     if let Use::Orphan(server, _) = usage {
         bail!(
-            "{} holds the store of {}, whose directory is lost; run `cairn disk add` on the host",
+            "{} holds the store of {}, whose directory is lost; run `cairn disk create` on the host",
             new.path,
             server.cs
         );

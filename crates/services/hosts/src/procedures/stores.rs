@@ -144,7 +144,7 @@ pub fn make_store(context: &dyn HostContext, args: &StoreSpec, role: Role) -> Re
     make_with_options(&make, &CsOptions { listen: addr, durable_always: args.durable_always, place: role.place })?;
     if let Some(journal) = journal {
         let attach = || anyhow::Ok(journal.attach(&mut cairn_cs::Repository::open(&args.repository, name)?)?);
-        attach().context("the server was created without its journal; add it with `cairn configure-cs`")?;
+        attach().context("the server was created without its journal; add it with `cairn cs set-journal`")?;
     }
     Ok(())
 }

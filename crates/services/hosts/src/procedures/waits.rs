@@ -201,7 +201,7 @@ fn tell_drain(context: &dyn HostContext, info: &CsInfo) {
     say!(
         context,
         "{cs} is {state}: chunks with other replicas are rebuilt from those, the rest wait for it; if it is lost, \
-         `cairn rm-cs -f {}` drops it",
+         `cairn cs delete -f {}` drops it",
         cs.0
     );
 }
@@ -242,7 +242,7 @@ fn copy_activity(stat: &ClusterStat) -> CopyActivity {
 fn cannot_go_on(info: &CsInfo, why: &str) -> Error {
     let (cs, left) = (info.cs, info.stats.chunks);
     anyhow!(
-        "{cs} is not empty yet, {left} chunks are left: {why}. The drain then continues by itself; `cairn rm-cs {} \
+        "{cs} is not empty yet, {left} chunks are left: {why}. The drain then continues by itself; `cairn cs delete {} \
          --cancel` keeps the server instead",
         cs.0
     )
@@ -333,7 +333,7 @@ mod tests {
         assert_eq!(
             said,
             "CS#1025 is not empty yet, 7 chunks are left: no other host has room. The drain then continues by itself; \
-             `cairn rm-cs 1025 --cancel` keeps the server instead"
+             `cairn cs delete 1025 --cancel` keeps the server instead"
         );
     }
 

@@ -136,11 +136,11 @@ impl Dependent {
         match self {
             Self::S3 => "only the S3 gateways change it; delete objects or buckets instead".to_owned(),
             Self::Lun { target, lun, .. } if must_go => {
-                format!("remove the LUN with `cairn iscsi lun-delete -t {target} -l {lun}`")
+                format!("remove the LUN with `cairn iscsi lun delete -t {target} -l {lun}`")
             }
             Self::Lun { target, .. } => format!("stop the target with `cairn iscsi stop -t {target}`"),
             Self::Namespace { subsystem, id, .. } if must_go => {
-                format!("remove the namespace with `cairn nvme ns-remove {} {id}`", shell_quote(subsystem))
+                format!("remove the namespace with `cairn nvme namespace delete {} {id}`", shell_quote(subsystem))
             }
             Self::Namespace { subsystem, .. } => {
                 format!("stop the subsystem with `cairn nvme stop {}`", shell_quote(subsystem))
@@ -151,14 +151,14 @@ impl Dependent {
                 shell_quote(handle)
             ),
             Self::HaResource { name, tag, .. } if must_go => format!(
-                "remove the resource with `cairn ha remove {name}`, or the link with `cairn volume set {volume} \
+                "remove the resource with `cairn ha delete {name}`, or the link with `cairn volume set {volume} \
                  tag.{tag}=`"
             ),
             Self::HaResource { name, .. } => format!("stop the resource with `cairn ha stop {name} --wait`"),
             Self::Mirror { .. } => format!("end the mirror with `cairn replication delete {volume}`"),
             Self::Export { .. } => format!("withdraw the export with `cairn export delete {volume}`"),
             Self::Original => "change its original, or clone one of its snapshots".to_owned(),
-            Self::Forwarder(client) => format!("stop that, or end it by force with `cairn revoke {}`", client.0),
+            Self::Forwarder(client) => format!("stop that, or end it by force with `cairn client delete {}`", client.0),
         }
     }
 }

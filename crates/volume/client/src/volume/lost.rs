@@ -1,6 +1,6 @@
 //! Chunks that were given up: every server of their set was removed from the cluster, which takes an operator's word
-//! where it loses data (`cairn rm-cs -f --lose-data`). A removed server never comes back with what it had, so nobody
-//! waits for it.
+//! where it loses data (`cairn cs delete -f --lose-data`). A removed server never comes back with what it had, so
+//! nobody waits for it.
 //!
 //! Reads of such a chunk end with an error. A write or trim has it *refilled*: replaced by a chunk in which every block
 //! is lost until it is written. Where that is refused, writes fail, and a trim ends well and changes nothing, or no

@@ -19,7 +19,7 @@ pub fn warn_about_lent_address(context: &dyn HostContext, ip: IpAddr) {
             context,
             "warning: {ip} looks like a DHCP address (its lease ends in {seconds} s), but a metadata server needs a \
              fixed one: reserve the address on the DHCP server, or make it static; if it ever changes, see `cairn \
-             configure-mds`"
+             mds set`"
         );
     }
 }
