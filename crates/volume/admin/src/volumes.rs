@@ -516,7 +516,7 @@ pub async fn name_holder<T>(client: &LocalClient, volume: &str, outcome: Result<
     match outcome {
         Err(cairn_export::Error::Mds(MdsError::Held { holder, .. })) => {
             let who = clients::describe(client, holder).await;
-            let way_out = format!("Stop that, or end it by force with `cairn revoke {}`", holder.0);
+            let way_out = format!("Stop that, or end it by force with `cairn client delete {}`", holder.0);
             let text = format!("volume {volume} is in use: it is held by {who}; nothing was changed. {way_out}");
             Err(Error::InUse { holder, text })
         }

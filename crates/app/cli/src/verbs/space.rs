@@ -2,18 +2,21 @@
 
 use crate::context::Context;
 use crate::quote::escape;
+use crate::report::Report;
 use crate::table::print_table;
 use anyhow::Result;
-use cairn_admin::space::{self, SpaceHolder};
+use cairn_admin::space::{self, SpaceHolder, SpaceReport};
 use cairn_types::format_size;
 
 /// Runs the verb.
-pub fn run(context: &Context) -> Result<()> {
+pub fn run(context: &Context) -> Result<Report> {
     let report = context.with_local(async |local| Ok(space::report(local, space::THOROUGH).await?))?;
-    if context.json() {
-        println!("{}", serde_json::to_string_pretty(&report)?);
-        return Ok(());
-    }
+    let warning =
+        report.is_estimate.then(|| "some volumes could not be counted, and their figures are estimates".to_owned());
+    Ok(Report::new(report, print).remarks("warning", warning))
+}
+
+fn print(report: SpaceReport) {
     let (used, capacity) = (format_size(report.used_bytes), format_size(report.capacity_bytes));
     println!("{used} of {capacity} are used, with replicas and parity");
     report.repair_warning.iter().for_each(|warning| println!("[WARN] {}", escape(warning)));
@@ -28,8 +31,4 @@ pub fn run(context: &Context) -> Result<()> {
         println!();
         print_table(["VOLUME", "KIND", "RAW"], report.largest.iter().map(row));
     }
-    if report.is_estimate {
-        eprintln!("warning: some volumes could not be counted, and their figures are estimates");
-    }
-    Ok(())
 }
