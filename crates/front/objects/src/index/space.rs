@@ -6,7 +6,7 @@ use crate::Error;
 use cairn_types::Reserve;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use tokio::time::{Duration, Instant};
 
 /// A checkpoint is due when no more of the log is left. That much lets deletions go on while none fits.
 const LOG_HEADROOM: usize = 1 << 20;

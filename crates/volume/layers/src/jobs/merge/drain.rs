@@ -7,7 +7,7 @@
 
 use super::Merge;
 use crate::Error;
-use crate::blocks::{self, BlockSet, WHITEOUT_BLOCK, WINDOW};
+use crate::blocks::{self, BlockSet, PIECE, WHITEOUT_BLOCK, WINDOW};
 use crate::open_layer::OpenLayer;
 use crate::read::{Cancel, FrozenLayer};
 use cairn_env::block::BlockOp;
@@ -46,14 +46,17 @@ impl Merge<'_> {
             (target, size) = (self.remove(target, &std::mem::take(&mut batch)).await?, 0);
         }
         let (chunk_blocks, mut start) = (self.chunk_size / BLOCK_SIZE_U64, 0);
+        // A write finds space as a whole or not at all.
+        let unit = (batch_size / 4 / BLOCK_SIZE_U64).clamp(1, PIECE);
         for window in self.windows() {
-            for piece in blocks::pieces(&self.child.footprint(window).await?.data) {
+            let data = self.child.footprint(window).await?.data;
+            for piece in data.iter().flat_map(|run| blocks::split(run.clone(), unit)) {
                 size += blocks::bytes(&piece);
                 batch.insert(piece.clone());
                 if size >= batch_size || batch.len() >= RUNS_MAX {
                     self.copy(&target, &std::mem::take(&mut batch)).await?;
                     // From the start of a chunk, so that whole ones are dropped.
-                    (target, size) = (self.remove(target, &[start..piece.end].into()).await?, 0);
+                    (target, size) = (self.remove(target, &std::iter::once(start..piece.end).collect()).await?, 0);
                     start = piece.end / chunk_blocks * chunk_blocks;
                 }
             }
@@ -73,7 +76,7 @@ impl Merge<'_> {
             return Ok(target);
         }
         let pages = (self.child.info.span / BLOCK_SIZE_U64).div_ceil(WINDOW);
-        self.remove(target, &[WHITEOUT_BLOCK..WHITEOUT_BLOCK + pages].into()).await
+        self.remove(target, &std::iter::once(WHITEOUT_BLOCK..WHITEOUT_BLOCK + pages).collect()).await
     }
 
     /// Removes from the child what has been copied, and returns the parent under its new lease.
