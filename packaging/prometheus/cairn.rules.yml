@@ -362,6 +362,12 @@ groups:
         annotations:
           summary: "Jobs are waiting, and no agent is running."
           command: "cairn -c {{ $labels.cluster }} explain {{ $labels.alert }}"
+      # duty-failing
+      - alert: CairnDutyFailing
+        expr: max by (cluster, alert, severity, subject, host) (cairn_alert_active{rule="duty-failing"})
+        annotations:
+          summary: "Background work of an agent, a management service or a bridge has failed or stalled for 5 minutes."
+          command: "cairn -c {{ $labels.cluster }} explain {{ $labels.alert }}"
       # job-waiting
       - alert: CairnJobWaiting
         expr: max by (cluster, alert, severity, subject, host) (cairn_alert_active{rule="job-waiting"})

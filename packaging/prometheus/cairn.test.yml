@@ -950,6 +950,24 @@ tests:
             exp_annotations:
               summary: "Jobs are waiting, and no agent is running."
               command: "cairn -c bad explain agent-missing"
+  - name: CairnDutyFailing
+    interval: 1m
+    input_series:
+      - series: 'cairn_alert_active{cluster="bad",instance="a",alert="duty-failing",rule="duty-failing",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="bad",instance="b",alert="duty-failing",rule="duty-failing",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="good",instance="c",alert="other",rule="other",severity="warning"}'
+        values: _ 1+0x5
+    alert_rule_test:
+      - {alertname: CairnDutyFailing, eval_time: 0m, exp_alerts: []}
+      - alertname: CairnDutyFailing
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: "bad", alert: "duty-failing"}
+            exp_annotations:
+              summary: "Background work of an agent, a management service or a bridge has failed or stalled for 5 minutes."
+              command: "cairn -c bad explain duty-failing"
   - name: CairnJobWaiting
     interval: 1m
     input_series:

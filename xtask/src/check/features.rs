@@ -42,6 +42,7 @@ const FEATURES: &[(&str, &[&str])] = &[
     ("crates/server/mds", &["by_hand", "crash", "disaster", "full_mds", "joining", "simulator"]),
     ("crates/server/meta", &["compat::fixtures", "compat::schema", "events", "guards", "simulator"]),
     ("crates/server/store", &["compat::fixtures", "crash", "scrub", "simulator"]),
+    ("crates/services/agent", &["ha", "inspect", "snapshots::backups", "snapshots::faults"]),
     ("crates/services/alerts", &["alerts"]),
     ("crates/services/backup", &["snapshots::backups"]),
     ("crates/services/bridge", &["clusters"]),

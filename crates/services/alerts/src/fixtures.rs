@@ -64,6 +64,7 @@ pub fn view() -> View {
         protection: Default::default(),
         unserved: Default::default(),
         services: Vec::new(),
+        duties: Vec::new(),
         figures: None,
     }
 }

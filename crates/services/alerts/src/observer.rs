@@ -39,6 +39,7 @@ pub struct Observer {
     view: Option<View>,
     last_event: Option<u64>,
     has_current_jobs: bool,
+    has_current_duties: bool,
     has_current_groups: bool,
     protection: Option<crate::Protection>,
     unserved: Option<crate::Unserved>,
@@ -61,6 +62,7 @@ impl Observer {
     pub fn note(&mut self, changes: &Changes) -> bool {
         let any = |test: fn(&Change) -> bool| changes.missed || changes.changes.iter().any(|(_, change)| test(change));
         self.has_current_jobs &= !any(|change| matches!(change, Change::Job(_)));
+        self.has_current_duties &= !changes.touches(cairn_service::duty::PREFIX);
         self.has_current_groups &= !any(|change| matches!(change, Change::Volume(_)));
         self.protection.take_if(|_| crate::Protection::is_touched(changes));
         self.unserved.take_if(|_| crate::Unserved::is_touched(changes));
@@ -104,8 +106,8 @@ impl Observer {
 
     async fn read(&mut self, local: &Local) -> Result<View, Error> {
         let client = &local.client;
-        let (Timeline { mut events, mut facts, .. }, mut jobs) =
-            self.view.take().map(|old| (old.timeline, old.jobs)).unwrap_or_default();
+        let (Timeline { mut events, mut facts, .. }, mut jobs, mut duties) =
+            self.view.take().map(|old| (old.timeline, old.jobs, old.duties)).unwrap_or_default();
         let stat = cairn_admin::cluster::stat(client).await?;
         let any_down =
             !stat.mds_silent.is_empty() || stat.cs.iter().any(|cs| !cs.state.serves() && cs.state != CsState::Dropped);
@@ -121,6 +123,9 @@ impl Observer {
         let facts = facts.split_off(&events.first().map_or(0, |event| event.number));
         if !std::mem::replace(&mut self.has_current_jobs, true) {
             jobs = local.cluster.jobs(false).await?;
+        }
+        if !std::mem::replace(&mut self.has_current_duties, true) {
+            duties = cairn_admin::duties::list(&local.cluster).await?;
         }
         let (level, leader_level) = match client.call(MdsRequest::Levels).await? {
             MdsReply::Levels { cluster, leader, .. } => (cluster, leader),
@@ -153,6 +158,7 @@ impl Observer {
             protection: Default::default(),
             unserved: Default::default(),
             services: Vec::new(),
+            duties,
             figures: None,
         })
     }

@@ -10,7 +10,7 @@ pub use port_start::PortStart;
 use crate::records::{Presence, by_name};
 use cairn_admin::nodes::records::{self as hosts, KnownHost, Renames};
 use cairn_records::ports::PortRecord;
-use cairn_service::{Batch, Changes, Error, Record, Store};
+use cairn_service::{Backoff, Batch, Changes, Duty, Error, Record, Store};
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -169,20 +169,24 @@ async fn ports_of(store: &Store, kind: &str) -> Result<Vec<KnownPort>, Error> {
 /// Tells the cluster that this process serves `kind` at `address`, and with which certificate, until it is dropped or
 /// the client stops.
 pub async fn announce(store: Store, kind: &str, address: SocketAddr) {
-    let (host, mut announced) = (cairn_client::cluster::host_name(), None);
+    let (host, mut announced, duty) = (cairn_client::cluster::host_name(), None, registration_duty());
     loop {
         let earliest = cairn_reload::certificates_in_use().into_iter().min_by_key(|it| it.expires);
         let certificate =
             earliest.map(|it| ServedCertificate { path: it.path.display().to_string(), expires: it.expires });
         let service = Service { kind: kind.to_owned(), host: host.clone(), address, certificate, is_up: true };
-        match register(&store, &service, announced.as_ref()).await {
+        match duty.step(register(&store, &service, announced.as_ref())).await {
             Ok(()) => announced = Some(service),
             Err(Error::Stopped) => return,
             Err(Error::Conflict { .. }) => continue,
-            Err(error) => tracing::debug!("register this service for alerts: {error}"),
+            Err(error) => drop(duty.note_failure("", &error)),
         }
         tokio::time::sleep(PERIOD).await;
     }
+}
+
+fn registration_duty() -> Duty {
+    Duty::new("registration", "could not register this service for alerts", Backoff::fixed(PERIOD))
 }
 
 /// The first registration of a process deletes the records of its predecessor. If that runs after all, as on the

@@ -41,6 +41,8 @@ pub struct View {
     pub unserved: crate::Unserved,
     /// Gateways and TLS listeners.
     pub services: Vec<crate::Service>,
+    /// The background work of the services.
+    pub duties: Vec<cairn_admin::duties::Duty>,
     /// Performance figures. Only a management instance has them.
     pub figures: Option<Figures>,
 }

@@ -44,3 +44,12 @@ impl From<Error> for cairn_admin::Error {
         }
     }
 }
+
+impl cairn_service::duty::Failure for Error {
+    fn cause(&self) -> cairn_service::duty::Cause {
+        match self {
+            Self::Other(error) => error.cause(),
+            _ => cairn_service::duty::Cause::Fault,
+        }
+    }
+}

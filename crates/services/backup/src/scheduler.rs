@@ -12,7 +12,9 @@ use cairn_admin::jobs::Job;
 use cairn_admin::{Local, Result};
 use cairn_env_real::clock::wall_ns;
 use cairn_policy::Policy;
-use cairn_service::{Batch, Handle, Record, Store, Stored};
+use cairn_service::schedule::{self, Entry};
+use cairn_service::{Backoff, Batch, Duty, Handle, Record, Store, Stored};
+use futures::StreamExt;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -21,7 +23,9 @@ use utoipa::ToSchema;
 
 const PREFIX: &str = "backup/schedule/";
 const STATUSES: &str = "backup/schedule/status/";
-const TICK: Duration = Duration::from_secs(1);
+const BACKOFF: Backoff = Backoff::fixed(Duration::from_secs(1));
+/// Two policies of one volume would give their snapshots the same name if they ran in the same millisecond.
+const RUNS_MAX: usize = 1;
 const SECOND_NS: u64 = 1_000_000_000;
 const RETRY_AFTER_NS: u64 = 60 * SECOND_NS;
 const METADATA_EVERY_SECONDS: u64 = 3600;
@@ -62,6 +66,7 @@ pub(crate) fn reset(batch: Batch, key: &str, exists: bool) -> Batch {
     }
 }
 
+#[derive(Clone)]
 pub(crate) enum Schedule {
     Policy(BackupPolicy),
     Metadata(BackupTarget),
@@ -117,35 +122,42 @@ pub(crate) async fn schedules(store: &Store) -> Result<Vec<(Schedule, Stored<Bac
     Ok(all.filter_map(|(key, it)| Some((it, statuses.iter().find(|status| status.key == key)?.clone()))).collect())
 }
 
-pub(crate) async fn run(local: &Local) -> Infallible {
-    loop {
-        let Err(error) = follow(local).await;
-        tracing::debug!("could not schedule the backups: {error}");
-        tokio::time::sleep(TICK).await;
+/// A schedule with its status.
+#[derive(Clone)]
+struct Scheduled(Schedule, Stored<BackupPolicyStatus>);
+
+impl Entry for Scheduled {
+    fn name(&self) -> String {
+        self.0.describe()
+    }
+
+    fn is_due(&self, now_ns: u64) -> bool {
+        self.0.is_due(&self.1.value, now_ns)
     }
 }
 
-async fn follow(local: &Local) -> Result<Infallible> {
+pub(crate) async fn run(local: &Local) -> Infallible {
+    let duty = Duty::new("backup-schedule", "could not schedule the backups", BACKOFF).uninterruptible();
+    duty.run(|| follow(local, &duty)).await
+}
+
+async fn follow(local: &Local, duty: &Duty) -> Result<Infallible> {
     let handle = Handle::attach(&local.client, &local.cluster);
-    let (mut changes, store) = (handle.subscribe_keys(&[PREFIX]).await?, handle.store());
-    loop {
-        let all = schedules(&store).await?;
-        let due = async {
-            loop {
-                if let Some(due) = all.iter().find(|(schedule, status)| schedule.is_due(&status.value, wall_ns())) {
-                    break due;
-                }
-                tokio::time::sleep(TICK).await;
-            }
-        };
-        tokio::select! {
-            changed = changes.key_changed(PREFIX) => changed?,
-            (schedule, status) = due, if !all.is_empty() => match run_once(local, &store, schedule, status).await {
-                // Another agent came first, or the policy was changed.
-                Err(cairn_admin::Error::Service(cairn_service::Error::Conflict { .. })) => {}
-                outcome => outcome?,
-            },
+    let (mut changes, store) = (handle.subscribe_keys(&[PREFIX]).await?.key_changes(PREFIX), &handle.store());
+    let read = move || async move {
+        Ok(Vec::from_iter(schedules(store).await?.into_iter().map(|(schedule, status)| Scheduled(schedule, status))))
+    };
+    let run = move |Scheduled(schedule, status)| async move {
+        let _step = duty.begin_step();
+        match run_once(local, store, &schedule, &status).await {
+            // Another agent came first, or the policy was changed.
+            Err(cairn_admin::Error::Service(cairn_service::Error::Conflict { .. })) => Ok(()),
+            outcome => outcome,
         }
+    };
+    loop {
+        schedule::follow(duty, &mut changes, RUNS_MAX, read, run).await?;
+        changes.next().await.transpose()?;
     }
 }
 

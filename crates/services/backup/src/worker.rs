@@ -7,7 +7,7 @@ use crate::tasks::Attempt;
 use crate::{Error, Result, health};
 use cairn_admin::Local;
 use cairn_admin::backup_jobs::{self, BackupJob, CLAIMS, Claim, Kind, Progress, QUEUE, State};
-use cairn_service::{Batch, Handle, Store, Stored};
+use cairn_service::{Backoff, Batch, Duty, Handle, Store, Stored};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use std::cell::RefCell;
@@ -22,9 +22,11 @@ const JOBS_MAX: usize = 3;
 /// Errors of the cluster that a job survives in one agent.
 const FAILURES_MAX: u32 = 6;
 const TICK: Duration = Duration::from_secs(1);
-const PAUSE_MAX: Duration = Duration::from_secs(30);
+/// The pauses of a job that cannot go on.
+const JOB_BACKOFF: Backoff = Backoff::new(TICK, Duration::from_secs(30));
 
 struct Worker {
+    duty: Duty,
     local: Local,
     store: Store,
     running: RefCell<BTreeMap<u64, Kind>>,
@@ -35,15 +37,11 @@ struct Worker {
 
 pub(crate) async fn run(local: &Local) -> Infallible {
     let (running, pauses) = Default::default();
-    let worker = Worker { local: local.clone(), store: crate::store(local), running, pauses, ended: Notify::new() };
+    let duty = Duty::new("backup-jobs", "could not run the backup jobs", Backoff::fixed(TICK)).uninterruptible();
+    let worker =
+        Worker { duty, local: local.clone(), store: crate::store(local), running, pauses, ended: Notify::new() };
     let (sender, mut claimed) = mpsc::unbounded_channel();
-    let dispatch = async {
-        loop {
-            let Err(error) = worker.follow(&sender).await;
-            tracing::debug!("could not read the queue of backup jobs: {error}");
-            sleep(TICK).await;
-        }
-    };
+    let dispatch = worker.duty.run(|| worker.follow(&sender));
     let execute = async {
         let mut attempts = FuturesUnordered::new();
         loop {
@@ -69,7 +67,7 @@ impl Worker {
         let mut changes = handle.subscribe_keys(&[backup_jobs::PREFIX]).await?;
         loop {
             let now = Instant::now();
-            self.dispatch(claimed).await?;
+            self.duty.step(self.dispatch(claimed)).await?;
             let wake = self.pauses.borrow().values().map(|(_, until)| *until).filter(|until| *until > now).min();
             tokio::select! {
                 changed = changes.key_changed(backup_jobs::PREFIX) => changed?,
@@ -134,9 +132,8 @@ impl Worker {
     }
 
     async fn execute(&self, attempt: Attempt) {
-        if let Err(error) = self.conclude(&attempt).await {
-            tracing::debug!("job {} goes back to the queue: {error}", attempt.job.id);
-        }
+        // After an error the job goes back to the queue.
+        self.duty.note(&format!("job {}", attempt.job.id), &self.conclude(&attempt).await);
         self.running.borrow_mut().remove(&attempt.job.id);
     }
 
@@ -194,7 +191,7 @@ impl Worker {
         };
         let mut pauses = self.pauses.borrow_mut();
         let failures = pauses.get(&key).map_or(0, |(failures, _)| *failures).saturating_add(1);
-        let until = Instant::now() + (TICK * (1 << failures.min(8)) / 2).min(PAUSE_MAX);
+        let until = Instant::now() + JOB_BACKOFF.pause(failures);
         pauses.insert(key, (failures, until));
         pauses.entry(job.id.to_string()).or_insert((0, until)).1 = until;
         failures < failures_max

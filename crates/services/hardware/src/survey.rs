@@ -1,7 +1,8 @@
 //! Asks the agents for the [`Facts`] of their hosts, through ephemeral records of the services' table.
 
 use crate::facts::Facts;
-use cairn_service::{Batch, Change, Error, Handle, Record, Stored};
+use cairn_service::mailbox::{Inbox, Mailbox};
+use cairn_service::{Backoff, Duty, Error, Handle, Record, Stored};
 use cairn_types::{ClientId, HostId};
 use cairn_wire::mds::jobs::AGENT_PURPOSE;
 use cairn_wire::mds::{ClusterStat, MdsReply, MdsRequest, SessionInfo};
@@ -10,8 +11,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 const REQUESTS: &str = "survey/request/";
-const REPLIES: &str = "survey/reply/";
-const RETRY_PAUSE: Duration = Duration::from_secs(5);
+const MAILBOX: Mailbox<Request, Facts> = Mailbox::new(REQUESTS, "survey/reply/");
+const BACKOFF: Backoff = Backoff::fixed(Duration::from_secs(5));
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -31,10 +32,6 @@ pub struct Survey {
     pub answers: usize,
     /// The hosts that have a chunk server or an agent, and did not answer.
     pub missing: Vec<String>,
-}
-
-fn random_name() -> String {
-    format!("{:016x}", u64::from_le_bytes(cairn_env_real::random_bytes()))
 }
 
 async fn collect(host: HostId, stat: ClusterStat, with_files: bool) -> Result<Facts, Error> {
@@ -81,22 +78,12 @@ async fn gather(
     with_files: bool,
     replies: &mut BTreeMap<Option<ClientId>, Facts>,
 ) -> Result<(), Error> {
-    let (store, mut changes, name) = (handle.store(), handle.subscribe().await?, random_name());
-    let (prefix, asked_ns) = (format!("{REPLIES}{name}/"), cairn_env_real::clock::wall_ns());
-    store.commit(Batch::new().put_ephemeral(format!("{REQUESTS}{name}"), &Request { with_files })).await?;
+    let (store, mut changes) = (handle.store(), handle.subscribe().await?);
+    let asked_ns = cairn_env_real::clock::wall_ns();
+    let mut request = MAILBOX.post(&store, Request { with_files }).await?;
     while agents.iter().any(|agent| !replies.contains_key(&Some(agent.client))) {
-        let (changes, mut found) = (changes.next().await?, Vec::new());
-        if changes.missed {
-            found = store.list::<Facts>(&prefix).await?;
-        }
-        for (_, change) in &changes.changes {
-            if let Change::Key(key) = change
-                && key.starts_with(&prefix)
-            {
-                found.extend(store.get::<Facts>(key).await?);
-            }
-        }
-        for Stored { value, owner, .. } in found {
+        let changes = changes.next().await?;
+        for Stored { value, owner, .. } in request.changed_replies(&store, &changes).await? {
             let clock_offset_ms = clock_offset_ms(&value, asked_ns, cairn_env_real::clock::wall_ns());
             replies.entry(owner).or_insert(Facts { clock_offset_ms, ..value });
         }
@@ -112,38 +99,28 @@ fn clock_offset_ms(facts: &Facts, asked_ns: u64, answered_ns: u64) -> i64 {
 
 /// Answers surveys for as long as it is polled, also through outages and before the cluster is finalized.
 pub async fn answer(handle: Handle, host: HostId) {
-    // The key of the reply to each request that was seen.
-    let mut answered = BTreeMap::new();
+    let (duty, mut inbox) = (Duty::new("surveys", "could not answer surveys", BACKOFF), MAILBOX.inbox());
     loop {
-        if let Err(error) = follow(&handle, host, &mut answered).await {
-            tracing::debug!("could not answer surveys: {error}");
-        }
-        tokio::time::sleep(RETRY_PAUSE).await;
+        duty.attempt(follow(&handle, host, &duty, &mut inbox)).await;
     }
 }
 
-async fn follow(handle: &Handle, host: HostId, answered: &mut BTreeMap<String, String>) -> Result<(), Error> {
-    let (store, mut changes) = (handle.store(), handle.subscribe_keys(&[REQUESTS]).await?);
+async fn follow(handle: &Handle, host: HostId, duty: &Duty, inbox: &mut Inbox<Request, Facts>) -> Result<(), Error> {
+    let mut changes = handle.subscribe_keys(&[REQUESTS]).await?;
     loop {
-        let requests = store.list::<Request>(REQUESTS).await?;
-        for (request, reply) in answered.clone() {
-            if requests.iter().all(|it| it.key != request) {
-                store.commit(Batch::new().delete(reply)).await?;
-                answered.remove(&request);
-            }
-        }
-        for Stored { key, value, .. } in requests {
-            if !answered.contains_key(&key)
-                && let MdsReply::Stat(stat) = handle.call(MdsRequest::Stat).await?
-            {
-                let facts = collect(host, *stat, value.with_files).await?;
-                let reply = format!("{REPLIES}{}/{}", &key[REQUESTS.len()..], random_name());
-                answered.insert(key, reply.clone());
-                store.commit(Batch::new().put_ephemeral(reply, &facts)).await?;
-            }
-        }
+        duty.step(answer_open(handle, host, inbox)).await?;
         changes.key_changed(REQUESTS).await?;
     }
+}
+
+async fn answer_open(handle: &Handle, host: HostId, inbox: &mut Inbox<Request, Facts>) -> Result<(), Error> {
+    let store = handle.store();
+    for Stored { key, value, .. } in inbox.open(&store).await? {
+        if let MdsReply::Stat(stat) = handle.call(MdsRequest::Stat).await? {
+            inbox.answer(&store, &key, collect(host, *stat, value.with_files).await?).await?;
+        }
+    }
+    Ok(())
 }
 
 #[cfg(test)]

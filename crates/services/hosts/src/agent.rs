@@ -11,7 +11,7 @@ use crate::units::{Role, Units, names};
 use crate::{Result, blocking, network, power};
 use cairn_admin::nodes::records::{KNOWN, KnownHost};
 use cairn_client::cluster::{config_dir, host_name};
-use cairn_service::{Batch, Handle, Local, Record, Store};
+use cairn_service::{Backoff, Batch, Duty, Handle, Local, Record, Store};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -22,7 +22,7 @@ pub(crate) const PREFIX: &str = "hosts/agents/";
 /// Time between two rounds: while nothing happens, and while a service starts.
 const IDLE_PERIOD: Duration = Duration::from_secs(10);
 const BUSY_PERIOD: Duration = Duration::from_millis(700);
-const RETRY_PAUSE: Duration = Duration::from_secs(2);
+const BACKOFF: Backoff = Backoff::fixed(Duration::from_secs(2));
 
 /// What a running agent says of its host. It is written only when it changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -100,18 +100,10 @@ impl Agent {
         route: impl Fn() -> Option<IpAddr>,
         forget: impl AsyncFn(Kind) -> Result<()>,
     ) {
-        let (handle, mut last_error) = (Handle::attach(&local.client, &local.cluster), String::new());
+        let handle = Handle::attach(&local.client, &local.cluster);
+        let duty = Duty::new("host", "could not look after this host", BACKOFF).uninterruptible();
         loop {
-            let Err(error) = self.follow(local, &handle, &route, &forget).await;
-            let is_expected = matches!(&error, crate::Error::Service(it) if it.is_unavailable())
-                || matches!(
-                    &error,
-                    crate::Error::Service(cairn_service::Error::Cluster(cairn_export::Error::NeedsUpgrade))
-                );
-            if !is_expected && std::mem::replace(&mut last_error, error.to_string()) != last_error {
-                tracing::warn!("could not look after this host: {error}");
-            }
-            tokio::time::sleep(RETRY_PAUSE).await;
+            duty.attempt(self.follow(local, &handle, &duty, &route, &forget)).await;
         }
     }
 
@@ -119,16 +111,21 @@ impl Agent {
         &mut self,
         local: &Local,
         handle: &Handle,
+        duty: &Duty,
         route: &dyn Fn() -> Option<IpAddr>,
         forget: &impl AsyncFn(Kind) -> Result<()>,
     ) -> Result<std::convert::Infallible> {
         let (store, mut changes) = (handle.store(), handle.subscribe_keys(&[REQUESTS, services::PREFIX, KNOWN]).await?);
         let own = [services::PREFIX, KNOWN].map(|prefix| format!("{prefix}{}", self.host_id));
         loop {
-            let period = self.round(local, &store, route).await?;
-            for kind in self.runner.take_departed() {
-                forget(kind).await?;
-            }
+            let step = async {
+                let period = self.round(local, &store, route).await?;
+                for kind in self.runner.take_departed() {
+                    forget(kind).await?;
+                }
+                Ok::<_, crate::Error>(period)
+            };
+            let period = duty.step(step).await?;
             let changed = async {
                 loop {
                     let next = changes.next().await?;

@@ -4,18 +4,17 @@ use crate::Result;
 use crate::disk_tasks::{DiskAnswer, DiskTask};
 use crate::maintenance::{MaintenanceTask, Run};
 use crate::rolling::Restarts;
-use cairn_admin::access::new_id;
 use cairn_env_real::clock::wall_ns;
-use cairn_service::{Batch, Record, Store};
+use cairn_service::mailbox::{self, Mailbox};
+use cairn_service::{Record, Store};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 use tokio::time::Instant;
 
 pub(crate) const REQUESTS: &str = "hosts/requests/";
-const REPLIES: &str = "hosts/replies/";
+const MAILBOX: Mailbox<Request, Reply> = Mailbox::new(REQUESTS, "hosts/replies/");
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
 /// What a host is asked to do. Each task may be done twice.
@@ -112,29 +111,23 @@ pub async fn ask(
     patience: Duration,
     is_enough: impl Fn(&[Reply]) -> bool,
 ) -> Result<Vec<Reply>> {
-    let (name, asked_ns, deadline) = (new_id(), wall_ns(), Instant::now() + patience);
-    let (key, prefix) = (format!("{REQUESTS}{name}"), format!("{REPLIES}{name}/"));
-    store.commit(Batch::new().put_ephemeral(&key, &Request { host: host.map(str::to_owned), task })).await?;
-    let (mut replies, mut seen) = (Vec::new(), Vec::new());
+    let (asked_ns, deadline, mut replies) = (wall_ns(), Instant::now() + patience, Vec::new());
+    let mut request = MAILBOX.post(store, Request { host: host.map(str::to_owned), task }).await?;
     while !is_enough(&replies) && Instant::now() < deadline {
         tokio::time::sleep(LOOK_EVERY).await;
-        let found = match store.list::<Reply>(&prefix).await {
+        let found = match request.new_replies(store).await {
             // The task may be the restart of a metadata server.
             Err(error) if error.is_unavailable() => continue,
             found => found?,
         };
         for stored in found {
-            if !seen.contains(&stored.key) {
-                let seconds = |ns: u64| (ns / 1_000_000_000) as i64;
-                let clock = stored.value.clock_ns;
-                let offset = seconds(clock.saturating_sub(wall_ns())) - seconds(asked_ns.saturating_sub(clock));
-                seen.push(stored.key);
-                replies.push(Reply { clock_offset_seconds: offset, ..stored.value });
-            }
+            let seconds = |ns: u64| (ns / 1_000_000_000) as i64;
+            let clock = stored.value.clock_ns;
+            let offset = seconds(clock.saturating_sub(wall_ns())) - seconds(asked_ns.saturating_sub(clock));
+            replies.push(Reply { clock_offset_seconds: offset, ..stored.value });
         }
     }
-    // It also ends with the session.
-    let _ = store.commit(Batch::new().delete(key)).await;
+    request.withdraw(store).await;
     Ok(replies)
 }
 
@@ -152,26 +145,19 @@ pub(crate) async fn find(store: &Store, host_id: &str, task: &Task) -> Result<Op
 /// The requests that one process has seen.
 pub(crate) struct Inbox {
     host_id: String,
-    /// By the key of its request, the key of each reply.
-    answered: BTreeMap<String, String>,
+    requests: mailbox::Inbox<Request, Reply>,
 }
 
 impl Inbox {
     pub fn new(host_id: String) -> Self {
-        Self { host_id, answered: BTreeMap::new() }
+        Self { host_id, requests: MAILBOX.inbox() }
     }
 
     /// The keys and tasks of the requests for this host that have no answer. It deletes replies that are not needed.
     pub async fn open(&mut self, store: &Store) -> Result<Vec<(String, Task)>> {
-        let requests = store.list::<Request>(REQUESTS).await?;
-        for (request, reply) in self.answered.clone() {
-            if requests.iter().all(|it| it.key != request) {
-                store.commit(Batch::new().delete(reply)).await?;
-                self.answered.remove(&request);
-            }
-        }
+        let requests = self.requests.open(store).await?;
         let own = requests.into_iter().filter(|it| it.value.host.as_ref().is_none_or(|host| *host == self.host_id));
-        Ok(own.filter(|it| !self.answered.contains_key(&it.key)).map(|it| (it.key, it.value.task)).collect())
+        Ok(own.map(|it| (it.key, it.value.task)).collect())
     }
 
     pub async fn answer(&mut self, store: &Store, request: &str, outcome: Result<Reply>) -> Result<()> {
@@ -182,10 +168,7 @@ impl Inbox {
             clock_ns: wall_ns(),
             ..outcome.unwrap_or_else(|error| Reply { error: Some(error.to_string()), ..Reply::default() })
         };
-        let key = format!("{REPLIES}{}/{}", &request[REQUESTS.len()..], new_id());
-        store.commit(Batch::new().put_ephemeral(&key, &reply)).await?;
-        self.answered.insert(request.to_owned(), key);
-        Ok(())
+        Ok(self.requests.answer(store, request, reply).await?)
     }
 }
 

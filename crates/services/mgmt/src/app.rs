@@ -6,7 +6,7 @@ use crate::http::server::{self, Tls};
 use crate::http::{audit, idempotency, streams::Streams, throttle::Throttle};
 use crate::routes::{self, alerts, iscsi, metrics, nvme, s3_objects};
 use cairn_client::ClientConfig;
-use cairn_service::{Handle, Local, Store};
+use cairn_service::{Backoff, Duty, Handle, Local, Store};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
@@ -176,6 +176,7 @@ pub async fn serve_behind(
     let outcome = tokio::select! {
         error = cache::follow(&app, changes) => Err(error.into()),
         () = clean_up(&app) => Ok(()),
+        never = cairn_service::duty::publish(app.store.clone(), "mgmt") => match never {},
         () = stop => Ok(()),
     };
     app.stop.send_replace(true);
@@ -186,30 +187,20 @@ pub async fn serve_behind(
 
 /// Every instance does this; each step is a conditional transaction or an idempotent delete.
 async fn clean_up(core: &Core) {
-    let recover = async {
-        loop {
-            if let Err(error) = audit::recover(&core.store).await {
-                tracing::debug!("could not look for interrupted requests: {error}");
-            }
-            tokio::time::sleep(RECOVER_AUDIT_PERIOD).await;
-        }
-    };
-    let expire = async {
-        loop {
-            let sessions = cairn_admin::access::sessions::delete_expired(&core.store).await;
-            if let Err(error) = sessions.and(idempotency::delete_expired(&core.store).await.map_err(Into::into)) {
-                tracing::debug!("could not delete expired records: {error}");
-            }
-            tokio::time::sleep(DELETE_EXPIRED_PERIOD).await;
-        }
-    };
-    let sweep = async {
-        loop {
-            if let Err(error) = core.run(async |local| cairn_admin::images::sweep(&local).await).await {
-                tracing::debug!("could not remove what an interrupted import or export has left: {error}");
-            }
-            tokio::time::sleep(SWEEP_IMAGES_PERIOD).await;
-        }
-    };
-    tokio::join!(recover, expire, sweep);
+    let duty = |name, context, period| Duty::new(name, context, Backoff::fixed(period));
+    let audit = duty("audit", "could not look for interrupted requests", RECOVER_AUDIT_PERIOD);
+    let expiry = duty("expiry", "could not delete expired records", DELETE_EXPIRED_PERIOD);
+    let images = duty("images", "could not remove what an interrupted import or export has left", SWEEP_IMAGES_PERIOD);
+    let images = images.uninterruptible();
+    let sweep = || core.handle.run(async |local: Local| cairn_admin::images::sweep(&local).await);
+    tokio::select! {
+        never = audit.every(RECOVER_AUDIT_PERIOD, || audit::recover(&core.store)) => match never {},
+        never = expiry.every(DELETE_EXPIRED_PERIOD, || delete_expired(&core.store)) => match never {},
+        never = images.every(SWEEP_IMAGES_PERIOD, sweep) => match never {},
+    }
+}
+
+async fn delete_expired(store: &Store) -> cairn_admin::Result<()> {
+    let sessions = cairn_admin::access::sessions::delete_expired(store).await;
+    sessions.and(idempotency::delete_expired(store).await.map_err(Into::into))
 }

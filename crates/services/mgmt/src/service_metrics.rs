@@ -1,4 +1,4 @@
-//! The metrics of alerts, buckets, quotas, trash, lost data, policies, backups, peers and replication, and the
+//! The metrics of alerts, buckets, quotas, trash, lost data, policies, backups, peers, replication and duties, and the
 //! catalogue of all metrics.
 
 use crate::App;
@@ -28,6 +28,7 @@ pub fn metric_catalogue() -> Families {
     backups(&mut out, Vec::new());
     trash(&mut out, None);
     lost(&mut out, None);
+    duties(&mut out, &[]);
     out
 }
 
@@ -46,6 +47,7 @@ pub(crate) async fn render(app: &App, deadline: Duration) -> String {
         within(deadline, app.run(async |local| cairn_admin::quotas::list(&local).await)),
         within(deadline, cairn_backup::health::outcomes(&app.store)),
         within(deadline, app.run(async |local| damage::current_losses(&local.client).await)),
+        within(deadline, app.run(async |local| cairn_admin::duties::list(&local.cluster).await)),
     );
     alerts(&mut out, found.0.as_ref().map(|list| &list.alerts[..]));
     buckets(&mut out, found.1);
@@ -55,6 +57,7 @@ pub(crate) async fn render(app: &App, deadline: Duration) -> String {
     quotas(&mut out, found.5);
     backups(&mut out, found.6.unwrap_or_default());
     lost(&mut out, found.7.map(|losses| damage::summarize(&losses)));
+    duties(&mut out, &found.8.unwrap_or_default());
     let volumes = app.cache.volumes();
     let trashed = volumes.iter().map(|it| &it.info).filter(|it| cairn_admin::trash::contains(it));
     trash(&mut out, Some(trashed.map(|it| it.chunks.saturating_mul(it.chunk_size)).collect()));
@@ -132,6 +135,20 @@ fn lost(out: &mut Families, all: Option<Vec<Damaged>>) {
     all.iter().for_each(|all| family.set(Vec::new(), all.len() as f64));
     let family = out.gauge("lost_bytes", &[], "Bytes in their ranges that cannot be read.");
     all.iter().for_each(|all| family.set(Vec::new(), all.iter().map(Damaged::bytes).sum::<u64>() as f64));
+}
+
+fn duties(out: &mut Families, all: &[cairn_admin::duties::Duty]) {
+    // A host may run a service twice, and a repeated series would spoil the page.
+    let mut sums = std::collections::BTreeMap::<_, (bool, u64)>::new();
+    for duty in all {
+        let sum = sums.entry(vec![duty.host.clone(), duty.service.clone(), duty.name.clone()]).or_default();
+        *sum = (sum.0 || duty.is_failing(), sum.1 + duty.failures_total);
+    }
+    let labels = ["host", "service", "duty"];
+    let family = out.gauge("duty_failing", &labels, "1 if the duty is failing or stalled.");
+    sums.iter().for_each(|(labels, (is_failing, _))| family.set(labels.clone(), flag(*is_failing)));
+    let family = out.counter("duty_failures", &labels, "Failed steps of the duty.");
+    sums.iter().for_each(|(labels, (_, failures))| family.set(labels.clone(), *failures as f64));
 }
 
 fn policies(out: &mut Families, policies: &[cairn_policy::PolicyInfo]) {

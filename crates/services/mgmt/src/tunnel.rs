@@ -16,7 +16,7 @@ use cairn_bridge::manager::{
 use cairn_bridge::{Site, mirror, replication};
 use cairn_env::Buf;
 use cairn_env_real::clock::wall_ns;
-use cairn_service::{Batch, Local};
+use cairn_service::{Backoff, Batch, Duty, Local};
 use futures::StreamExt;
 use hyper::service::Service;
 use hyper_util::service::TowerToHyperService;
@@ -45,24 +45,18 @@ struct Tunnel {
 
 /// Keeps a tunnel open while the cluster is registered.
 pub(crate) async fn run(app: App, router: Router) {
-    let follow = async {
-        loop {
-            if let Err(error) = follow_registration(&app, &router).await {
-                tracing::debug!("the tunnel to the manager: {error}");
-                tokio::time::sleep(RETRY_PAUSE).await;
-            }
-        }
-    };
+    let duty = Duty::new("tunnel", "the tunnel to the manager", Backoff::fixed(RETRY_PAUSE));
     tokio::select! {
-        () = follow => {}
+        never = duty.run(|| follow_registration(&app, &router, &duty)) => match never {},
         () = app.stopping() => {}
     }
 }
 
 /// Returns when the registration has changed.
-async fn follow_registration(app: &App, router: &Router) -> Result<()> {
+async fn follow_registration(app: &App, router: &Router, duty: &Duty) -> Result<()> {
     let mut changes = app.handle.subscribe().await?;
     let Some(registration) = Registration::read(&app.store).await? else {
+        duty.note_success("");
         return Ok(changes.key_changed(manager::REGISTRATION).await?);
     };
     let known = registration.clone();
@@ -71,7 +65,7 @@ async fn follow_registration(app: &App, router: &Router) -> Result<()> {
         connection.call(&ManagerRequest::Tunnel, ANSWER_TIME_MAX).await?;
         Ok::<_, Error>(connection)
     };
-    let Connection { receiver, mut sender } = app.handle.run(connect).await?;
+    let Connection { receiver, mut sender } = duty.step(app.handle.run(connect)).await?;
     let (outbox, mut queued) = mpsc::channel(16);
     let tunnel = Tunnel { app: app.clone(), router: router.clone(), outbox, tokens: Arc::default() };
     let write = async {

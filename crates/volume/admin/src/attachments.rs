@@ -5,7 +5,7 @@
 use crate::{Error, Local, Result, cluster};
 use cairn_records::attachments::ATTACHMENTS;
 pub use cairn_records::attachments::{Attachment, key};
-use cairn_service::{Batch, Handle, Record, Store, Stored};
+use cairn_service::{Batch, Duty, Handle, Record, Store, Stored};
 use cairn_wire::mds::jobs::AGENT_PURPOSE;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -122,35 +122,43 @@ async fn result_of(store: &Store, key: &str, host: &str) -> Result<Option<Attach
 
 /// The agent's part: accepts the requests for `host`, and runs `execute` for each in a task of its own. Returns only
 /// with an error. It needs a `tokio::task::LocalSet`.
-pub async fn serve<F>(handle: &Handle, host: &str, execute: impl Fn(Action, String) -> F) -> Result<()>
+pub async fn serve<F>(handle: &Handle, host: &str, duty: &Duty, execute: impl Fn(Action, String) -> F) -> Result<()>
 where
     F: Future<Output = Result<Option<Attachment>, String>> + 'static,
 {
     let (store, prefix) = (handle.store(), requests_of(host));
     let mut changes = handle.subscribe_keys(&[&prefix]).await?;
     loop {
-        for Stored { key, value, revision, .. } in store.list::<Request>(&prefix).await? {
-            if value.progress != Progress::Waiting {
-                continue;
-            }
-            let request = Request { progress: Progress::Accepted, ..value };
-            let revision = match store.commit(Batch::new().expect(&key, revision).put_ephemeral(&key, &request)).await {
-                Err(cairn_service::Error::Conflict { .. }) => continue,
-                other => other?,
-            };
-            let (store, work) = (store.clone(), execute(request.action, request.volume.clone()));
-            tokio::task::spawn_local(async move {
-                let request = Request { progress: work.await.map_or_else(Progress::Failed, Progress::Done), ..request };
-                if store.commit(Batch::new().expect(&key, revision).put_ephemeral(&key, &request)).await.is_ok() {
-                    tokio::time::sleep(RESULT_KEPT).await;
-                }
-                if !matches!(store.get::<Request>(&key).await, Ok(None)) {
-                    let _ = store.commit(Batch::new().delete(key)).await;
-                }
-            });
-        }
+        duty.step(accept(&store, &prefix, &execute)).await?;
         changes.key_changed(&prefix).await?;
     }
+}
+
+async fn accept<F>(store: &Store, prefix: &str, execute: impl Fn(Action, String) -> F) -> Result<()>
+where
+    F: Future<Output = Result<Option<Attachment>, String>> + 'static,
+{
+    for Stored { key, value, revision, .. } in store.list::<Request>(prefix).await? {
+        if value.progress != Progress::Waiting {
+            continue;
+        }
+        let request = Request { progress: Progress::Accepted, ..value };
+        let revision = match store.commit(Batch::new().expect(&key, revision).put_ephemeral(&key, &request)).await {
+            Err(cairn_service::Error::Conflict { .. }) => continue,
+            other => other?,
+        };
+        let (store, work) = (store.clone(), execute(request.action, request.volume.clone()));
+        tokio::task::spawn_local(async move {
+            let request = Request { progress: work.await.map_or_else(Progress::Failed, Progress::Done), ..request };
+            if store.commit(Batch::new().expect(&key, revision).put_ephemeral(&key, &request)).await.is_ok() {
+                tokio::time::sleep(RESULT_KEPT).await;
+            }
+            if !matches!(store.get::<Request>(&key).await, Ok(None)) {
+                let _ = store.commit(Batch::new().delete(key)).await;
+            }
+        });
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -36,8 +36,7 @@ impl Error {
 
     /// True when the metadata servers did not answer. A change may or may not have taken effect.
     pub fn is_unavailable(&self) -> bool {
-        use MdsError::{NotLeader, NotSent, SessionEnded, Unavailable, Unknown};
-        matches!(self.mds(), Some(Unavailable(_) | Unknown | NotLeader { .. } | SessionEnded(_) | NotSent(_)))
+        self.mds().is_some_and(is_outage)
     }
 
     /// The error of the metadata servers, if it is one.
@@ -53,4 +52,9 @@ impl From<MdsError> for Error {
     fn from(error: MdsError) -> Self {
         Self::Cluster(error.into())
     }
+}
+
+pub(crate) fn is_outage(error: &MdsError) -> bool {
+    use MdsError::{NotLeader, NotSent, SessionEnded, Unavailable, Unknown};
+    matches!(error, Unavailable(_) | Unknown | NotLeader { .. } | SessionEnded(_) | NotSent(_))
 }

@@ -5,6 +5,7 @@ use crate::{Error, Handle, Local};
 use cairn_env_real::runtime;
 use cairn_wire::mds::services::{Change, FILTER_PREFIXES_MAX, Filter, ServiceReply, ServiceRequest};
 use cairn_wire::mds::{MdsError, MdsReply, MdsRequest};
+use futures::stream::BoxStream;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{OnceCell, broadcast, watch};
@@ -185,6 +186,13 @@ impl Subscription {
     pub async fn key_changed(&mut self, prefix: &str) -> Result<(), Error> {
         while !self.next().await?.touches(prefix) {}
         Ok(())
+    }
+
+    /// The outcomes of [`Subscription::key_changed`], without end.
+    pub fn key_changes(self, prefix: &'static str) -> BoxStream<'static, Result<(), Error>> {
+        Box::pin(futures::stream::unfold(self, move |mut changes| async move {
+            Some((changes.key_changed(prefix).await, changes))
+        }))
     }
 }
 

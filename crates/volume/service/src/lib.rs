@@ -5,18 +5,25 @@
 //! - [`table`] reads them on the client's thread, and [`operation`] has the error of operations on them.
 //! - [`Subscription`] follows the changes of the metadata.
 //! - [`Leadership`] picks one instance of a service for work that must not run twice.
+//! - [`Duty`] runs background work, and [`schedule`] starts work when it is due.
+//! - [`queue`] keeps the jobs of a service, and [`mailbox`] asks other hosts.
 
+pub mod duty;
 mod error;
 mod feed;
 mod handle;
 mod leadership;
+pub mod mailbox;
 pub mod operation;
+pub mod queue;
+pub mod schedule;
 pub mod secrets;
 mod store;
 pub mod table;
 mod volume;
 
 pub use cairn_wire::mds::services::Change;
+pub use duty::{Backoff, Duty};
 pub use error::Error;
 pub use feed::{Changes, Subscription};
 pub use handle::{Handle, Local};

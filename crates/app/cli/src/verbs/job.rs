@@ -7,13 +7,11 @@ use crate::units::format_time;
 use anyhow::{Result, anyhow, bail};
 use cairn_admin::Local;
 use cairn_admin::jobs::{self, Job};
-use cairn_client::cluster::host_name;
 use cairn_client::{LocalClient, PATIENCE_MAX};
 use cairn_export::Cluster;
-use cairn_hosts::services::Kind;
 use cairn_types::{ClientId, format_size};
 use cairn_wire::mds::jobs::AGENT_PURPOSE;
-use cairn_wire::mds::{ClusterStat, MdsError, SessionKind};
+use cairn_wire::mds::{ClusterStat, SessionKind};
 use clap::Subcommand;
 use serde_json::json;
 use std::time::Duration;
@@ -235,44 +233,27 @@ fn print_many(context: &Context, jobs: &[Job]) {
     }
 }
 
-/// Runs `cairn agent` until it is stopped or revoked.
+/// Runs the agent until it is stopped or revoked.
 pub fn agent(context: &Context) -> Result<()> {
     let mut config = context.client_config(SessionKind::Client, AGENT_PURPOSE)?;
     // As a service it may start together with the whole cluster.
     config.patience = PATIENCE_MAX;
-    let ha = super::ha::host(context)?;
-    ha.stop_leftovers();
-    let host = cairn_hosts::agent::Agent::new(context.name()?, context.host()?.to_string());
-    let host = host.with_disk_worker(cairn_hosts::procedures::requested::worker(context, false));
-    let host = host.with_maintenance_helper(super::hosts::maintenance::helper(context));
+    let (for_route, for_command) = (context.clone(), context.clone());
+    let agent = cairn_agent::Agent::new(cairn_agent::Options {
+        cluster: context.name()?.to_owned(),
+        host_id: context.host()?,
+        client: config.clone(),
+        route: Box::new(move || for_route.own_ip().ok()),
+        command: Box::new(move || for_command.command().map_err(|error| format!("{error:#}"))),
+        disk_worker: cairn_hosts::procedures::requested::worker(context, false),
+        maintenance_helper: super::hosts::maintenance::helper(context),
+    });
     block_on_config(config, async |client| {
         eprintln!("agent of cluster {} is running", context.name()?);
-        let revoked = async {
-            loop {
-                match client.revoked() {
-                    Some(session) => break MdsError::SessionRevoked(session),
-                    None => tokio::time::sleep(Duration::from_secs(1)).await,
-                }
-            }
-        };
-        let local = cairn_admin::Local { client: client.clone(), cluster: cairn_export::attach(&client) };
-        let handle = cairn_service::Handle::attach(&client, &local.cluster);
-        let surveys = cairn_hardware::survey::answer(handle.clone(), context.host()?);
-        let alerts = cairn_alerts::Alerts::new(&cairn_service::Handle::attach(&client, &local.cluster));
-        let forget = async |kind: Kind| alerts.forget_stopped(&host_name(), Some(kind.template())).await;
-        // Its jobs go back to the queue when the session closes.
-        tokio::select! {
-            biased;
-            stop = ha.run(&local, super::nbd::stop_signal()) => stop,
-            error = revoked => Err(error.into()),
-            () = surveys => Ok(()),
-            () = cairn_admin::trash::run_expiry(handle) => Ok(()),
-            () = host.run(&local, || context.own_ip().ok(), forget) => Ok(()),
-            never = super::volume::attach::agent::run(context, &local) => match never {},
-            never = cairn_bridge::manager::attest(cairn_bridge::Site::new(&local)) => match never {},
-            never = cairn_backup::run(local.clone()) => match never {},
-            () = cairn_layers::jobs::run_agent(local.cluster.clone()) => Ok(()),
-            () = cairn_layers::jobs::run_sealer(local.cluster.clone(), Default::default()) => Ok(()),
+        match agent.run(&client, super::nbd::stop_signal()).await {
+            // The exit code follows from the type of the error.
+            Err(cairn_agent::RunError::Revoked(error)) => Err(error.into()),
+            stopped => stopped?,
         }
     })
 }

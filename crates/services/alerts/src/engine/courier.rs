@@ -12,7 +12,7 @@
 //!
 //! Recipients whom a mail server defers get the message later, on their own, whenever there is no news for all.
 
-use super::{Engine, RETRY_PAUSE, backoff};
+use super::{BACKOFF, Engine, RETRY_PAUSE};
 use crate::channel::Channel;
 use crate::deliver::{self, Failure, Message, RETRY_AFTER_MAX, SEND_TIMEOUT};
 use crate::records::{self, DELIVERY, Deferred, Delivery, deferred_prefix, notified_prefix};
@@ -75,7 +75,7 @@ impl Courier {
         let notified = records::by_name(&store, &notified_prefix(&channel.name)).await?;
         let mut deferred = repetition(records::by_name(&store, &deferred_prefix(&channel.name)).await?, *repetitions);
         let guarded = self.fence.clone().expect(&key, revision).expect(&self.channel.key, self.channel.revision);
-        let due = Instant::now() + backoff(*repetitions + 1);
+        let due = Instant::now() + BACKOFF.pause(*repetitions + 1);
         let parcel = loop {
             let alerts = news(&situation.borrow_and_update(), &notified, channel.min_severity, crate::now());
             if !alerts.is_empty() {
@@ -99,7 +99,7 @@ impl Courier {
         // A task of its own, so that the outcome is stored even if this term ends meanwhile.
         let attempt = tokio::spawn(self.clone().attempt(guarded, delivery, parcel));
         if let failures @ 1.. = attempt.await.map_err(|_| Error::Stopped)?? {
-            sleep(backoff(failures)).await;
+            sleep(BACKOFF.pause(failures)).await;
         }
         Ok(())
     }

@@ -6,7 +6,7 @@ use super::tracker::{Moment, Tracker, Transition};
 use crate::observer::Observer;
 use crate::records::{self, ACTIVE, SILENCES, Settings};
 use crate::{Alert, Severity};
-use cairn_service::{Batch, Changes, Error, Store};
+use cairn_service::{Batch, Changes, Duty, Error, Store};
 use cairn_wire::mds::Severity as EventSeverity;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,13 +23,14 @@ const PERIOD_MAX: Duration = Duration::from_secs(5);
 const TRANSITIONS_MAX: usize = 64;
 
 /// Runs for one term. `fence` commits only during that term.
-pub async fn run(engine: &Engine, fence: Batch) -> Result<(), Error> {
+pub async fn run(engine: &Engine, duty: &Duty, fence: Batch) -> Result<(), Error> {
     let (store, start) = (engine.handle.store(), Instant::now());
     let mut changes = engine.handle.subscribe().await?;
     let mut tracker = Tracker::new(records::by_name(&store, ACTIVE).await?);
     let (mut observer, mut settings) = (Observer::default(), Settings::load(&store).await?);
     let mut couriers = Couriers::default();
     loop {
+        let step = duty.begin_step();
         let view = observer.look(&engine.handle, (engine.figures)()).await?;
         let now = Moment { elapsed: start.elapsed(), wall: crate::now() };
         let transitions = tracker.step(now, view, &settings);
@@ -38,6 +39,8 @@ pub async fn run(engine: &Engine, fence: Batch) -> Result<(), Error> {
         }
         remove_expired(&store, &fence, &mut settings, now.wall).await?;
         couriers.update(engine, &fence, &settings, tracker.active(), now.wall);
+        duty.note_success("");
+        drop(step);
 
         let (earliest, latest) = (start + now.elapsed + PERIOD_MIN, now.elapsed + PERIOD_MAX);
         let mut next = earliest.max(start + tracker.next_due().map_or(latest, |due| due.min(latest)));

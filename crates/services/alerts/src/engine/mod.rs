@@ -10,7 +10,7 @@ mod tracker;
 
 use crate::Figures;
 use crate::records::{Instance, LEADERSHIP};
-use cairn_service::{Error, Handle};
+use cairn_service::{Backoff, Duty, Error, Handle};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +19,8 @@ use tokio::sync::RwLock;
 const RETRY_PAUSE: Duration = Duration::from_secs(2);
 /// How long a stopping instance waits for the messages that it is sending.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(3);
-const BACKOFF_MAX: Duration = Duration::from_secs(120);
+/// The pauses between attempts to deliver a message.
+const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(120));
 
 /// Returns the current figures, or `None` while the instance has none.
 pub type FigureSource = Arc<dyn Fn() -> Option<Figures> + Send + Sync>;
@@ -57,27 +58,32 @@ impl Engine {
     }
 
     async fn lead(&self) {
+        let duty = Duty::new("alerts", "could not evaluate alerts", Backoff::fixed(RETRY_PAUSE)).uninterruptible();
         loop {
             let term = async {
                 let leadership = self.handle.lead(LEADERSHIP).await?;
                 tracing::info!("this instance evaluates and delivers alerts");
                 tokio::select! {
-                    outcome = evaluator::run(self, leadership.batch()) => outcome,
+                    outcome = evaluator::run(self, &duty, leadership.batch()) => outcome,
                     () = leadership.lost() => Ok(()),
                 }
             };
-            match term.await {
-                Ok(()) => tracing::info!("this instance no longer evaluates alerts"),
-                Err(Error::Stopped) => return,
-                Err(error) if error.is_unavailable() || crate::error::needs_upgrade(&error) => {}
-                Err(error) => tracing::warn!("evaluate alerts: {error}"),
+            let mut is_stopped = false;
+            let attempt = async {
+                match term.await {
+                    Ok(()) => {
+                        tracing::info!("this instance no longer evaluates alerts");
+                        tokio::time::sleep(RETRY_PAUSE).await;
+                    }
+                    Err(Error::Stopped) => is_stopped = true,
+                    Err(error) => return Err(error),
+                }
+                Ok(())
+            };
+            duty.attempt(attempt).await;
+            if is_stopped {
+                return;
             }
-            tokio::time::sleep(RETRY_PAUSE).await;
         }
     }
-}
-
-/// The pause after so many consecutive failures: 1, 2, 4, … seconds.
-fn backoff(failures: u32) -> Duration {
-    Duration::from_secs(1 << failures.saturating_sub(1).min(16)).min(BACKOFF_MAX)
 }

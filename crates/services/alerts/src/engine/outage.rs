@@ -4,7 +4,7 @@
 //! instance of that list that still responds sends the alert, and later the OK. Instances that cannot reach each other
 //! each send their own: a duplicate is better than no message.
 
-use super::{Engine, backoff};
+use super::{BACKOFF, Engine};
 use crate::channel::Channel;
 use crate::deliver::{self, Message};
 use crate::records::{self, INSTANCES, Instance, Settings};
@@ -225,7 +225,7 @@ impl Sending {
     /// Returns the pause before the next attempt, if one is needed.
     async fn attempt(&mut self, engine: &Engine, alert: &Alert) -> Option<Duration> {
         self.attempts += 1;
-        let (name, pause) = (self.channel.name.clone(), backoff(self.attempts));
+        let (name, pause) = (self.channel.name.clone(), BACKOFF.pause(self.attempts));
         match deliver::send(&self.channel, Message::new(&engine.cluster, &name, vec![alert.clone()])).await {
             Ok(receipt) => {
                 receipt.error.iter().for_each(|error| tracing::warn!("deliver alerts to channel {name}: {error}"));

@@ -3,6 +3,7 @@
 mod backups;
 pub(crate) mod data;
 mod drives;
+mod duties;
 mod gateways;
 mod ha;
 mod masked;
@@ -272,6 +273,8 @@ pub static RULES: &[Rule] = &[
         "A chunk server is being removed, but no replica is being copied."),
     rule("agent-missing", &[Warning], MINUTE, Check::State(upkeep::agent),
         "Jobs are waiting, and no agent is running."),
+    rule("duty-failing", &[Warning], 5, Check::State(duties::failing),
+        "Background work of an agent, a management service or a bridge has failed or stalled for 5 minutes."),
     rule("job-waiting", &[Warning], 5 * MINUTE, Check::State(upkeep::waiting),
         "A job cannot go on, as for lack of space."),
     rule("job-failed", &[Warning], 5, Check::State(upkeep::jobs),

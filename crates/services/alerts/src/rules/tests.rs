@@ -26,6 +26,10 @@ fn drive(view: &mut View, health: &'static str) {
     view.drives.push(cairn_hardware::health::Drive { host, name, health, ..Default::default() });
 }
 
+fn duty(view: &mut View, state: &'static str, since: u64) {
+    view.duties.push(cairn_admin::duties::Duty { state, since_ns: Some(since * 1_000_000_000), ..Default::default() });
+}
+
 fn worn(view: &mut View, percent: u64) {
     drive(view, "ok");
     view.drives[0].wear_percent = Some(percent);
@@ -104,6 +108,10 @@ const CASES: &[Case] = &[
     (|v| v.protection.failing_policies.push(("gold".into(), "why".into())), "policy-failing WARNING"),
     (|v| v.protection.backups.deadlines.extend([(0, "vm1".into()), (u64::MAX, "vm2".into())]), "backup-overdue WARNING"),
     (|v| v.protection.backups.failures.push((u64::MAX, "vm1".into())), "backup-failed WARNING"),
+    (|v| duty(v, "failing", 700), "duty-failing WARNING"),
+    (|v| duty(v, "stalled", 700), "duty-failing WARNING"),
+    (|v| duty(v, "failing", 701), ""),
+    (|v| duty(v, "waiting", 0), ""),
     (|v| v.unserved.s3 = true, "s3-gateway-missing CRITICAL"),
     (|v| v.unserved.iscsi_targets.push("db".into()), "iscsi-gateway-missing CRITICAL"),
     (|v| v.unserved.nvme_subsystems.push("db".into()), "nvme-gateway-missing CRITICAL"),

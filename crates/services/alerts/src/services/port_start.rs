@@ -27,13 +27,13 @@ impl PortStart {
 
     /// Call it once the gateway has its port, whose first portal is `address`. It runs until the client stops.
     pub async fn announce(self, address: SocketAddr) {
-        let mut own_key = None;
+        let (mut own_key, duty) = (None, super::registration_duty());
         loop {
-            match self.round(address, &mut own_key).await {
+            match duty.step(self.round(address, &mut own_key)).await {
                 Ok(()) => {}
                 Err(Error::Stopped) => return,
                 Err(Error::Conflict { .. }) => continue,
-                Err(error) => tracing::debug!("register this gateway for alerts: {error}"),
+                Err(error) => drop(duty.note_failure("", &error)),
             }
             tokio::time::sleep(PERIOD).await;
         }

@@ -72,7 +72,7 @@ async fn run_tasks(bridge: &Rc<Bridge>) -> Result<()> {
             let bridge = Rc::clone(bridge);
             tasks.spawn(async move {
                 while let Err(error) = bridge.run_mirror(volume).await {
-                    tracing::debug!("the mirror of {volume}: {error}");
+                    bridge.mirrors_duty.note_failure(&format!("the mirror of {volume}"), &error);
                     sleep(REPORT_EVERY).await;
                 }
                 volume
@@ -296,7 +296,7 @@ impl Bridge {
                     timeout(COMPARE_TIME_MAX, self.site.ask_other_side(pair, Action::Compare)).await
                 && let Err(error) = self.adopt(pair.volume(), generation).await
             {
-                tracing::debug!("volume {}: {error}", pair.name);
+                self.mirrors_duty.note_failure(&format!("the generation of {}", pair.name), &error);
             }
             sleep(RETRY_PAUSE).await;
         }

@@ -21,6 +21,7 @@ use crate::peers::{self, Identity, Peer};
 use crate::site::Site;
 use cairn_admin::{Local, Result};
 use cairn_env_real::runtime::sleep;
+use cairn_service::{Backoff, Duty};
 use futures::future::LocalBoxFuture;
 use std::rc::Rc;
 use std::time::Duration;
@@ -28,6 +29,7 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
+const BACKOFF: Backoff = Backoff::fixed(RETRY_PAUSE);
 
 /// Runs the words of a member as a `cairn` command of this cluster, or refuses them.
 pub type Runner = Rc<dyn Fn(String, Vec<String>) -> LocalBoxFuture<'static, Result<CommandOutput>>>;
@@ -76,6 +78,9 @@ pub(crate) struct Bridge {
     /// Held while rules and policies are applied.
     reconciling: tokio::sync::Mutex<()>,
     mirrors: mirrors::Mirrors,
+    /// Has the failures of the work that the scheduler starts.
+    replication_duty: Duty,
+    mirrors_duty: Duty,
     runner: Runner,
     router: Router,
     /// Told when a peer may have been removed.
@@ -122,11 +127,14 @@ async fn run(mut options: Options<Listener>) -> Result<()> {
         placing: tokio::sync::Mutex::default(),
         reconciling: tokio::sync::Mutex::default(),
         mirrors: mirrors::Mirrors::default(),
+        replication_duty: Duty::new("replication", "the bridge tries again", BACKOFF),
+        mirrors_duty: Duty::new("mirrors", "a mirror tries again", BACKOFF),
         runner: options.runner,
         router: options.router,
         peers_changed: watch::Sender::new(()),
     });
     tracing::info!("the bridge listens on {}", options.address);
+    let duty = Duty::new("bridge", "the bridge pauses", BACKOFF);
     loop {
         let active = async {
             let leadership = bridge.site.handle.lead("bridge").await?;
@@ -140,9 +148,11 @@ async fn run(mut options: Options<Listener>) -> Result<()> {
                 outcome = mirrors::run(&bridge) => outcome,
             }
         };
-        if let Err(error) = active.await {
-            tracing::warn!("the bridge pauses: {error}");
-        }
-        sleep(RETRY_PAUSE).await;
+        duty.attempt(async {
+            active.await?;
+            sleep(RETRY_PAUSE).await;
+            Ok::<_, cairn_admin::Error>(())
+        })
+        .await;
     }
 }

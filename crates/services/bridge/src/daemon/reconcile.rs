@@ -13,12 +13,13 @@ use cairn_types::VolumeId;
 use cairn_wire::mds::catalog::VolumeDetails;
 use std::collections::BTreeMap;
 
+/// Names this work in the failures of its duty.
+pub(super) const RULES_SUBJECT: &str = "the rules";
+
 impl Bridge {
     /// Lets an operator's command see a volume that was tagged or renamed a moment ago.
     pub(super) async fn catch_up(&self) {
-        if let Err(error) = Box::pin(self.reconcile()).await {
-            tracing::debug!("the rules were not applied: {error}");
-        }
+        self.replication_duty.note(RULES_SUBJECT, &Box::pin(self.reconcile()).await);
     }
 
     /// A rule that came with a failover ends when the last of its volumes has left.

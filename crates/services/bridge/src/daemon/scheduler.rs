@@ -10,8 +10,8 @@ use crate::tracked::{self, Role, Tracked};
 use cairn_admin::{Result, trash, volumes};
 use cairn_env_real::clock::monotonic;
 use cairn_env_real::runtime::{Tasks, sleep, until};
-use cairn_service::{Batch, Change};
-use cairn_types::{Instant, VolumeId};
+use cairn_service::{Batch, Change, schedule};
+use cairn_types::VolumeId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
@@ -34,6 +34,20 @@ enum Work {
     Replicate(String, Vec<VolumeId>),
 }
 
+impl Work {
+    /// Names it in the failures of its duty.
+    fn subject(&self) -> String {
+        let list = |volumes: &[VolumeId]| Vec::from_iter(volumes.iter().map(VolumeId::to_string)).join(", ");
+        match self {
+            Self::Probe(peer) => format!("the probe of peer {peer}"),
+            Self::Reconcile => super::reconcile::RULES_SUBJECT.to_owned(),
+            Self::Settle(volumes) => format!("the switch of {}", list(volumes)),
+            Self::Move(volume) => format!("the move of {volume}"),
+            Self::Replicate(peer, volumes) => format!("the replication of {} to peer {peer}", list(volumes)),
+        }
+    }
+}
+
 /// The records that decide what is due.
 #[derive(Default)]
 struct Known {
@@ -51,8 +65,7 @@ struct Scheduler {
     current: BTreeSet<Work>,
     /// The volumes and peers whose name, tags or settings have changed since their last round began.
     outdated: BTreeSet<(VolumeId, String)>,
-    running: BTreeSet<Work>,
-    not_before: BTreeMap<Work, Instant>,
+    admission: schedule::Scheduler<Work>,
     tasks: Tasks<(Work, Result<()>)>,
 }
 
@@ -74,7 +87,8 @@ pub(super) async fn run(bridge: &Rc<Bridge>) -> Result<()> {
             ended = scheduler.tasks.ended() => {
                 let (work, outcome) = ended.expect("a task of the bridge has panicked");
                 is_stale |= !matches!(work, Work::Probe(_));
-                scheduler.ended(work, outcome);
+                bridge.replication_duty.note(&work.subject(), &outcome);
+                scheduler.ended(work, &outcome);
             }
             changed = changes.next() => {
                 let changed = changed?;
@@ -168,7 +182,6 @@ impl Scheduler {
 
     fn start_due(&mut self, bridge: &Rc<Bridge>) {
         let now = monotonic();
-        self.not_before.retain(|_, at| *at > now);
         let is_transfer = |work: &Work| matches!(work, Work::Move(_) | Work::Replicate(..));
         let mut due = self.due();
         // The oldest recovery points first, so that none waits for ever when there is too much to do.
@@ -176,9 +189,9 @@ impl Scheduler {
             self.known.outgoing.iter().filter_map(|out| Some((out.id(), out.newest.as_ref()?.created_ns))).collect();
         due.sort_by_key(|work| if let Work::Replicate(_, ids) = work { newest.get(&ids[0]) } else { None });
         for work in due {
-            let is_full =
-                is_transfer(&work) && self.running.iter().filter(|it| is_transfer(it)).count() >= TRANSFERS_MAX;
-            if is_full || self.not_before.contains_key(&work) || !self.running.insert(work.clone()) {
+            let is_full = is_transfer(&work)
+                && self.admission.running().iter().filter(|it| is_transfer(it)).count() >= TRANSFERS_MAX;
+            if is_full || !self.admission.start(&work, now) {
                 continue;
             }
             match &work {
@@ -194,22 +207,20 @@ impl Scheduler {
         }
     }
 
-    fn ended(&mut self, work: Work, outcome: Result<()>) {
-        let pause = match (&work, &outcome) {
+    fn ended(&mut self, work: Work, outcome: &Result<()>) {
+        let pause = match (&work, outcome) {
             (Work::Probe(_), _) => PROBE_EVERY,
             (_, Err(_)) => RETRY_AFTER,
             (Work::Reconcile, _) => RECONCILE_EVERY,
             _ => TICK,
         };
-        if let Err(error) = outcome {
-            tracing::debug!("{work:?}: {error}");
+        if outcome.is_err() {
             self.needs_reconcile |= work == Work::Reconcile;
             if let Work::Replicate(peer, volumes) = &work {
                 self.outdated.extend(volumes.iter().map(|volume| (*volume, peer.clone())));
             }
         }
-        self.running.remove(&work);
-        self.not_before.insert(work, monotonic() + pause);
+        self.admission.end(work, pause, monotonic());
     }
 }
 

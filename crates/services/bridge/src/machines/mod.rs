@@ -22,7 +22,7 @@ use cairn_admin::Result;
 use cairn_admin::locks::Mark;
 use cairn_env_real::runtime::{sleep, timeout};
 use cairn_ha::host::Host;
-use cairn_service::Batch;
+use cairn_service::{Backoff, Batch, Duty};
 use std::time::Duration;
 use survey::Survey;
 
@@ -50,19 +50,18 @@ impl Machines {
             (placement::Placement::default(), offers::Sender::default(), hook::Hook::default());
         tokio::select! {
             biased;
-            ended = self.repeat(async |survey| placement.step(survey).await) => ended,
-            ended = self.repeat(async |survey| sender.step(site, survey).await) => ended,
-            ended = self.repeat(async |survey| hook.step(site, host, survey).await) => ended,
+            ended = self.repeat("machine-placement", async |survey| placement.step(survey).await) => ended,
+            ended = self.repeat("machine-offers", async |survey| sender.step(site, survey).await) => ended,
+            ended = self.repeat("machine-hook", async |survey| hook.step(site, host, survey).await) => ended,
         }
     }
 
-    async fn repeat(&self, mut step: impl AsyncFnMut(&Survey) -> Result<()>) -> Result<()> {
+    async fn repeat(&self, name: &'static str, mut step: impl AsyncFnMut(&Survey) -> Result<()>) -> Result<()> {
         let own = [PREFIX, crate::tracked::PREFIX, crate::mirror::records::PAIRS];
+        let duty = Duty::new(name, "the recovery of machines tries again", Backoff::fixed(ROUND_GAP)).uninterruptible();
         loop {
             let mut changes = self.site.handle.subscribe().await?;
-            if let Err(error) = async { step(&Survey::read(&self.site).await?).await }.await {
-                tracing::debug!("the recovery of machines tries again: {error}");
-            }
+            duty.note("", &duty.step(async { step(&Survey::read(&self.site).await?).await }).await);
             sleep(ROUND_GAP).await;
             let changed = async {
                 while let Ok(changed) = changes.next().await {

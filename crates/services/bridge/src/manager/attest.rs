@@ -9,7 +9,7 @@ use cairn_env_real::runtime::sleep;
 use cairn_mirror::Report;
 use cairn_peer::manager::WitnessLink;
 use cairn_peer::mirror::storage::Stalls;
-use cairn_service::Batch;
+use cairn_service::{Backoff, Batch, Duty};
 use futures::future::LocalBoxFuture;
 use std::convert::Infallible;
 use std::time::Duration;
@@ -33,11 +33,10 @@ pub fn attest_always(site: Site) -> LocalBoxFuture<'static, Infallible> {
 
 async fn run(site: Site, needs_seat: bool) -> Infallible {
     let mut attestor = Attestor { site, needs_seat, link: WitnessLink::default(), stalls: Stalls::default() };
+    let context = "the witness was not told that this cluster is alive";
+    let duty = Duty::new("witness", context, Backoff::fixed(EVERY)).uninterruptible();
     loop {
-        if let Err(error) = attestor.step().await {
-            tracing::debug!("the witness was not told that this cluster is alive: {error}");
-            sleep(EVERY).await;
-        }
+        duty.attempt(attestor.step(&duty)).await;
     }
 }
 
@@ -50,13 +49,13 @@ struct Attestor {
 
 impl Attestor {
     /// Attests for as long as there is a reason to, and then waits until there may be one again.
-    async fn step(&mut self) -> Result<()> {
+    async fn step(&mut self, duty: &Duty) -> Result<()> {
         if !self.site.cluster.has_layers().await? {
             sleep(UPGRADE_POLL).await;
             return Ok(());
         }
         let mut changes = self.site.handle.subscribe_keys(&[REGISTRATION, PAIRS, SEATS]).await?;
-        while self.attest().await? {
+        while duty.step(self.attest()).await? {
             sleep(EVERY).await;
         }
         (self.link, self.stalls) = Default::default();

@@ -9,11 +9,12 @@ use crate::cores::change::Change;
 use crate::cores::{Orders, Progress, Report};
 use crate::model::{Facts, Snapshot, Stage};
 use crate::{Millis, maintenance, records};
-use cairn_service::{Batch, Error, Handle, Local, Store};
+use cairn_service::{Backoff, Batch, Duty, Error, Handle, Local, Store};
 use cairn_wire::mds::MdsRequest;
 use cairn_wire::mds::jobs::AGENT_PURPOSE;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::process::Stdio;
@@ -23,6 +24,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::sleep;
 
 const SECOND: Duration = Duration::from_secs(1);
+const BACKOFF: Backoff = Backoff::fixed(SECOND);
 const UPKEEP_PERIOD: Duration = Duration::from_secs(60);
 /// The least time between two rounds.
 const ROUND_GAP: Duration = Duration::from_millis(20);
@@ -75,36 +77,24 @@ impl Host {
             std::future::pending().await
         };
         let work = async {
-            let mut last_error = String::new();
+            let duty = Duty::new("ha", "high availability is off on this host", BACKOFF);
             while !is_stopping.get() {
-                if let Err(error) = self.serve(local, &is_stopping, &wake).await
-                    && std::mem::replace(&mut last_error, error.to_string()) != last_error
-                {
-                    tracing::error!("high availability is off on this host: {error}");
-                }
+                duty.note("", &self.serve(local, &duty, &is_stopping, &wake).await);
                 if !is_stopping.get() {
                     let _ = tokio::time::timeout(SECOND, wake.notified()).await;
                 }
-            }
-        };
-        // Any agent ends the hold of a drain, since its host need not have joined.
-        let end_holds = async {
-            loop {
-                sleep(UPKEEP_PERIOD).await;
-                let _ = maintenance::apply_hold(local).await;
             }
         };
         tokio::select! {
             biased;
             () = signal => {}
             () = work => {}
-            () = end_holds => {}
         }
         outcome.take().expect("the work ends only after the stop")
     }
 
     /// Returns at once if this host has not joined, and otherwise when it has left or the agent has stopped.
-    async fn serve(&self, local: &Local, is_stopping: &Cell<bool>, wake: &Notify) -> io::Result<()> {
+    async fn serve(&self, local: &Local, duty: &Duty, is_stopping: &Cell<bool>, wake: &Notify) -> io::Result<()> {
         let Some(settings) = self.settings()? else { return Ok(()) };
         if std::env::var_os("CAIRN_SANDBOXED").is_some() {
             return Err(io::Error::other("cairn-agent@ has a sandbox; enable cairn-ha-agent@ instead"));
@@ -113,6 +103,7 @@ impl Host {
         lock.try_lock().map_err(|_| io::Error::other("another agent runs it"))?;
         let known = lock.metadata()?;
         let agent = Agent::new(&settings.node, &format!("{}:{}:{}", boot_id()?, known.dev(), known.ino()));
+        duty.note_success("");
         tracing::info!("this host is the HA node {}", settings.node);
         let node = Node {
             host: self,
@@ -140,6 +131,13 @@ impl Host {
     }
 }
 
+/// Ends the holds of drains, for as long as it is polled. Every agent does, since a drained host need not have joined.
+pub async fn end_holds(local: &Local) -> Infallible {
+    let duty = Duty::new("drain-holds", "could not end the hold of a drain", BACKOFF).uninterruptible();
+    sleep(UPKEEP_PERIOD).await;
+    duty.every(UPKEEP_PERIOD, || maintenance::apply_hold(local)).await
+}
+
 fn memory_bytes(meminfo: &str, key: &str) -> u64 {
     let kib = meminfo.lines().find_map(|line| line.strip_prefix(key)?.trim().strip_suffix(" kB")?.parse::<u64>().ok());
     kib.unwrap_or(0) * 1024
@@ -147,8 +145,8 @@ fn memory_bytes(meminfo: &str, key: &str) -> u64 {
 
 impl Node<'_> {
     async fn rounds(&self, mut agent: Agent) {
-        let (store, mut snapshot, mut is_failing, mut has_read) =
-            (self.handle.store(), Snapshot::default(), false, false);
+        let (store, mut snapshot, mut has_read) = (self.handle.store(), Snapshot::default(), false);
+        let duty = Duty::new("ha-lease", "could not renew the HA lease", BACKOFF).uninterruptible();
         loop {
             let begun = now();
             if self.is_stopping.get() {
@@ -160,17 +158,14 @@ impl Node<'_> {
             if self.host.settings().is_ok_and(|settings| settings.is_none_or(|it| it.node != self.name)) {
                 return;
             }
-            match self.round(&store, &mut agent, &mut snapshot).await {
+            match duty.step(self.round(&store, &mut agent, &mut snapshot)).await {
                 Ok(()) if agent.is_released() => return,
                 Ok(()) => {
-                    is_failing = false;
                     let (stage, is_first) = (snapshot.state.cluster.stage, !std::mem::replace(&mut has_read, true));
                     self.stage.send_if_modified(|known| std::mem::replace(known, stage) != stage || is_first);
                 }
-                Err(error) if !std::mem::replace(&mut is_failing, true) => {
-                    tracing::warn!("could not renew the HA lease: {error}");
-                }
-                Err(_) => {}
+                // The lease sets the time of the next round.
+                Err(error) => drop(duty.note_failure("", &error)),
             }
             sleep(ROUND_GAP).await;
             let next = (begun + agent.period_ms()).min(agent.next_expiry().unwrap_or(Millis::MAX));
@@ -301,12 +296,13 @@ impl Node<'_> {
     }
 
     async fn keep_supervisor(&self) {
-        loop {
-            let error = self.link().await.err().map(|error| format!(": {error}")).unwrap_or_default();
+        let duty = Duty::new("ha-supervisor", "the HA supervisor has ended, and is started again", BACKOFF);
+        let run = || async {
+            let outcome = self.link().await;
             self.report.replace(None);
-            tracing::error!("the HA supervisor has ended, and is started again{error}");
-            sleep(SECOND).await;
-        }
+            outcome.and(Err::<(), _>(io::Error::other("its output was closed")))
+        };
+        match duty.run(run).await {}
     }
 
     /// Runs one supervisor. When this future is dropped, the supervisor sees its input end and stops everything.

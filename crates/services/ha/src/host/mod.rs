@@ -14,6 +14,7 @@ mod stages;
 mod supervisor;
 mod watchdog;
 
+pub use agent::end_holds;
 pub use domain::{LocalDomain, check_migration_uri};
 
 use crate::model::check_name;

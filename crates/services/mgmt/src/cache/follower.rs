@@ -4,7 +4,7 @@ use super::notice::{self, Distinct, LOOKUPS_MAX, Notices};
 use super::{Cache, CachedVolume, Volumes};
 use crate::Core;
 use cairn_admin::{Error, Local, Result};
-use cairn_service::{Change, Subscription};
+use cairn_service::{Backoff, Change, Duty, Subscription};
 use cairn_types::{ClientId, VolumeId};
 use cairn_wire::mds::{ClusterStat, MdsError, VolumeInfo};
 use futures::{FutureExt, StreamExt, TryStreamExt};
@@ -71,6 +71,7 @@ async fn orphaned(cache: &Cache) -> Option<Distinct> {
 
 async fn apply_changes(core: &Core, mut feed: Subscription) -> Result<()> {
     let cache = &core.cache;
+    let duty = Duty::new("cache", "could not read what has changed", Backoff::fixed(RETRY_PAUSE)).uninterruptible();
     let mut check_holders = Some(Instant::now());
     loop {
         let mut step = Step { position: *cache.position.borrow(), ..Step::default() };
@@ -94,12 +95,12 @@ async fn apply_changes(core: &Core, mut feed: Subscription) -> Result<()> {
             check_holders.get_or_insert_with(|| Instant::now() + HOLDERS_PERIOD);
         }
         let notices = loop {
-            match apply(cache, &step).await {
+            let pause = match duty.step(apply(cache, &step)).await {
                 Ok(notices) => break notices,
                 Err(Error::Service(error)) if is_final(&error) => return Err(error.into()),
-                Err(error) => tracing::debug!("could not read what has changed: {error}"),
-            }
-            tokio::time::sleep(RETRY_PAUSE).await;
+                Err(error) => duty.note_failure("", &error),
+            };
+            tokio::time::sleep(pause).await;
         };
         if step.changes.keys().any(|it| matches!(it, Change::Servers | Change::Clients | Change::Event(_))) {
             cache.expire_stat();

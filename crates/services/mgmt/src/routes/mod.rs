@@ -9,6 +9,7 @@ mod csi;
 mod damage;
 mod directories;
 mod drives;
+mod duties;
 mod events;
 mod files;
 mod ha;
@@ -97,6 +98,7 @@ fn api() -> OpenApiRouter<App> {
         replication::routes,
         mirrors::routes,
         jobs::routes,
+        duties::routes,
         ha::routes,
         events::routes,
         stream::routes,

@@ -13,7 +13,7 @@ use crate::Snapshot;
 use cairn_client::{LocalVolume, SizeRule};
 use cairn_env::block::BlockError;
 use cairn_metrics::HISTORY_VOLUME;
-use cairn_service::{Error, Handle, Local};
+use cairn_service::{Backoff, Duty, Error, Handle, Local};
 use cairn_types::{InodeId, VolumeId};
 use cairn_wire::mds::{LeaseMode, MdsError, MdsReply, MdsRequest, VolumeOptions};
 use std::convert::Infallible;
@@ -159,15 +159,9 @@ impl History {
     }
 
     async fn write_periodically(&self) -> Infallible {
-        let mut last_error = None;
-        loop {
-            let error = self.write().await.err().map(|error| error.to_string());
-            if let Some(error) = error.as_ref().filter(|_| error != last_error) {
-                tracing::warn!("could not store the history of the metrics: {error}");
-            }
-            last_error = error;
-            tokio::time::sleep(WRITE_PERIOD).await;
-        }
+        let context = "could not store the history of the metrics";
+        let duty = Duty::new("metrics-history", context, Backoff::fixed(WRITE_PERIOD)).uninterruptible();
+        duty.every(WRITE_PERIOD, || self.write()).await
     }
 
     /// Writes the history whenever this instance leads, until `stop` ends. Then it stores the last seconds.

@@ -71,7 +71,7 @@ impl<'a> Survey<'a> {
         let censuses = futures::stream::iter(volumes).map(|volume| self.census_by_id(volume));
         let mut censuses = censuses.buffer_unordered(VOLUMES_IN_FLIGHT_MAX);
         while let Some((volume, census)) = censuses.next().await {
-            let census = census.inspect_err(|error| tracing::debug!("could not examine {volume}: {error}"));
+            let census = census.inspect_err(|error| tracing::info!("could not examine {volume}: {error}"));
             report(volume, census.map_or(VolumeHealth::Unknown, |census| census.health));
         }
     }

@@ -5,7 +5,7 @@ use crate::locks::Mark;
 use crate::{Local, Result, config, volumes};
 use cairn_env_real::clock::wall_ns;
 use cairn_env_real::runtime;
-use cairn_service::{Batch, Handle, Stored};
+use cairn_service::{Backoff, Batch, Duty, Handle, Stored};
 use cairn_types::VolumeId;
 use cairn_wire::mds::Severity;
 use cairn_wire::mds::parameters::RECOVERY_HOLD as HOLD;
@@ -14,36 +14,39 @@ use std::time::Duration;
 
 /// The wall clock may be set meanwhile, so no wait is longer.
 const WAIT_MAX: Duration = Duration::from_secs(600);
-/// The pauses between attempts at what is overdue double from the first to the last.
 const RETRY_PAUSE_MIN: Duration = Duration::from_secs(1);
-const RETRY_PAUSE_MAX: Duration = Duration::from_secs(60);
+/// The pauses between attempts at what is overdue.
+const SWEEP_BACKOFF: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(60));
 /// The record of a volume outside the trash stays so long, because the rename that follows it may be on its way.
 const RENAME_TIME_NS: u64 = 600 * SECOND_NS;
 
 /// Expires the trash for as long as it is polled. An empty trash causes it no work.
 pub async fn run_expiry(handle: Handle) {
-    loop {
-        if let Err(error) = follow(&handle).await {
-            tracing::debug!("could not expire the trash: {error}");
-        }
-        runtime::sleep(RETRY_PAUSE_MIN).await;
+    let duty = Duty::new("trash", "could not expire the trash", Backoff::fixed(RETRY_PAUSE_MIN)).uninterruptible();
+    match duty.run(|| follow(&handle, &duty)).await {}
+}
+
+/// Sweeps if a volume is overdue. Returns the time until the first one expires, and what the sweep has returned.
+async fn look(handle: &Handle) -> Result<(Option<Duration>, Option<u64>)> {
+    let first = handle.store().list::<TrashRecord>(PREFIX).await?.iter().map(|it| it.value.expires_ns).min();
+    match first.map(|end| Duration::from_nanos(end.saturating_sub(wall_ns()))) {
+        Some(Duration::ZERO) => Ok((None, Some(handle.run(async |local: Local| sweep(&local).await).await?))),
+        left => Ok((left, None)),
     }
 }
 
-async fn follow(handle: &Handle) -> Result<()> {
-    let (mut changes, mut pause) = (handle.subscribe_keys(&[PREFIX, PROTECTIONS]).await?, RETRY_PAUSE_MIN);
+async fn follow(handle: &Handle, duty: &Duty) -> Result<()> {
+    let (mut changes, mut sweeps) = (handle.subscribe_keys(&[PREFIX, PROTECTIONS]).await?, 0_u32);
     loop {
-        let first = handle.store().list::<TrashRecord>(PREFIX).await?.iter().map(|it| it.value.expires_ns).min();
-        let wait = match first.map(|end| Duration::from_nanos(end.saturating_sub(wall_ns()))) {
-            Some(Duration::ZERO) => {
-                let next = handle.run(async |local: Local| sweep(&local).await).await?;
+        let wait = match duty.step(look(handle)).await? {
+            (_, Some(next)) => {
                 // Changes of the records do not start the next attempt any sooner.
                 runtime::sleep(RETRY_PAUSE_MIN).await;
-                pause = (pause * 2).min(RETRY_PAUSE_MAX);
-                Some(pause.min(Duration::from_nanos(next.saturating_sub(wall_ns()))))
+                sweeps = sweeps.saturating_add(1);
+                Some(SWEEP_BACKOFF.pause(sweeps).min(Duration::from_nanos(next.saturating_sub(wall_ns()))))
             }
-            left => {
-                pause = RETRY_PAUSE_MIN;
+            (left, None) => {
+                sweeps = 0;
                 left.map(|left| left.min(WAIT_MAX))
             }
         };

@@ -14,7 +14,7 @@ mod seal;
 mod sealer;
 pub(crate) mod space;
 
-pub use sealer::{SealPolicy, run_sealer};
+pub use sealer::{SealPolicy, run_observed_sealer, run_sealer};
 
 use crate::blocks::{self, BlockSet, Blocks};
 use crate::{Cluster, Error};
@@ -77,14 +77,32 @@ pub(crate) async fn touched(cluster: &Cluster, chain: &Chain) -> Result<u64, Err
     rewrite::Sources::new(cluster, &chain.layers[..1], chain.chunk_size).touched().await
 }
 
+/// What a loop of this module tells about each of its requests for work.
+#[derive(Clone, Copy, Debug)]
+pub enum Round<'a> {
+    /// It is about to ask.
+    Begun,
+    /// It has its answer, or this error.
+    Ended(Option<&'a Error>),
+}
+
+/// Is told of each [`Round`].
+pub type Observer = Box<dyn FnMut(Round<'_>)>;
+
 /// Runs jobs for as long as it is polled.
 pub fn run_agent(cluster: Cluster) -> LocalBoxFuture<'static, ()> {
+    run_observed_agent(cluster, Box::new(|_| ()))
+}
+
+/// As [`run_agent`]. The failures of a job are stored with the job, and `observe` is not told of them.
+pub fn run_observed_agent(cluster: Cluster, mut observe: Observer) -> LocalBoxFuture<'static, ()> {
     Box::pin(async move {
         let running: Rc<RefCell<BTreeSet<u64>>> = Rc::default();
         let rests_until = Rc::new(Cell::new(Instant(0)));
         // Set while this session may own a job that it does not run.
         let mut is_unsure = false;
         loop {
+            observe(Round::Begun);
             let claimed = match running.clone() {
                 running if running.borrow().len() >= 2 * JOBS_MAX => Ok(None),
                 running if is_unsure => {
@@ -97,6 +115,7 @@ pub fn run_agent(cluster: Cluster) -> LocalBoxFuture<'static, ()> {
                         .inspect_err(|error| is_unsure = error.is_unavailable())
                 }
             };
+            observe(Round::Ended(claimed.as_ref().err()));
             let Ok(Some(job)) = claimed else {
                 cluster.backend().sleep(POLL_EVERY).await;
                 continue;

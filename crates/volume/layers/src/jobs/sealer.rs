@@ -6,6 +6,7 @@
 //! The cost of a round in an idle cluster therefore does not depend on the number of volumes.
 
 use super::rewrite::Sources;
+use super::{Observer, Round};
 use crate::{Cluster, Error};
 use cairn_types::{Duration, Epoch, Instant, VolumeId};
 use cairn_wire::mds::jobs::JobState;
@@ -152,16 +153,23 @@ impl Sealer {
 
 /// Queues sealing jobs for as long as it is polled.
 pub fn run_sealer(cluster: Cluster, policy: SealPolicy) -> LocalBoxFuture<'static, ()> {
+    run_observed_sealer(cluster, policy, Box::new(|_| ()))
+}
+
+/// As [`run_sealer`].
+pub fn run_observed_sealer(cluster: Cluster, policy: SealPolicy, mut observe: Observer) -> LocalBoxFuture<'static, ()> {
     Box::pin(async move {
         let (seen, due, held, quiet) = Default::default();
         let mut sealer = Sealer { cluster: cluster.clone(), policy, seen, due, held, quiet, position: None };
         loop {
             let begun = cluster.backend().now();
-            let is_current = sealer.catch_up().await.is_ok();
+            observe(Round::Begun);
+            let caught_up = sealer.catch_up().await;
             let looking = cluster.backend().now();
-            if is_current {
+            if caught_up.is_ok() {
                 sealer.look_at_due().await;
             }
+            observe(Round::Ended(caught_up.as_ref().err()));
             let now = cluster.backend().now();
             let rest = now.saturating_since(looking).min(LOOK_DEADLINE) * PAUSE_FACTOR;
             cluster.backend().sleep((begun + policy.look_every).saturating_since(now).max(rest)).await;

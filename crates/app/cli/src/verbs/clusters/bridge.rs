@@ -71,6 +71,7 @@ pub(super) fn run(context: &Context, args: &BridgeArgs) -> Result<()> {
         let local = |client: &LocalClient| Local { client: client.clone(), cluster: cairn_export::attach(client) };
         let (location, runner) = (args.location.clone(), runner(context.name()?.to_owned(), local(&client)));
         let (local, attachments, router) = (local(&client), local(&second), router(&api));
+        let published = cairn_service::duty::publish(cairn_hosts::store(&local), "bridge");
         let options = Options { local, attachments, listener, address, location, runner, router, host };
         let revoked = async {
             loop {
@@ -85,6 +86,7 @@ pub(super) fn run(context: &Context, args: &BridgeArgs) -> Result<()> {
             stopped = stop => stopped,
             error = revoked => Err(error.into()),
             served = cairn_bridge::daemon::serve(options) => served.map_err(Into::into),
+            never = published => match never {},
         };
         api.stop().await;
         outcome.and(second.close().await.map_err(Into::into))

@@ -59,9 +59,10 @@ impl Bridge {
                 changed?;
             }
             let mut wait = REPEAT_AFTER;
-            for outcome in futures::future::join_all(peers.iter().map(|peer| self.describe_to(peer))).await {
+            let outcomes = futures::future::join_all(peers.iter().map(|peer| self.describe_to(peer))).await;
+            for (peer, outcome) in peers.iter().zip(outcomes) {
                 if let Err(error) = outcome {
-                    tracing::debug!("a secondary has not followed its primary: {error}");
+                    self.mirrors_duty.note_failure(&format!("the secondaries in peer {peer}"), &error);
                     wait = RETRY_PAUSE;
                 }
             }

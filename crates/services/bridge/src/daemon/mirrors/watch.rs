@@ -28,7 +28,7 @@ impl Bridge {
         let reset = || secondaries.iter().for_each(|it| *it.watch.borrow_mut() = Watch::new(monotonic()));
         reset();
         if let Err(error) = self.watch_primaries(&volumes, &secondaries).await {
-            tracing::debug!("the mirror of {}: {error}", volumes[0]);
+            self.mirrors_duty.note_failure(&format!("the watch of {}", volumes[0]), &error);
             sleep(REPORT_EVERY).await;
         }
         reset();

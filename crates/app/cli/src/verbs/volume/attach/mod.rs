@@ -1,6 +1,5 @@
 //! `cairn volume attach`, `detach` and `attachments`: volumes as block devices of a host.
 
-pub(crate) mod agent;
 mod daemon;
 
 use crate::context::Context;

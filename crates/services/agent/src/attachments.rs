@@ -1,28 +1,25 @@
 //! The agent's part of `--host` and of the API: it runs `attach` and `detach` on its host.
 
-use crate::context::Context;
-use cairn_admin::Local;
 use cairn_admin::attachments::{self, Action, Attachment};
-use cairn_service::Handle;
+use cairn_service::{Backoff, Duty, Handle, Local};
 use std::convert::Infallible;
-use std::process::Stdio;
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
-const RETRY_PAUSE: Duration = Duration::from_secs(5);
+const BACKOFF: Backoff = Backoff::fixed(Duration::from_secs(5));
 
 /// Serves the requests for this host, also across outages and the upgrade of the cluster.
-pub(crate) async fn run(context: &Context, local: &Local) -> Infallible {
+pub(crate) async fn run(local: &Local, command: &dyn Fn() -> Result<Command, String>) -> Infallible {
     let (handle, host) = (Handle::attach(&local.client, &local.cluster), cairn_client::cluster::host_name());
-    loop {
-        let served = attachments::serve(&handle, &host, |action, volume| execute(context.clone(), action, volume));
-        if let Err(error) = served.await {
-            tracing::debug!("read the requests to attach volumes: {error}");
-        }
-        tokio::time::sleep(RETRY_PAUSE).await;
-    }
+    let duty = Duty::new("attachments", "could not read the requests to attach volumes", BACKOFF).uninterruptible();
+    duty.run(|| attachments::serve(&handle, &host, &duty, |action, volume| execute(command(), action, volume))).await
 }
 
-async fn execute(context: Context, action: Action, volume: String) -> Result<Option<Attachment>, String> {
+async fn execute(
+    command: Result<Command, String>,
+    action: Action,
+    volume: String,
+) -> Result<Option<Attachment>, String> {
     if std::env::var_os("CAIRN_SANDBOXED").is_some() {
         return Err("the sandbox of cairn-agent@ has no block devices; run cairn-ha-agent@ instead".to_owned());
     }
@@ -31,7 +28,7 @@ async fn execute(context: Context, action: Action, volume: String) -> Result<Opt
         Action::AttachReadOnly => &["attach", "--read-only"],
         Action::Detach => &["detach"],
     };
-    let mut command = tokio::process::Command::from(context.command().map_err(|error| format!("{error:#}"))?);
+    let mut command = tokio::process::Command::from(command?);
     command.args(["--output=json", "volume"]).args(words).arg("--").arg(&volume).stdin(Stdio::null());
     let output = command.output().await.map_err(|error| format!("run cairn: {error}"))?;
     tracing::info!("volume {} {volume}: {}", words.join(" "), output.status);

@@ -1,0 +1,57 @@
+//! Tells the faults of a duty from the errors that it only has to wait out.
+
+use crate::{Error, operation};
+use std::fmt::Display;
+
+/// Why a step has failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Cause {
+    /// The cluster is not upgraded yet, another process came first, or this one is stopping.
+    Expected,
+    /// The metadata servers or a peer do not answer. Those outages have alerts of their own.
+    Outage,
+    /// Anything else. It raises an alert if it lasts.
+    Fault,
+}
+
+/// The error of a step.
+pub trait Failure: Display {
+    /// Why the step has failed.
+    fn cause(&self) -> Cause {
+        Cause::Fault
+    }
+}
+
+impl Failure for cairn_export::Error {
+    fn cause(&self) -> Cause {
+        match self {
+            Self::NeedsUpgrade => Cause::Expected,
+            Self::Mds(error) if crate::error::is_outage(error) => Cause::Outage,
+            _ => Cause::Fault,
+        }
+    }
+}
+
+impl Failure for Error {
+    fn cause(&self) -> Cause {
+        match self {
+            Self::Cluster(error) => error.cause(),
+            Self::Conflict { .. } | Self::Stopped => Cause::Expected,
+            Self::Record { .. } => Cause::Fault,
+        }
+    }
+}
+
+impl Failure for operation::Error {
+    fn cause(&self) -> Cause {
+        match self {
+            Self::Service(error) => error.cause(),
+            Self::Partial(error) => error.cause(),
+            _ => Cause::Fault,
+        }
+    }
+}
+
+impl Failure for std::io::Error {}
+
+impl Failure for String {}
