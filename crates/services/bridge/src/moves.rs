@@ -8,7 +8,7 @@ use crate::replication::{check_bandwidth, outgoing};
 use crate::site::Site;
 use crate::tracked::Tracked;
 use cairn_admin::dependents::{self, Operation};
-use cairn_admin::{Error, Result};
+use cairn_admin::{Error, Result, jobs};
 pub use cairn_records::moves::{Move, MoveState};
 pub(crate) use cairn_records::moves::{PREFIX, key};
 use cairn_service::{Batch, Store};
@@ -117,4 +117,13 @@ pub async fn cancel(site: &Site, name: &str) -> Result<Move> {
     get(&site.store, volume).await?.filter(|it| it.state == MoveState::Copying).ok_or_else(none)?;
     site.connect_home().await?.call(&Request::Order(Order::CancelMove { volume: volume.0 })).await?;
     get(&site.store, volume).await?.ok_or_else(none)
+}
+
+/// Cancels a job of any kind. It is here because the cancellation of a move needs the bridge.
+pub async fn cancel_job(local: &cairn_admin::Local, id: u64) -> Result<jobs::Job> {
+    let Some(volume) = jobs::moving_volume(&local.cluster, id).await? else {
+        return jobs::cancel_any(local, id).await;
+    };
+    cancel(&Site::new(local), &volume.0.to_string()).await?;
+    jobs::get(&local.cluster, id).await
 }

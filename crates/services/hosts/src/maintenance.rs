@@ -5,6 +5,7 @@
 
 mod helper;
 
+pub use cairn_records::maintenance::{Operation, Run, State};
 pub use helper::help;
 pub(crate) use helper::{RunRecord, await_delivery};
 
@@ -13,55 +14,17 @@ use crate::rolling::Restarts;
 use crate::shutdown::STEP_SECONDS_MAX;
 use crate::tasks::{self, Reply, Task};
 use crate::{Error, Result, failed, refuse, upgrade};
-use cairn_service::{Local, Record, Store};
+use cairn_records::maintenance::{RUNNING, Running};
+use cairn_service::{Local, Store};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::time::Duration;
-use utoipa::ToSchema;
 
-/// Exists while a helper runs a sequence.
-const RUNNING: &str = "hosts/maintenance/running";
 /// How long a helper may take to start and to check the guards.
 const PATIENCE: Duration = Duration::from_secs(90);
 
 /// Runs [`help`] on a session of its own, for an agent that cannot start a unit. It blocks.
 pub type Helper = Arc<dyn Fn() + Send + Sync>;
-
-/// A sequence that outlasts the management service.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
-#[serde(rename_all = "snake_case")]
-#[schema(as = MaintenanceOperation)]
-pub enum Operation {
-    /// `cairn cluster stop`.
-    Stop,
-    /// `cairn cluster start`.
-    Start,
-    /// `cairn upgrade --rolling`.
-    Upgrade,
-    /// `cairn node address`, for one host.
-    Address,
-}
-
-impl Operation {
-    fn key(self) -> String {
-        let name = match self {
-            Self::Stop => "stop",
-            Self::Start => "start",
-            Self::Upgrade => "upgrade",
-            Self::Address => "address",
-        };
-        format!("hosts/maintenance/runs/{name}")
-    }
-
-    fn title(self) -> &'static str {
-        match self {
-            Self::Stop => "the stop of the cluster",
-            Self::Start => "the start of the cluster",
-            Self::Upgrade => "the rolling upgrade",
-            Self::Address => "the change of address",
-        }
-    }
-}
 
 /// What a helper is asked to do.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -86,52 +49,6 @@ pub enum MaintenanceTask {
     Unknown(serde_json::Value),
 }
 
-/// How far a run has come.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[serde(rename_all = "snake_case")]
-#[schema(as = MaintenanceState)]
-pub enum State {
-    /// Its helper is at work.
-    Running,
-    /// It is complete. After a stop, all hosts have agreed to stop their servers.
-    Succeeded,
-    /// It has ended with an error.
-    Failed,
-    /// Its helper has gone without an outcome.
-    Interrupted,
-}
-
-/// A stop, a start, a rolling upgrade or a change of address that the API has asked for.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[schema(as = MaintenanceRun)]
-pub struct Run {
-    /// Tells it from earlier runs.
-    pub id: String,
-    /// What it does.
-    pub operation: Operation,
-    /// How far it has come.
-    pub state: State,
-    /// The name of the host that runs it.
-    pub host: String,
-    /// When it began, in nanoseconds since 1970.
-    pub started_ns: u64,
-    /// When it succeeded or failed.
-    pub ended_ns: Option<u64>,
-    /// The last 200 lines that the command would have printed.
-    pub log: Vec<String>,
-    /// Why it has failed.
-    pub error: Option<String>,
-}
-
-impl Record for Run {}
-
-#[derive(Serialize, Deserialize)]
-struct Running {
-    id: String,
-}
-
-impl Record for Running {}
-
 /// The last run of each operation that has had one.
 pub async fn runs(store: &Store) -> Result<Vec<Run>> {
     let mut runs = Vec::new();
@@ -151,11 +68,7 @@ async fn last_run(store: &Store, operation: Operation) -> Result<Option<Run>> {
     if run.state != State::Running || store.get::<Running>(RUNNING).await?.is_some_and(|it| it.value.id == run.id) {
         return Ok(Some(run));
     }
-    // It may have ended between the two reads.
-    Ok(store.get::<Run>(&operation.key()).await?.map(|it| match it.value {
-        again if again.state == State::Running && again.id == run.id => Run { state: State::Interrupted, ..again },
-        again => again,
-    }))
+    Ok(store.get::<Run>(&operation.key()).await?.map(|again| again.value.without_helper(&run.id)))
 }
 
 /// Has a host begin a sequence, and returns when it has passed its guards. Without `host`, any agent's host does it.

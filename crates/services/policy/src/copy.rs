@@ -1,6 +1,7 @@
 //! Copies the snapshots of a policy to a locked volume on another tier.
 
 use crate::runner::{Hold, Run, hold_key};
+use cairn_admin::jobs::activities::{Kind, Tracker};
 use cairn_admin::transfer::{Intake, read_changes};
 use cairn_admin::{Result, locks, sectors, volumes};
 use cairn_service::{Batch, Record};
@@ -26,7 +27,8 @@ pub(crate) async fn to_tier(run: &Run<'_>, source: &VolumeInfo) -> Result<()> {
         return Ok(());
     };
     let copy = destination(run, source, tier).await?;
-    send_missing(run, source.volume, copy).await?;
+    let job = Tracker::new(run.local, Kind::Copy, format!("{} to tier {tier}", source.name));
+    job.run(send_missing(run, &job, source.volume, copy)).await?;
     let expired = keep.expired(run.time_zone(), run.snapshots(copy).await?, |it| it.label.created_ns);
     run.delete(run.unprotected(copy, expired).await?).await
 }
@@ -113,7 +115,7 @@ async fn destination(run: &Run<'_>, source: &VolumeInfo, tier: u8) -> Result<Vol
     Ok(volume)
 }
 
-async fn send_missing(run: &Run<'_>, source: VolumeId, copy: VolumeId) -> Result<()> {
+async fn send_missing(run: &Run<'_>, job: &Tracker, source: VolumeId, copy: VolumeId) -> Result<()> {
     let cluster = &run.local.cluster;
     let (ours, theirs) = (run.snapshots(source).await?, cluster.snapshots(Some(copy)).await?);
     let common = ours.iter().rposition(|it| theirs.iter().any(|other| other.label.id == it.label.id));
@@ -122,7 +124,12 @@ async fn send_missing(run: &Run<'_>, source: VolumeId, copy: VolumeId) -> Result
         let (label, base_id) = (snapshot.label.clone(), base.map(|base| base.label.id));
         let mut intake = Intake::begin((cluster, &run.store), copy, label, snapshot.size, base_id).await?;
         let start = intake.offset();
-        Box::pin(read_changes(cluster, snapshot, base, start, async |piece| intake.write(piece).await)).await?;
+        let step = format!("copying {}", snapshot.label.name);
+        let write = async |piece| {
+            job.set_progress(&step, intake.offset(), Some(snapshot.size));
+            intake.write(piece).await
+        };
+        Box::pin(read_changes(cluster, snapshot, base, start, write)).await?;
         Box::pin(intake.finish()).await?;
         let hold = Hold { snapshot: snapshot.label.id.to_string() };
         run.store.commit(Batch::new().put(hold_key(source, "tier"), &hold)).await?;

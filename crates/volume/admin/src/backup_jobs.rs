@@ -4,6 +4,8 @@
 use crate::jobs::Job;
 use crate::{Error, Result, table};
 use cairn_export::Cluster;
+pub use cairn_service::queue::Claim;
+use cairn_service::queue::{self, Queued};
 use cairn_service::{Batch, Record, Store, Stored};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -16,14 +18,6 @@ pub const QUEUE: &str = "backup/jobs/queue/";
 pub const CLAIMS: &str = "backup/jobs/claims/";
 /// The prefix of the progress of unfinished jobs. It changes often, so it lies outside of what is watched.
 pub const PROGRESS: &str = "backup-log/progress/";
-const FINISHED: &str = "backup-log/finished/";
-const COUNTER: &str = "backup-log/next";
-/// The metadata servers count their own jobs from 1.
-const FIRST_ID: u64 = 1_000_000_001;
-const FINISHED_MAX: u64 = 1000;
-/// Jobs that one commit queues.
-const BATCH_MAX: usize = 128;
-const ATTEMPTS_MAX: usize = 64;
 
 /// What a backup job does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -107,22 +101,25 @@ pub struct Progress {
     pub checkpoint: serde_json::Value,
 }
 
-/// An agent runs this job.
-#[derive(Debug, Serialize, Deserialize)]
-pub struct Claim {
-    /// Id of the job.
-    pub job: u64,
-}
-
-#[derive(Serialize, Deserialize)]
-struct Counter {
-    next: u64,
-}
-
 impl Record for BackupJob {}
 impl Record for Progress {}
-impl Record for Claim {}
-impl Record for Counter {}
+
+impl Queued for BackupJob {
+    const UNFINISHED: &'static str = QUEUE;
+    const CLAIMS: &'static str = CLAIMS;
+    const FINISHED: &'static str = "backup-log/finished/";
+    const COUNTER: &'static str = "backup-log/next";
+    /// The metadata servers count their own jobs from 1.
+    const FIRST_ID: u64 = 1_000_000_001;
+
+    fn id(&self) -> u64 {
+        self.id
+    }
+
+    fn set_id(&mut self, id: u64) {
+        self.id = id;
+    }
+}
 
 impl BackupJob {
     /// It as a job of any kind.
@@ -148,6 +145,7 @@ impl BackupJob {
             error,
             created_ns: self.created_ns,
             seconds_left: None,
+            step: None,
         }
     }
 }
@@ -160,22 +158,7 @@ pub fn target_of_snapshot(name: &str) -> Option<&str> {
 
 /// Gives the jobs their ids, and queues them.
 pub async fn submit(store: &Store, mut jobs: Vec<BackupJob>) -> Result<Vec<Job>> {
-    for jobs in jobs.chunks_mut(BATCH_MAX) {
-        for attempt in 1.. {
-            let counter = store.get::<Counter>(COUNTER).await?;
-            let (mut next, revision) = counter.map_or((FIRST_ID, 0), |it| (it.value.next, it.revision));
-            let mut batch = Batch::new().expect(COUNTER, revision);
-            for job in jobs.iter_mut() {
-                (job.id, next) = (next, next + 1);
-                batch = batch.put(format!("{QUEUE}{}", job.id), &*job);
-            }
-            match store.commit(batch.put(COUNTER, &Counter { next })).await {
-                Err(cairn_service::Error::Conflict { .. }) if attempt < ATTEMPTS_MAX => {}
-                Err(error) => return Err(error.into()),
-                Ok(_) => break,
-            }
-        }
-    }
+    queue::submit(store, &mut jobs, |batch, _| batch).await?;
     Ok(jobs.iter().map(|job| job.describe(None, None)).collect())
 }
 
@@ -186,46 +169,35 @@ pub async fn queued(store: &Store) -> Result<Vec<Stored<BackupJob>>> {
 
 /// Adds the end of a job, which has its final state, to a batch.
 pub fn finish(batch: Batch, job: &BackupJob) -> Batch {
-    let id = job.id;
-    let batch = batch.delete(format!("{QUEUE}{id}")).delete(format!("{PROGRESS}{id}"));
-    batch.put(format!("{FINISHED}{id}"), job).delete(format!("{FINISHED}{}", id - FINISHED_MAX))
-}
-
-/// The agent of each claimed job.
-async fn agents(cluster: &Cluster) -> Result<BTreeMap<u64, u64>> {
-    let claim = |entry: cairn_wire::mds::services::Entry| {
-        let owner = entry.owner?;
-        table::decode::<Claim>(entry).ok().map(|(_, claim)| (claim.job, owner.0))
-    };
-    Ok(table::all(cluster, CLAIMS).await?.into_iter().filter_map(claim).collect())
+    queue::finish(batch, job).delete(format!("{PROGRESS}{}", job.id))
 }
 
 pub(crate) async fn list(cluster: &Cluster, unfinished: bool) -> Result<Vec<Job>> {
-    let (queue, mut all) = (table::list::<BackupJob>(cluster, QUEUE).await?, BTreeMap::new());
-    if !queue.is_empty() {
-        let (agents, progress) = futures::try_join!(agents(cluster), table::list::<Progress>(cluster, PROGRESS))?;
+    let (queued, mut all) = (queue::unfinished::<BackupJob>(cluster).await?, BTreeMap::new());
+    if !queued.is_empty() {
+        let (agents, progress) =
+            futures::try_join!(queue::owners::<BackupJob>(cluster), table::list::<Progress>(cluster, PROGRESS))?;
         let mut progress = BTreeMap::from_iter(progress);
-        for (_, job) in queue {
+        for job in queued {
             let progress = progress.remove(&format!("{PROGRESS}{}", job.id));
-            all.insert(job.id, job.describe(progress, agents.get(&job.id).copied()));
+            all.insert(job.id, job.describe(progress, agents.get(&job.id).map(|agent| agent.0)));
         }
     }
     if !unfinished {
-        let finished = table::list::<BackupJob>(cluster, FINISHED).await?;
-        all.extend(finished.iter().map(|(_, job)| (job.id, job.describe(None, None))));
+        let finished = queue::finished::<BackupJob>(cluster).await?;
+        all.extend(finished.iter().map(|job| (job.id, job.describe(None, None))));
     }
     Ok(all.into_values().collect())
 }
 
 pub(crate) async fn get(cluster: &Cluster, id: u64) -> Result<Option<Job>> {
-    if id < FIRST_ID {
-        return Ok(None);
+    let Some(job) = queue::get::<BackupJob>(cluster, id).await? else { return Ok(None) };
+    if !matches!(job.state, State::Queued | State::Cancelling) {
+        return Ok(Some(job.describe(None, None)));
     }
-    if let Some(job) = table::get::<BackupJob>(cluster, format!("{QUEUE}{id}")).await? {
-        let (agents, progress) = futures::try_join!(agents(cluster), table::get(cluster, format!("{PROGRESS}{id}")))?;
-        return Ok(Some(job.describe(progress, agents.get(&id).copied())));
-    }
-    Ok(table::get::<BackupJob>(cluster, format!("{FINISHED}{id}")).await?.map(|job| job.describe(None, None)))
+    let (agents, progress) =
+        futures::try_join!(queue::owners::<BackupJob>(cluster), table::get(cluster, format!("{PROGRESS}{id}")))?;
+    Ok(Some(job.describe(progress, agents.get(&id).map(|agent| agent.0))))
 }
 
 pub(crate) async fn cancel(store: &Store, id: u64) -> Result<()> {
@@ -237,7 +209,7 @@ pub(crate) async fn cancel(store: &Store, id: u64) -> Result<()> {
 }
 
 pub(crate) async fn retry(store: &Store, id: u64) -> Result<Vec<Job>> {
-    let ended = store.get::<BackupJob>(&format!("{FINISHED}{id}")).await?.map(|it| it.value);
+    let ended = store.get::<BackupJob>(&format!("{}{id}", BackupJob::FINISHED)).await?.map(|it| it.value);
     let Some(job) = ended.filter(|job| matches!(job.state, State::Failed(_) | State::Cancelled)) else {
         return Err(Error::Refused(format!("job {id} has neither failed nor been cancelled")));
     };
@@ -267,6 +239,6 @@ mod tests {
         let stored = r#"{"id":1000000001,"kind":"verify","subject":"s","target":"t","series":"7","volume":"vm1",
             "state":{"done":4096},"created_ns":5,"late_ns":null,"bandwidth_limit":0,"task":{}}"#;
         let job = serde_json::from_str::<BackupJob>(stored).unwrap().describe(None, None);
-        assert_eq!((job.id, job.kind, job.state, job.done_bytes), (FIRST_ID, "verify", "done", 4096));
+        assert_eq!((job.id, job.kind, job.state, job.done_bytes), (1_000_000_001, "verify", "done", 4096));
     }
 }

@@ -1,8 +1,16 @@
-//! Jobs: the merges, flattens, seals and repairs that agents run, and the moves of replicas that the metadata servers
-//! run.
+//! Jobs: every long operation, in one list.
+//!
+//! The metadata servers keep the jobs on layers and the moves of replicas. Backups and [`activities`] have a queue each
+//! in the services' table. Moves to other clusters and maintenance runs are read from the records of their services.
 
-use crate::{Local, Result, backup_jobs, keys};
+pub mod activities;
+mod derived;
+
+pub use derived::moving_volume;
+
+use crate::{Error, Local, Result, backup_jobs, keys};
 use cairn_export::Cluster;
+use cairn_service::queue::Queued;
 use cairn_wire::mds::MdsError;
 use cairn_wire::mds::jobs::{JobInfo, JobRequest, JobState, MoveInfo, MoveKind};
 use serde::Serialize;
@@ -14,7 +22,7 @@ pub struct Job {
     /// Its id.
     pub id: u64,
     /// `merge`, `flatten`, `seal`, `repair`, `compact`, `index`, `drain`, `rebalance`, `relocate`, `backup`,
-    /// `restore`, `verify` or `prune`.
+    /// `restore`, `verify`, `prune`, `import`, `export`, `copy`, `move`, `stop`, `start`, `upgrade` or `address`.
     pub kind: &'static str,
     /// The volume, snapshot or server that it works on.
     pub subject: String,
@@ -34,6 +42,8 @@ pub struct Job {
     pub created_ns: u64,
     /// Seconds until a running drain, rebalance or relocation ends, at its average rate so far.
     pub seconds_left: Option<u64>,
+    /// What an import, an export, a copy or a maintenance run is doing, or did last.
+    pub step: Option<String>,
 }
 
 impl Job {
@@ -57,6 +67,7 @@ impl From<&MoveInfo> for Job {
             error: None,
             created_ns: job.created_ns,
             seconds_left: job.seconds_left,
+            step: None,
         }
     }
 }
@@ -75,6 +86,26 @@ impl From<&JobInfo> for Job {
             error: job.error.clone(),
             created_ns: job.created_ns,
             seconds_left: None,
+            step: None,
+        }
+    }
+}
+
+/// Who keeps a job. Each has a range of ids.
+enum Source {
+    Metadata,
+    Backups,
+    Activities,
+    Derived,
+}
+
+impl Source {
+    fn of(id: u64) -> Self {
+        match id {
+            derived::FIRST_ID.. => Self::Derived,
+            _ if id >= activities::Activity::FIRST_ID => Self::Activities,
+            _ if id >= backup_jobs::BackupJob::FIRST_ID => Self::Backups,
+            _ => Self::Metadata,
         }
     }
 }
@@ -83,7 +114,13 @@ impl From<&JobInfo> for Job {
 pub async fn list(cluster: &Cluster, unfinished: bool) -> Result<Vec<Job>> {
     let (jobs, moves) = futures::try_join!(cluster.jobs(unfinished), cluster.moves(unfinished))?;
     let mut all: Vec<Job> = jobs.iter().map(Job::from).chain(moves.iter().map(Job::from)).collect();
-    all.extend(backup_jobs::list(cluster, unfinished).await?);
+    let (backups, activities, derived) = futures::try_join!(
+        backup_jobs::list(cluster, unfinished),
+        activities::list(cluster, unfinished),
+        derived::list(cluster)
+    )?;
+    all.extend(backups);
+    all.extend(activities.into_iter().chain(derived).filter(|job| !(unfinished && job.is_final())));
     all.sort_by_key(|job| job.id);
     Ok(all)
 }
@@ -96,7 +133,13 @@ pub async fn for_agents(cluster: &Cluster) -> Result<Vec<u64>> {
 
 /// One job of any kind.
 pub async fn get(cluster: &Cluster, id: u64) -> Result<Job> {
-    if let Some(job) = backup_jobs::get(cluster, id).await? {
+    let of_service = match Source::of(id) {
+        Source::Metadata => None,
+        Source::Backups => backup_jobs::get(cluster, id).await?,
+        Source::Activities => activities::get(cluster, id).await?,
+        Source::Derived => derived::list(cluster).await?.into_iter().find(|job| job.id == id),
+    };
+    if let Some(job) = of_service {
         return Ok(job);
     }
     match cluster.job(id).await {
@@ -139,19 +182,32 @@ pub async fn retry(cluster: &Cluster, id: u64) -> Result<Vec<JobInfo>> {
     control(cluster, id, JobRequest::Retry { id }).await
 }
 
-/// As [`cancel`], also for the jobs of backups.
+/// As [`cancel`], for a job of any kind but a move to another cluster, which needs the bridge.
 pub async fn cancel_any(local: &Local, id: u64) -> Result<Job> {
-    if backup_jobs::get(&local.cluster, id).await?.is_none() {
+    let source = Source::of(id);
+    if matches!(source, Source::Metadata) {
         return Ok(Job::from(&cancel(&local.cluster, id).await?));
     }
-    backup_jobs::cancel(&keys::store(local), id).await?;
+    let job = get(&local.cluster, id).await?;
+    match source {
+        Source::Backups => backup_jobs::cancel(&keys::store(local), id).await?,
+        _ if job.is_final() => return Err(Error::Refused(format!("job {id} has already ended"))),
+        Source::Activities => activities::cancel(&keys::store(local), id).await?,
+        _ => return Err(Error::Refused(format!("job {id} ({}) cannot be cancelled halfway", job.kind))),
+    }
     get(&local.cluster, id).await
 }
 
-/// As [`retry`], also for the jobs of backups.
+/// As [`retry`], for a job of any kind.
 pub async fn retry_any(local: &Local, id: u64) -> Result<Vec<Job>> {
-    if backup_jobs::get(&local.cluster, id).await?.is_none() {
+    let source = Source::of(id);
+    if matches!(source, Source::Metadata) {
         return Ok(retry(&local.cluster, id).await?.iter().map(Job::from).collect());
     }
-    backup_jobs::retry(&keys::store(local), id).await
+    let how = match (source, get(&local.cluster, id).await?.kind) {
+        (Source::Backups, _) => return backup_jobs::retry(&keys::store(local), id).await,
+        (_, "copy") => "its policy tries again by itself",
+        _ => "repeat the command or the request that started it",
+    };
+    Err(Error::Refused(format!("job {id} cannot be retried: {how}")))
 }

@@ -13,6 +13,7 @@ pub mod hosts;
 pub mod iscsi;
 pub mod keys;
 pub mod locks;
+pub mod maintenance;
 pub mod mirrors;
 pub mod moves;
 pub mod nvme;

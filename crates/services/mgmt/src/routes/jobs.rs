@@ -84,7 +84,7 @@ async fn get_job(Viewer(caller): Viewer, app: App, Path(id): Path<u64>) -> ApiRe
     responses((status = 200, body = Job)))]
 async fn cancel_job(Operator(caller): Operator, app: App, Path(id): Path<u64>) -> ApiResult<Json<Job>> {
     let job =
-        app.run(async move |local| jobs::cancel_any(&local, find(&local, &caller.scope, id).await?.id).await).await?;
+        app.run(async move |local| cairn_bridge::moves::cancel_job(&local, find(&local, &caller.scope, id).await?.id).await).await?;
     Ok(Json(job))
 }
 

@@ -2,6 +2,7 @@
 
 use super::leftovers::Transfer;
 use super::{OnProgress, PIECE_SIZE, Progress, Result, unless};
+use crate::jobs::activities::{Kind, Tracker};
 use crate::transfer::{self, Piece};
 use crate::{Error, Local, locks, snapshots, volumes};
 use cairn_env_real::{clock, runtime};
@@ -13,6 +14,7 @@ use cairn_wire::mds::VolumeInfo;
 use cairn_wire::mds::layers::{ChainOf, SnapshotInfo};
 use futures::stream::LocalBoxStream;
 use futures::{StreamExt, TryStreamExt};
+use std::rc::Rc;
 use std::time::Duration;
 
 const READS_IN_FLIGHT_MAX: usize = 32;
@@ -69,9 +71,20 @@ pub async fn export<T>(
     stop: impl Future<Output = ()>,
     work: impl AsyncFnOnce(&Snapshot) -> Result<T>,
 ) -> Result<T> {
+    let job = Rc::new(Tracker::new(local, Kind::Export, subject.name()));
+    job.run(Box::pin(run(local, subject, &job, job.stopped(stop), work))).await
+}
+
+async fn run<T>(
+    local: &Local,
+    subject: &Subject,
+    job: &Rc<Tracker>,
+    stop: impl Future<Output = ()>,
+    work: impl AsyncFnOnce(&Snapshot) -> Result<T>,
+) -> Result<T> {
     let mut stop = std::pin::pin!(stop);
     unless(&mut stop, subject.check(local)).await?;
-    let read = async |info| unless(stop, async { work(&Snapshot::open(local, info).await?).await }).await;
+    let read = async |info| unless(stop, async { work(&Snapshot::open(local, info, Rc::clone(job)).await?).await }).await;
     let volume = match subject {
         Subject::Snapshot(info) => return read(info.clone()).await,
         Subject::Volume(info) => info,
@@ -98,12 +111,13 @@ pub struct Snapshot {
     local: Local,
     info: SnapshotInfo,
     volume: Volume,
+    job: Rc<Tracker>,
 }
 
 impl Snapshot {
-    async fn open(local: &Local, info: SnapshotInfo) -> Result<Self> {
+    async fn open(local: &Local, info: SnapshotInfo, job: Rc<Tracker>) -> Result<Self> {
         snapshots::finish(&local.cluster, &info).await?;
-        Ok(Self { volume: local.cluster.open(ChainOf::Layer(info.layer), true).await?, local: local.clone(), info })
+        Ok(Self { volume: local.cluster.open(ChainOf::Layer(info.layer), true).await?, local: local.clone(), info, job })
     }
 
     /// The size of the disk in bytes.
@@ -201,7 +215,10 @@ impl Snapshot {
         on_progress: OnProgress<'_>,
         put: &mut impl AsyncFnMut(u64, Vec<u8>) -> Result<()>,
     ) -> Result<()> {
-        let report = |done| on_progress(Progress { step: "exporting", done, total: Some(self.size()) });
+        let report = |done| {
+            self.job.set_progress("exporting", done, Some(self.size()));
+            on_progress(Progress { step: "exporting", done, total: Some(self.size()) });
+        };
         let mut pieces = self.pieces().await?;
         while let Some(piece) = pieces.try_next().await? {
             match piece {

@@ -4,6 +4,7 @@ use super::filler::Filler;
 use super::input::{FileSource, Input, Kind, Stream, VolumeSource};
 use super::leftovers::Transfer;
 use super::{ImageTransferError, OnProgress, PIECE_SIZE, Progress, Result, unless};
+use crate::jobs::activities::{self, Tracker};
 use crate::{Error, Local, inheritance, volumes};
 use cairn_image::qcow2::{Header, Reader, Source};
 use cairn_image::{Format, detect};
@@ -54,6 +55,21 @@ impl Imported {
 /// Creates a volume with the content of an image. Until it is complete it has a temporary name, and neither its tags
 /// nor its limits. A failure leaves nothing, and neither does the end of `stop`.
 pub async fn import(
+    local: &Local,
+    request: &Import,
+    input: Input,
+    on_progress: OnProgress<'_>,
+    stop: impl Future<Output = ()>,
+) -> Result<Imported> {
+    let job = Tracker::new(local, activities::Kind::Import, request.name.clone());
+    let on_progress = |progress: Progress| {
+        job.set_progress(progress.step, progress.done, progress.total);
+        on_progress(progress);
+    };
+    job.run(Box::pin(run(local, request, input, &on_progress, job.stopped(stop)))).await
+}
+
+async fn run(
     local: &Local,
     request: &Import,
     mut input: Input,

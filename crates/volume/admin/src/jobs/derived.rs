@@ -1,0 +1,117 @@
+//! Moves to other clusters and maintenance runs, as jobs.
+//!
+//! Their records have no number, and release 0.3.0 writes them too. So the id is the start time in microseconds.
+
+use super::Job;
+use crate::{Result, table};
+use cairn_export::Cluster;
+use cairn_records::maintenance::{self, RUNNING, Run, Running, State};
+use cairn_records::moves::{self, Move, MoveState};
+use cairn_types::VolumeId;
+
+/// Above the ids of all queues. A clock that stands before 2001 gets this id.
+pub(super) const FIRST_ID: u64 = 1_000_000_000_000_000;
+
+fn id_of(started_ns: u64) -> u64 {
+    (started_ns / 1000).max(FIRST_ID)
+}
+
+pub(super) async fn list(cluster: &Cluster) -> Result<Vec<Job>> {
+    let (moves, mut all) = futures::try_join!(table::list::<Move>(cluster, moves::PREFIX), runs(cluster))?;
+    all.extend(moves.into_iter().map(|(_, record)| of_move(record)));
+    Ok(all)
+}
+
+/// The volume of a job, if that is an unfinished move to another cluster.
+pub async fn moving_volume(cluster: &Cluster, id: u64) -> Result<Option<VolumeId>> {
+    if id < FIRST_ID {
+        return Ok(None);
+    }
+    let mut moves = table::list::<Move>(cluster, moves::PREFIX).await?.into_iter().map(|(_, record)| record);
+    let found = moves.find(|record| record.state == MoveState::Copying && id_of(record.started_ns) == id);
+    Ok(found.map(|record| VolumeId(record.volume_id)))
+}
+
+async fn runs(cluster: &Cluster) -> Result<Vec<Job>> {
+    let mut all = Vec::new();
+    for (key, mut run) in table::list::<Run>(cluster, maintenance::RUNS).await? {
+        if run.state == State::Running
+            && table::get::<Running>(cluster, RUNNING.to_owned()).await?.is_none_or(|mark| mark.id != run.id)
+            && let Some(again) = table::get::<Run>(cluster, key).await?
+        {
+            run = again.without_helper(&run.id);
+        }
+        all.push(of_run(run));
+    }
+    Ok(all)
+}
+
+fn of_move(record: Move) -> Job {
+    let (state, total_bytes, error) = match record.state {
+        MoveState::Copying => (if record.error.is_some() { "queued" } else { "running" }, 0, record.error),
+        MoveState::Done => ("done", record.sent_bytes, None),
+        MoveState::Cancelled => ("cancelled", 0, None),
+    };
+    Job {
+        id: id_of(record.started_ns),
+        kind: "move",
+        subject: format!("{} to {}", record.volume, record.to),
+        // A token that is limited to a tag has no access to moves.
+        volume_id: None,
+        state,
+        agent: None,
+        done_bytes: record.sent_bytes,
+        total_bytes,
+        error,
+        created_ns: record.started_ns,
+        seconds_left: None,
+        step: None,
+    }
+}
+
+fn of_run(mut run: Run) -> Job {
+    let (state, error) = match run.state {
+        State::Running => ("running", None),
+        State::Succeeded => ("done", None),
+        State::Failed => ("failed", run.error),
+        State::Interrupted => ("failed", Some(format!("its helper on {} has gone without an outcome", run.host))),
+    };
+    Job {
+        id: id_of(run.started_ns),
+        kind: run.operation.name(),
+        subject: format!("{}, run by {}", run.operation.title(), run.host),
+        volume_id: None,
+        state,
+        agent: None,
+        done_bytes: 0,
+        total_bytes: 0,
+        error,
+        created_ns: run.started_ns,
+        seconds_left: None,
+        step: run.log.pop(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_move_that_cannot_go_on_waits_and_says_why() {
+        let stored = r#"{"volume":"vm1","volume_id":7,"global_id":"00c0ffee.7","to":"b","fingerprint":"ab",
+            "state":"copying","started_ns":1800000000123456789,"bandwidth_limit":0,"sent_bytes":9,"error":"why"}"#;
+        let job = of_move(serde_json::from_str(stored).unwrap());
+        assert_eq!((job.id, job.state, job.done_bytes), (1_800_000_000_123_456, "queued", 9));
+        assert_eq!((job.subject.as_str(), job.error.as_deref()), ("vm1 to b", Some("why")));
+    }
+
+    #[test]
+    fn a_run_shows_its_last_line_and_fails_with_its_helper() {
+        let stored = r#"{"id":"1","operation":"upgrade","state":"running","host":"a","started_ns":5,"ended_ns":null,
+            "log":["plan:","restarting b"],"error":null}"#;
+        let run: Run = serde_json::from_str(stored).unwrap();
+        let job = of_run(run.clone());
+        assert_eq!((job.kind, job.state, job.step.as_deref()), ("upgrade", "running", Some("restarting b")));
+        assert_eq!(["1", "2"].map(|id| of_run(run.clone().without_helper(id)).state), ["failed", "running"]);
+    }
+}
