@@ -71,26 +71,38 @@ where
     Run: Future<Output = Result<(), E>>,
 {
     let (mut scheduler, mut runs) = (Scheduler::default(), FuturesUnordered::new());
-    let mut entries = duty.step(read()).await?;
-    while !entries.is_empty() {
-        for entry in &entries {
-            let name = entry.name();
-            if runs.len() < runs_max && entry.is_due(clock::wall_ns()) && scheduler.start(&name, clock::monotonic()) {
-                runs.push(run(entry.clone()).map(move |outcome| (name, outcome)));
-            }
-        }
-        tokio::select! {
+    let end = |scheduler: &mut Scheduler<String>, (name, outcome): (String, Result<(), E>)| {
+        duty.note(&name, &outcome);
+        scheduler.end(name, if outcome.is_ok() { Duration::ZERO } else { TICK }, clock::monotonic());
+    };
+    loop {
+        // The runs go on meanwhile. One that ends has changed its status, so the read starts over.
+        let entries = tokio::select! {
             biased;
-            Some((name, outcome)) = runs.next() => {
-                duty.note(&name, &outcome);
-                scheduler.end(name, if outcome.is_ok() { Duration::ZERO } else { TICK }, clock::monotonic());
+            Some(ended) = runs.next() => {
+                end(&mut scheduler, ended);
+                continue;
             }
-            Some(changed) = changes.next() => changed?,
-            () = runtime::sleep(TICK) => continue,
+            entries = duty.step(read()) => entries?,
+        };
+        if entries.is_empty() {
+            return Ok(());
         }
-        entries = duty.step(read()).await?;
+        loop {
+            for entry in entries.iter().filter(|entry| entry.is_due(clock::wall_ns())) {
+                let name = entry.name();
+                if runs.len() < runs_max && scheduler.start(&name, clock::monotonic()) {
+                    runs.push(run(entry.clone()).map(move |outcome| (name, outcome)));
+                }
+            }
+            tokio::select! {
+                biased;
+                Some(ended) = runs.next() => break end(&mut scheduler, ended),
+                Some(changed) = changes.next() => break changed?,
+                () = runtime::sleep(TICK) => {}
+            }
+        }
     }
-    Ok(())
 }
 
 #[cfg(test)]

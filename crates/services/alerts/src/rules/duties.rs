@@ -11,7 +11,7 @@ use cairn_admin::duties::Duty;
 const FAILING_TIME_MIN_NS: u64 = 300 * SECOND_NS;
 
 pub(super) fn failing(view: &View) -> Vec<Condition> {
-    let has_lasted = |since_ns: u64| view.timeline.now_ns.saturating_sub(since_ns) >= FAILING_TIME_MIN_NS;
+    let has_lasted = |since_ns: u64| since_ns <= view.timeline.now_ns.saturating_sub(FAILING_TIME_MIN_NS);
     let describe = |Duty { name, service, host, reason, .. }: &Duty| {
         format!("{name} of the {service} on {host}: {}", reason.as_deref().unwrap_or_default())
     };

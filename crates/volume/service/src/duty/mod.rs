@@ -178,11 +178,12 @@ impl Drop for Step {
     }
 }
 
-/// The duties of this process, by name.
+/// The duties of this process, by name. Of several with one name, it gives one that is in trouble.
 fn statuses() -> Vec<DutyStatus> {
     let duties: Vec<_> = lock(&DUTIES).iter().filter_map(Weak::upgrade).collect();
     let mut all: Vec<_> = duties.iter().map(|duty| lock(duty).status(clock::now())).collect();
-    all.sort_by(|one, other| one.name.cmp(&other.name));
+    all.sort_by_key(|duty| (duty.name.clone(), duty.state == DutyState::Ok));
+    all.dedup_by(|one, other| one.name == other.name);
     all
 }
 

@@ -111,6 +111,7 @@ fn troubled() -> View {
                 is_up,
             })
             .to_vec(),
+        duties: vec![cairn_admin::duties::Duty { state: "failing", since_ns: Some(0), ..Default::default() }],
         figures: Some(Figures { cluster: slow, disks: [(CsId(1028), slow)].into(), full_at: Some(0) }),
     }
 }
