@@ -11,6 +11,7 @@ import { Meter, None, When } from "../ui/display";
 import { Empty, Loaded, Page, Panel } from "../ui/layout";
 import { State } from "../ui/states";
 import { type Columns, Table } from "../ui/Table";
+import { Duties } from "./Duties";
 
 type Job = Schemas["Job"];
 
@@ -23,7 +24,22 @@ function isMove({ kind }: Job): boolean {
   return ["drain", "rebalance", "relocate"].includes(kind);
 }
 
+/** These run to their end. */
+function isUnstoppable({ kind }: Job): boolean {
+  return ["copy", "stop", "start", "upgrade", "address"].includes(kind);
+}
+
+function isMaintenance(job: Job): boolean {
+  return isUnstoppable(job) && job.kind !== "copy";
+}
+
 export function Progress({ job }: { job: Job }) {
+  if (isMaintenance(job)) {
+    return <None>{job.step ?? undefined}</None>;
+  }
+  if (job.state === "running" && job.total_bytes === 0 && job.done_bytes > 0) {
+    return <None>{`${bytes(job.done_bytes)} copied`}</None>;
+  }
   if (job.state === "running") {
     return <Meter progress label={`Progress of job ${job.id}`} value={job.done_bytes} total={job.total_bytes} />;
   }
@@ -35,7 +51,7 @@ export function Progress({ job }: { job: Job }) {
 }
 
 const COLUMNS: Columns<Job> = [
-  { title: "Job", width: 112, cell: ({ id }) => id },
+  { title: "Job", width: 160, cell: ({ id }) => id },
   { title: "Kind", width: 100, cell: ({ kind }) => capitalize(kind) },
   {
     title: "Subject",
@@ -61,7 +77,7 @@ const COLUMNS: Columns<Job> = [
     kind: "actions",
     width: 90,
     cell: (job) =>
-      isMove(job) ? null : isUnfinished(job) ? (
+      isMove(job) || isUnstoppable(job) ? null : isUnfinished(job) ? (
         <Action
           needs="operator"
           label={`Cancel job ${job.id}`}
@@ -72,7 +88,7 @@ const COLUMNS: Columns<Job> = [
         </Action>
       ) : (
         job.state !== "done" &&
-        !["backup", "prune"].includes(job.kind) && (
+        !["backup", "prune", "import", "export", "move"].includes(job.kind) && (
           <Action needs="operator" label={`Retry job ${job.id}`} dialog={<RetryJob job={job} />}>
             Retry
           </Action>
@@ -107,6 +123,7 @@ export function Jobs() {
           }}
         </Loaded>
       </Panel>
+      <Duties />
     </Page>
   );
 }

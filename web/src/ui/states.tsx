@@ -22,6 +22,8 @@ const TONES: Record<string, Tone> = {
   warning: "warn",
   unknown: "warn",
   failed: "bad",
+  failing: "bad",
+  stalled: "bad",
   offline: "bad",
   silent: "bad",
   error: "bad",
