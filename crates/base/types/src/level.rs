@@ -49,6 +49,8 @@ impl Level {
     pub const OPEN_PACKS: Self = Self(5);
     /// Whatever frees space gets chunks in a full cluster, jobs wait for space, and repair leaves some to users.
     pub const RESERVE: Self = Self(5);
+    /// Stored events and remembered refusals name commands by noun and verb.
+    pub const COMMAND_NAMES: Self = Self(5);
     /// Of this release.
     pub const CURRENT: Self = Self(5);
     /// The oldest level of a process that this release exchanges messages with.

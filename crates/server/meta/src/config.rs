@@ -54,7 +54,7 @@ fn unknown(level: Level, key: &str) -> MdsError {
         .filter(|known| distance(&last(&short), &last(known)) <= 3 || (short.len() > 2 && known.contains(&short)))
         .collect();
     let hint = if near.is_empty() {
-        "`cairn get-config` lists them".to_owned()
+        "`cairn config list` lists them".to_owned()
     } else {
         format!("did you mean {}?", near.join(" or "))
     };

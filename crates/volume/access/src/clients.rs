@@ -27,6 +27,7 @@ pub async fn describe_wait(client: &LocalClient, info: &cairn_wire::mds::VolumeI
 pub async fn explain_open(local: &Local, error: cairn_export::Error) -> Error {
     let cairn_export::Error::Open(OpenError::Held { holder, .. }) = error else { return error.into() };
     let who = describe(&local.client, holder).await;
-    let text = format!("it is still in use by {who}; stop that, or end it by force with `cairn revoke {}`", holder.0);
+    let text =
+        format!("it is still in use by {who}; stop that, or end it by force with `cairn client delete {}`", holder.0);
     Error::InUse { holder, text }
 }

@@ -136,7 +136,7 @@ pub const PARAMETERS: &[Parameter] = &[
         min: 0,
         max: 50,
         unit: Unit::Percent,
-        doc: "Percentage of each chunk server that is reserved for repair and takes no new data.",
+        doc: "Percentage of each chunk server that takes no new chunks.",
     },
     Parameter {
         key: LOCALITY,
@@ -176,7 +176,7 @@ pub const PARAMETERS: &[Parameter] = &[
         min: 0,
         max: 1,
         unit: Unit::Switch,
-        doc: "1: the cluster deletes and overwrites no replica by itself; set by recover-metadata until an operator \
+        doc: "1: the cluster deletes and overwrites no replica by itself; set by metadata recover until an operator \
              has checked its report.",
     },
     Parameter {
