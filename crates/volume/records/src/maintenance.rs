@@ -108,4 +108,3 @@ pub struct Running {
 }
 
 impl Record for Running {}
-

@@ -1,6 +1,6 @@
-//! `cairn job …` and `cairn agent`: long operations, and the daemon that runs them.
+//! `cairn job …`: long operations.
 
-use crate::context::{Context, block_on_config};
+use crate::context::Context;
 use crate::quote::escape;
 use crate::report::Report;
 use crate::table::print_table;
@@ -8,12 +8,12 @@ use crate::units::format_time;
 use anyhow::{Result, anyhow, bail};
 use cairn_admin::Local;
 use cairn_admin::jobs::{self, Job};
-use cairn_client::{LocalClient, PATIENCE_MAX};
+use cairn_client::LocalClient;
 use cairn_command::facts::Facts;
 use cairn_export::Cluster;
 use cairn_types::{ClientId, format_size};
+use cairn_wire::mds::ClusterStat;
 use cairn_wire::mds::jobs::AGENT_PURPOSE;
-use cairn_wire::mds::{ClusterStat, SessionKind};
 use clap::Subcommand;
 use std::time::Duration;
 
@@ -69,7 +69,7 @@ pub fn run(context: &Context, verb: &JobVerb) -> Result<Report> {
             Ok(Report::new(jobs, |jobs| print_many(&jobs)).remarks("note", note))
         }
         JobVerb::Show { id } => Ok(Report::new(jobs::get(cluster, *id).await?, print_one)),
-        JobVerb::Cancel { id } => Ok(Report::new(jobs::cancel_any(local, *id).await?, print_one)),
+        JobVerb::Cancel { id } => Ok(Report::new(cairn_bridge::moves::cancel_job(local, *id).await?, print_one)),
         JobVerb::Retry { id } => {
             let jobs = jobs::retry_any(local, *id).await?;
             if jobs.is_empty() {
@@ -157,9 +157,13 @@ fn conclude(jobs: Vec<Job>) -> Report {
     .checked(check)
 }
 
+fn is_retried(kind: &str) -> bool {
+    matches!(kind, "merge" | "flatten" | "seal" | "repair" | "compact" | "index" | "restore" | "verify")
+}
+
 fn check_success(jobs: &[Job]) -> Result<()> {
     match jobs.iter().find(|job| matches!(job.state, "failed" | "cancelled")) {
-        Some(Job { id, error: Some(error), state: "failed", kind: "backup" | "prune", .. }) => {
+        Some(Job { id, error: Some(error), state: "failed", kind, .. }) if !is_retried(kind) => {
             bail!("job {id} failed: {error}")
         }
         Some(Job { id, error: Some(error), state: "failed", .. }) => {
@@ -189,6 +193,7 @@ pub(super) async fn warn_without_agent(client: &LocalClient, cluster: &Cluster) 
 
 fn progress(job: &Job) -> String {
     match job.total_bytes {
+        0 if job.done_bytes > 0 => format_size(job.done_bytes),
         0 => "-".to_owned(),
         total => format!("{} of {}", format_size(job.done_bytes), format_size(total)),
     }
@@ -210,6 +215,7 @@ fn print_one(job: Job) {
     println!("subject   {}", escape(&job.subject));
     println!("state     {}", job.state);
     println!("progress  {}", progress(&job));
+    job.step.iter().for_each(|step| println!("step      {}", escape(step)));
     time_left(&job).iter().for_each(|time| println!("left      {time}"));
     println!("created   {}", format_time(job.created_ns));
     job.agent.iter().for_each(|agent| println!("agent     {}", ClientId(*agent)));
@@ -227,29 +233,4 @@ fn print_many(jobs: &[Job]) {
     {
         eprintln!("job {id} waits: {}", escape(error));
     }
-}
-
-/// Runs the agent until it is stopped or revoked.
-pub fn agent(context: &Context) -> Result<()> {
-    let mut config = context.client_config(SessionKind::Client, AGENT_PURPOSE)?;
-    // As a service it may start together with the whole cluster.
-    config.patience = PATIENCE_MAX;
-    let (for_route, for_command) = (context.clone(), context.clone());
-    let agent = cairn_agent::Agent::new(cairn_agent::Options {
-        cluster: context.name()?.to_owned(),
-        host_id: context.host()?,
-        client: config.clone(),
-        route: Box::new(move || for_route.own_ip().ok()),
-        command: Box::new(move || for_command.command().map_err(|error| format!("{error:#}"))),
-        disk_worker: cairn_hosts::procedures::requested::worker(context, false),
-        maintenance_helper: super::hosts::maintenance::helper(context),
-    });
-    block_on_config(config, async |client| {
-        eprintln!("agent of cluster {} is running", context.name()?);
-        match agent.run(&client, super::nbd::stop_signal()).await {
-            // The exit code follows from the type of the error.
-            Err(cairn_agent::RunError::Revoked(error)) => Err(error.into()),
-            stopped => stopped?,
-        }
-    })
 }

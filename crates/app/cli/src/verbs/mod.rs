@@ -1,5 +1,6 @@
 //! One file for each noun. Start at [`Verb`].
 
+pub mod agent;
 mod alerts;
 pub mod attr;
 pub mod auth;

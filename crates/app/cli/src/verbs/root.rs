@@ -164,7 +164,7 @@ pub enum Verb {
     Drive(drives::DriveCommand),
     /// Runs jobs, such as the merge after a snapshot is deleted, and HA resources. Run one on each host.
     #[command(add = SERVERS, add = Facts::DAEMON)]
-    Agent,
+    Agent(agent::AgentArgs),
     /// Serves the REST API, the metrics and the web console. Any number of instances may run.
     #[command(add = SERVERS, add = Facts::DAEMON)]
     Mgmt(manage::MgmtArgs),
@@ -267,7 +267,7 @@ pub fn run(context: &Context, verb: &Verb) -> Result<Report> {
         Verb::Cs(it) => cs::run(context, it),
         Verb::Mds(it) => mds::run(context, it),
         Verb::Drive(it) => drives::run(context, it),
-        Verb::Agent => job::agent(context).map(Report::from),
+        Verb::Agent(it) => agent::run(context, it),
         Verb::Mgmt(it) => manage::run(context, it),
         Verb::ListServices(it) => cluster::list_services(context, it),
         Verb::Doctor(it) => Ok(Report::done().exit(doctor::run(it)?)),

@@ -88,8 +88,11 @@ async fn get_job(Viewer(caller): Viewer, app: App, Path(id): Path<u64>) -> ApiRe
     responses((status = 200, body = Job)),
     extensions(("x-cairn" = json!(Rules::NONE.scoped().for_members()))))]
 async fn cancel_job(Operator(caller): Operator, app: App, Path(id): Path<u64>) -> ApiResult<Json<Job>> {
-    let job =
-        app.run(async move |local| cairn_bridge::moves::cancel_job(&local, find(&local, &caller.scope, id).await?.id).await).await?;
+    let job = app
+        .run(async move |local| {
+            cairn_bridge::moves::cancel_job(&local, find(&local, &caller.scope, id).await?.id).await
+        })
+        .await?;
     Ok(Json(job))
 }
 

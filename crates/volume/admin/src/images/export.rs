@@ -84,7 +84,8 @@ async fn run<T>(
 ) -> Result<T> {
     let mut stop = std::pin::pin!(stop);
     unless(&mut stop, subject.check(local)).await?;
-    let read = async |info| unless(stop, async { work(&Snapshot::open(local, info, Rc::clone(job)).await?).await }).await;
+    let read =
+        async |info| unless(stop, async { work(&Snapshot::open(local, info, Rc::clone(job)).await?).await }).await;
     let volume = match subject {
         Subject::Snapshot(info) => return read(info.clone()).await,
         Subject::Volume(info) => info,
@@ -117,7 +118,12 @@ pub struct Snapshot {
 impl Snapshot {
     async fn open(local: &Local, info: SnapshotInfo, job: Rc<Tracker>) -> Result<Self> {
         snapshots::finish(&local.cluster, &info).await?;
-        Ok(Self { volume: local.cluster.open(ChainOf::Layer(info.layer), true).await?, local: local.clone(), info, job })
+        Ok(Self {
+            volume: local.cluster.open(ChainOf::Layer(info.layer), true).await?,
+            local: local.clone(),
+            info,
+            job,
+        })
     }
 
     /// The size of the disk in bytes.

@@ -30,7 +30,11 @@ impl Tracker {
     pub fn new(local: &Local, kind: Kind, subject: String) -> Self {
         let (state, created_ns) = (State::Running, clock::wall_ns());
         let activity = Activity { id: 0, kind, subject, state, created_ns, step: None, done: 0, total: 0 };
-        Self { local: local.clone(), activity: Rc::new(RefCell::new(activity)), is_cancelled: watch::Sender::new(false) }
+        Self {
+            local: local.clone(),
+            activity: Rc::new(RefCell::new(activity)),
+            is_cancelled: watch::Sender::new(false),
+        }
     }
 
     /// Notes the bytes that a step has done, and those that it has in all, if they are known.

@@ -1,0 +1,67 @@
+//! `cairn agent`: the daemon of each host, and the list of background work.
+
+use crate::context::{Context, block_on_config};
+use crate::report::Report;
+use anyhow::Result;
+use cairn_admin::duties::{self, Duty};
+use cairn_client::PATIENCE_MAX;
+use cairn_command::facts::Facts;
+use cairn_wire::mds::SessionKind;
+use cairn_wire::mds::jobs::AGENT_PURPOSE;
+use clap::{Args, Subcommand};
+
+/// Arguments of `agent`. Without a verb it runs the agent.
+#[derive(Args, Debug)]
+pub struct AgentArgs {
+    #[command(subcommand)]
+    verb: Option<AgentVerb>,
+}
+
+#[derive(Subcommand, Debug)]
+enum AgentVerb {
+    /// Lists the background work of all agents, management services and bridges, with its state and its last error.
+    #[command(add = Facts::READS)]
+    List,
+}
+
+/// Runs an `agent` command.
+pub fn run(context: &Context, args: &AgentArgs) -> Result<Report> {
+    match args.verb {
+        None => serve(context).map(Report::from),
+        Some(AgentVerb::List) => {
+            let all = context.with_local(async |local| Ok(duties::list(&local.cluster).await?))?;
+            Ok(Report::table(all, ["HOST", "SERVICE", "DUTY", "STATE", "FAILURES", "LAST ERROR"], row))
+        }
+    }
+}
+
+fn row(duty: &Duty) -> [String; 6] {
+    let Duty { host, service, name, state, failures_total, reason, last_error, .. } = duty.clone();
+    let error = reason.or(last_error).unwrap_or_else(|| "-".to_owned());
+    [host, service, name, state.to_owned(), failures_total.to_string(), error]
+}
+
+/// Runs the agent until it is stopped or revoked.
+fn serve(context: &Context) -> Result<()> {
+    let mut config = context.client_config(SessionKind::Client, AGENT_PURPOSE)?;
+    // As a service it may start together with the whole cluster.
+    config.patience = PATIENCE_MAX;
+    let (for_route, for_command) = (context.clone(), context.clone());
+    let agent = cairn_agent::Agent::new(cairn_agent::Options {
+        cluster: context.name()?.to_owned(),
+        host_id: context.host()?,
+        client: config.clone(),
+        route: Box::new(move || for_route.own_ip().ok()),
+        command: Box::new(move || for_command.command().map_err(|error| format!("{error:#}"))),
+        disk_worker: cairn_hosts::procedures::requested::worker(context, false),
+        maintenance_helper: super::hosts::maintenance::helper(context),
+    });
+    block_on_config(config, async |client| {
+        eprintln!("agent of cluster {} is running", context.name()?);
+        match agent.run(&client, super::nbd::stop_signal()).await {
+            // The exit code follows from the type of the error.
+            Err(cairn_agent::RunError::Revoked(error)) => Err(error.into()),
+            stopped => stopped?,
+        }
+    })
+}
