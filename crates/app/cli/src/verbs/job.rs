@@ -193,7 +193,7 @@ pub(super) async fn warn_without_agent(client: &LocalClient, cluster: &Cluster) 
 
 fn progress(job: &Job) -> String {
     match job.total_bytes {
-        0 if job.done_bytes > 0 => format_size(job.done_bytes),
+        0 if job.done_bytes > 0 => format_size(job.done_bytes).to_string(),
         0 => "-".to_owned(),
         total => format!("{} of {}", format_size(job.done_bytes), format_size(total)),
     }

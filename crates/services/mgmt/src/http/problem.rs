@@ -24,7 +24,7 @@ pub struct Problem {
     /// A stable name for the kind of error, such as `not_found`.
     code: &'static str,
     /// What is wrong, for people.
-    detail: String,
+    pub(crate) detail: String,
     #[serde(skip)]
     retry_after_seconds: Option<u32>,
     #[serde(skip)]

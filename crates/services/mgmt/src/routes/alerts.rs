@@ -5,7 +5,9 @@ use cairn_alerts::{
     ActiveAlert, Alerts, ChannelChange, ChannelInfo, ChannelKind, Engine, Explanation, Figures, Latency, NewSilence,
     RuleInfo, Silence, TestOutcome,
 };
+use cairn_service::{Backoff, Duty};
 use cairn_telemetry::Rates;
+use cairn_wire::mds::MdsError;
 use std::cmp::Reverse;
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
@@ -63,10 +65,17 @@ fn reachable_address(listening: SocketAddr, mds: SocketAddr) -> std::io::Result<
 
 /// Publishes when the cluster will be full. The outer `None` lasts until the first attempt has ended.
 async fn follow_forecast(app: &App, full_at: watch::Sender<Option<Option<u64>>>) {
+    let duty = Duty::new("forecast", "could not forecast the use of space", Backoff::fixed(FORECAST_PERIOD));
     loop {
+        let forecast = match tokio::time::timeout(FORECAST_TIMEOUT, app.metrics.forecast(app)).await {
+            Ok(forecast) => forecast.map_err(|problem| problem.detail),
+            Err(_) => Err("the history did not answer in time".to_owned()),
+        };
+        // It fails when the history or the metadata cannot be read, and those outages have their own alerts.
+        let forecast = forecast.map_err(|why| cairn_service::Error::from(MdsError::Unavailable(why)));
+        duty.note("", &forecast);
         let previous = full_at.borrow().flatten();
-        let forecast = tokio::time::timeout(FORECAST_TIMEOUT, app.metrics.forecast(app)).await;
-        full_at.send_replace(Some(if let Ok(Ok(forecast)) = forecast { forecast.full_at } else { previous }));
+        full_at.send_replace(Some(forecast.map_or(previous, |forecast| forecast.full_at)));
         tokio::time::sleep(FORECAST_PERIOD).await;
     }
 }
