@@ -24,8 +24,8 @@ impl Network {
         let network = match prefix {
             _ if canonical == ip => IpNet::new(ip, prefix),
             0..=32 => IpNet::new(canonical, prefix),
-            // It is wider than the range of mapped addresses, and so an IPv6 network.
-            33..MAPPED_PREFIX => IpNet::new(ip, prefix).map(|network| network.trunc()),
+            // As an IPv6 network it would hold no address of the family that was meant.
+            33..MAPPED_PREFIX => return None,
             _ => IpNet::new(canonical, prefix - MAPPED_PREFIX),
         };
         network.ok().map(Self)
@@ -106,12 +106,13 @@ mod tests {
             ("::ffff:10.0.0.1", "10.0.0.1/32"),
             ("::ffff:10.0.0.0/120", "10.0.0.0/24"),
             ("::ffff:10.0.0.0/24", "10.0.0.0/24"),
-            ("::ffff:10.0.0.0/64", "::/64"),
         ] {
             assert_eq!(Network::parse(text).unwrap().to_string(), stored);
             assert_eq!(Network::parse(stored), Network::parse(text));
         }
-        for text in ["", "host", "*", "10.0.0.0/", "10.0.0.0/33", "010.0.0.1", "::/129", "::ffff:10.0.0.1/129"] {
+        for text in
+            ["", "host", "*", "10.0.0.0/", "10.0.0.0/33", "010.0.0.1", "::/129", "::ffff:a00:1/129", "::ffff:a00:0/64"]
+        {
             assert_eq!(Network::parse(text), None, "{text}");
         }
     }

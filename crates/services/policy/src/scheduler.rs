@@ -7,11 +7,14 @@ use cairn_service::{Backoff, Duty, Handle};
 use std::time::Duration;
 
 const BACKOFF: Backoff = Backoff::fixed(Duration::from_secs(1));
+/// A run may copy volumes to another tier. After so long it counts as stalled, and goes on.
+const RUN_MAX: Duration = Duration::from_secs(6 * 3600);
 const RETRY_AFTER_NS: u64 = 60_000_000_000;
 
 /// Schedules the policies for as long as it is polled. A cluster without policies causes it no work.
 pub async fn schedule(handle: Handle) {
-    let duty = Duty::new("snapshot-schedule", "could not schedule the snapshot policies", BACKOFF);
+    let duty =
+        Duty::new("snapshot-schedule", "could not schedule the snapshot policies", BACKOFF).with_step_limit(RUN_MAX);
     match duty.run(|| lead(&handle, &duty)).await {}
 }
 
@@ -24,7 +27,10 @@ async fn lead(handle: &Handle, duty: &Duty) -> Result<()> {
     }
     let leadership = handle.lead("policies").await?;
     let mut changes = handle.subscribe_keys(&[PREFIX]).await?.key_changes(PREFIX);
-    let start = |info: PolicyInfo| run(handle, info.policy.name);
+    let start = |info: PolicyInfo| async move {
+        let _step = duty.begin_step();
+        run(handle, info.policy.name).await
+    };
     tokio::select! {
         () = leadership.lost() => Ok(()),
         outcome = schedule::follow(duty, &mut changes, usize::MAX, || list(&store), start) => outcome,

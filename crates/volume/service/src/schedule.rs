@@ -75,7 +75,7 @@ where
         duty.note(&name, &outcome);
         scheduler.end(name, if outcome.is_ok() { Duration::ZERO } else { TICK }, clock::monotonic());
     };
-    loop {
+    let outcome = 'entries: loop {
         // The runs go on meanwhile. One that ends has changed its status, so the read starts over.
         let entries = tokio::select! {
             biased;
@@ -83,11 +83,12 @@ where
                 end(&mut scheduler, ended);
                 continue;
             }
-            entries = duty.step(read()) => entries?,
+            entries = duty.step(read()) => entries,
         };
-        if entries.is_empty() {
-            return Ok(());
-        }
+        let entries = match entries {
+            Ok(entries) if !entries.is_empty() => entries,
+            other => break other.map(drop),
+        };
         loop {
             for entry in entries.iter().filter(|entry| entry.is_due(clock::wall_ns())) {
                 let name = entry.name();
@@ -98,11 +99,19 @@ where
             tokio::select! {
                 biased;
                 Some(ended) = runs.next() => break end(&mut scheduler, ended),
-                Some(changed) = changes.next() => break changed?,
+                Some(changed) = changes.next() => match changed {
+                    Ok(()) => break,
+                    Err(error) => break 'entries Err(error.into()),
+                },
                 () = runtime::sleep(TICK) => {}
             }
         }
+    };
+    // A run that is dropped halfway would leave behind what it has begun.
+    while let Some(ended) = runs.next().await {
+        end(&mut scheduler, ended);
     }
+    outcome
 }
 
 #[cfg(test)]

@@ -70,7 +70,7 @@ pub enum Verb {
     #[command(subcommand, add = DATA)]
     File(attr::FileCommand),
     /// Shows what holds the space: volumes, snapshots, the trash, files and buckets.
-    #[command(add = DATA, add = Facts::READS.for_viewers())]
+    #[command(add = DATA, add = Facts::READS)]
     Space,
     /// Lists the volumes, files and objects that have lost data, and gets back what is left.
     #[command(subcommand, add = DATA)]

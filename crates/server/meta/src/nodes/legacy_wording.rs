@@ -32,7 +32,7 @@ pub(crate) fn stored_text(text: &str, level: Level) -> String {
     commands.fold(text.to_owned(), |text, (now, before)| text.replace(now, before))
 }
 
-/// The commands in refusals and events: as they are now, and as release 0.3.0 has them.
+/// The commands and descriptions in refusals and events: as they are now, and as release 0.3.0 has them.
 const COMMANDS: &[(&str, &str)] = &[
     ("`cairn config list` lists", "`cairn get-config` lists"),
     ("`cairn cs create`", "`cairn make-cs`"),
@@ -41,6 +41,10 @@ const COMMANDS: &[(&str, &str)] = &[
     ("`cairn mds create`", "`cairn make-mds`"),
     ("`cairn mds delete", "`cairn rm-mds"),
     ("set by metadata recover until", "set by recover-metadata until"),
+    (
+        "each chunk server that takes no new chunks.",
+        "each chunk server that is reserved for repair and takes no new data.",
+    ),
 ];
 
 /// The fixed parts of the replies to session calls: as release 0.3.0 has them, and as 0.1.0 does.

@@ -2,7 +2,7 @@
 
 use super::{PREFIX, SECOND_NS, TrashRecord, contains, purge, store};
 use crate::locks::Mark;
-use crate::{Local, Result, config, volumes};
+use crate::{Error, Local, Result, config, volumes};
 use cairn_env_real::clock::wall_ns;
 use cairn_env_real::runtime;
 use cairn_service::{Backoff, Batch, Duty, Handle, Stored};
@@ -20,6 +20,9 @@ const SWEEP_BACKOFF: Backoff = Backoff::new(Duration::from_secs(2), Duration::fr
 /// The record of a volume outside the trash stays so long, because the rename that follows it may be on its way.
 const RENAME_TIME_NS: u64 = 600 * SECOND_NS;
 
+/// The subject under which failures to purge are noted.
+const PURGING: &str = "purge";
+
 /// Expires the trash for as long as it is polled. An empty trash causes it no work.
 pub async fn run_expiry(handle: Handle) {
     let duty = Duty::new("trash", "could not expire the trash", Backoff::fixed(RETRY_PAUSE_MIN)).uninterruptible();
@@ -27,18 +30,25 @@ pub async fn run_expiry(handle: Handle) {
 }
 
 /// Sweeps if a volume is overdue. Returns the time until the first one expires, and what the sweep has returned.
-async fn look(handle: &Handle) -> Result<(Option<Duration>, Option<u64>)> {
+async fn look(handle: &Handle, duty: &Duty) -> Result<(Option<Duration>, Option<u64>)> {
     let first = handle.store().list::<TrashRecord>(PREFIX).await?.iter().map(|it| it.value.expires_ns).min();
     match first.map(|end| Duration::from_nanos(end.saturating_sub(wall_ns()))) {
-        Some(Duration::ZERO) => Ok((None, Some(handle.run(async |local: Local| sweep(&local).await).await?))),
-        left => Ok((left, None)),
+        Some(Duration::ZERO) => {
+            let (next, purged) = handle.run(async |local: Local| sweep(&local).await).await?;
+            duty.note(PURGING, &purged);
+            Ok((None, Some(next)))
+        }
+        left => {
+            duty.note_success(PURGING);
+            Ok((left, None))
+        }
     }
 }
 
 async fn follow(handle: &Handle, duty: &Duty) -> Result<()> {
     let (mut changes, mut sweeps) = (handle.subscribe_keys(&[PREFIX, PROTECTIONS]).await?, 0_u32);
     loop {
-        let wait = match duty.step(look(handle)).await? {
+        let wait = match duty.step(look(handle, duty)).await? {
             (_, Some(next)) => {
                 // Changes of the records do not start the next attempt any sooner.
                 runtime::sleep(RETRY_PAUSE_MIN).await;
@@ -65,8 +75,10 @@ async fn follow(handle: &Handle, duty: &Duty) -> Result<()> {
     }
 }
 
-/// Works on all that is overdue, and returns the next time at which a volume expires.
-async fn sweep(local: &Local) -> Result<u64> {
+/// Works on all that is overdue. Returns the next time at which a volume expires, and the last failure that is not a
+/// refusal, such as that of a protected snapshot.
+async fn sweep(local: &Local) -> Result<(u64, Result<()>)> {
+    let mut purged = Ok(());
     let (records, now) = (store(local).list::<TrashRecord>(PREFIX).await?, wall_ns());
     let (overdue, later): (Vec<_>, Vec<_>) = records.iter().partition(|it| it.value.expires_ns <= now);
     // Recovered metadata may have a volume in the trash that had been restored since their backup.
@@ -75,10 +87,13 @@ async fn sweep(local: &Local) -> Result<u64> {
         for stored in overdue {
             if let Err(error) = expire(local, stored).await {
                 tracing::info!("volume {} stays in the trash for now: {error}", stored.value.name);
+                if !matches!(error, Error::Refused(_) | Error::InUse { .. }) {
+                    purged = Err(error);
+                }
             }
         }
     }
-    Ok(later.iter().map(|it| it.value.expires_ns).min().unwrap_or(u64::MAX))
+    Ok((later.iter().map(|it| it.value.expires_ns).min().unwrap_or(u64::MAX), purged))
 }
 
 async fn expire(local: &Local, stored: &Stored<TrashRecord>) -> Result<()> {

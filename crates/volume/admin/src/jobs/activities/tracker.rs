@@ -118,7 +118,13 @@ impl Writer {
         let mut activity = self.activity.borrow().clone();
         if activity.id == 0 {
             finish_abandoned(&self.local, store).await?;
-            queue::submit(store, std::slice::from_mut(&mut activity), claim).await?;
+            // A commit that was reported as failed may have taken effect.
+            let running = store.list::<Activity>(Activity::UNFINISHED).await?;
+            let is_own = |it: &&Activity| (it.created_ns, &it.subject) == (activity.created_ns, &activity.subject);
+            match running.iter().map(|stored| &stored.value).find(is_own) {
+                Some(own) => activity.id = own.id,
+                None => queue::submit(store, std::slice::from_mut(&mut activity), claim).await?,
+            }
             self.activity.borrow_mut().id = activity.id;
             return Ok(());
         }
