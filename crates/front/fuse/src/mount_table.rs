@@ -92,7 +92,7 @@ impl MountEntry {
     ///
     /// # Errors
     /// When one was lost. A mount that is dead, or of an older release, cannot tell.
-    pub fn commit(&self) -> io::Result<()> {
+    pub fn commit_deferred(&self) -> io::Result<()> {
         match attribute(&self.mountpoint, COMMIT_ATTRIBUTE) {
             Err(error) if matches!(error.raw_os_error(), Some(libc::EIO | libc::ENOSPC | libc::ECONNABORTED)) => {
                 Err(error)

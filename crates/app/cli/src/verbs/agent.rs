@@ -22,17 +22,23 @@ enum AgentVerb {
     /// Lists the background work of all agents, management services and bridges, with its state and its last error.
     #[command(add = Facts::READS)]
     List,
+    /// Shows one duty in each process that has it.
+    #[command(add = Facts::READS)]
+    Show {
+        /// Its name, as in `agent list`.
+        duty: String,
+    },
 }
 
 /// Runs an `agent` command.
 pub fn run(context: &Context, args: &AgentArgs) -> Result<Report> {
-    match args.verb {
-        None => serve(context).map(Report::from),
-        Some(AgentVerb::List) => {
-            let all = context.with_local(async |local| Ok(duties::list(&local.cluster).await?))?;
-            Ok(Report::table(all, ["HOST", "SERVICE", "DUTY", "STATE", "FAILURES", "LAST ERROR"], row))
-        }
+    let Some(verb) = &args.verb else { return serve(context).map(Report::from) };
+    let mut all = context.with_local(async |local| Ok(duties::list(&local.cluster).await?))?;
+    if let AgentVerb::Show { duty } = verb {
+        all.retain(|it| it.name == *duty);
+        anyhow::ensure!(!all.is_empty(), "no running process has the duty {duty:?}; see `cairn agent list`");
     }
+    Ok(Report::table(all, ["HOST", "SERVICE", "DUTY", "STATE", "FAILURES", "LAST ERROR"], row))
 }
 
 fn row(duty: &Duty) -> [String; 6] {

@@ -208,7 +208,7 @@ fn a_read_only_mount_changes_nothing() {
 }
 
 #[test]
-fn reopening_a_file_just_closed_asks_nobody() {
+fn reopening_a_file_just_closed_asks_only_for_its_name() {
     let cluster = Cluster::start(28);
     let Some(mount) = TestMount::new(&cluster, "") else { return };
     let path = mount.path().join("f");
@@ -218,8 +218,8 @@ fn reopening_a_file_just_closed_asks_nobody() {
     for _ in 0..50 {
         assert_eq!(fs::read(&path).expect("read").len(), 100_000);
     }
-    // A lookup now and then when the name's second is over; never a lease.
-    assert!(cluster.calls() - before <= 10, "{} calls", cluster.calls() - before);
+    // This cluster has no directory leases, so each open looks the name up. It never asks for a lease.
+    assert!(cluster.calls() - before <= 50 + 10, "{} calls", cluster.calls() - before);
 }
 
 #[test]

@@ -93,8 +93,8 @@ fn a_server_that_was_stopped_is_told_from_a_silent_one() {
 #[test]
 fn each_change_of_a_server_has_the_fact_that_its_text_states() {
     use cairn_wire::mds::services::{ServiceReply, ServiceRequest};
-    let mut world = World::new();
-    let cs = world.server(1, 1 << 40);
+    let mut world = crate::locality::raise(filled(3, 1), cairn_types::Level::FACTS).world;
+    let cs = world.server(9, 1 << 40);
     for _ in 0..10 {
         silent(&mut world, cs, CsState::Inactive);
         beat(&mut world, cs, CsStats::default(), None);

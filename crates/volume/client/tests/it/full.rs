@@ -203,6 +203,9 @@ fn a_volume_opens_while_servers_are_full() {
     volumes_open_while_servers_are_full();
 }
 
+/// More than the reserve of a store holds, which a take-over may use.
+const WRITTEN_PIECES: u64 = 24;
+
 /// The first server had acknowledged writes and lost them with its power, the writer died, and somebody else took the
 /// room. Answers who opens the volume, the token of that, and who has the room, with its handle.
 fn opening_after_loss(seed: u64, disks: &[u64], copies: &str) -> (World, usize, u64, usize, VolumeHandle) {
@@ -214,7 +217,7 @@ fn opening_after_loss(seed: u64, disks: &[u64], copies: &str) -> (World, usize, 
     let (handle, filler) = (world.open(writer, mine), world.open(other, theirs));
     world.run(writer, handle, write(0, 0)).unwrap();
     world.flush(writer, handle);
-    for number in 1..5 {
+    for number in 1..WRITTEN_PIECES {
         world.run(writer, handle, write(number, 0)).unwrap();
     }
     world.kill(writer);
@@ -230,8 +233,8 @@ fn opening_after_loss(seed: u64, disks: &[u64], copies: &str) -> (World, usize, 
     (world, reader, token, other, filler)
 }
 
-fn check_first_five(world: &mut World, client: usize, handle: VolumeHandle) {
-    (0..5).for_each(|number| check(world, client, handle, number, &piece(number, 0)));
+fn check_written(world: &mut World, client: usize, handle: VolumeHandle) {
+    (0..WRITTEN_PIECES).for_each(|number| check(world, client, handle, number, &piece(number, 0)));
 }
 
 /// The others have what was lost, so it has to come back, and the volume opens when there is room.
@@ -240,7 +243,7 @@ pub fn what_a_full_server_lost_comes_back(seed: u64) {
     world.run_for(25 * SECOND);
     world.run(other, filler, BlockOp::Discard { offset: 0, len: 4 * MIB }).unwrap();
     let handle = world.opened(token, 60 * SECOND).unwrap();
-    check_first_five(&mut world, reader, handle);
+    check_written(&mut world, reader, handle);
 }
 
 /// It cannot say that it lost nothing, and has no room for what the others have. Where they are enough, nobody waits.
@@ -250,13 +253,13 @@ fn a_volume_opens_without_a_copy_that_has_no_room() {
         let disks = [16 * MIB, 64 * MIB, 64 * MIB];
         let (mut world, reader, token, other, filler) = opening_after_loss(seed, &disks, "3:2");
         let handle = world.opened(token, 30 * SECOND).unwrap();
-        check_first_five(&mut world, reader, handle);
+        check_written(&mut world, reader, handle);
         // Once there is room it gets what it lacks, and is as good as the others.
         world.run(other, filler, BlockOp::Discard { offset: 0, len: 4 * MIB }).unwrap();
         world.run_for(60 * SECOND);
         world.kill(2);
         world.kill(3);
-        check_first_five(&mut world, reader, handle);
+        check_written(&mut world, reader, handle);
     }
 }
 

@@ -44,7 +44,7 @@ fn troubled() -> View {
     };
     let slow = Latency { read_us: 2e6, write_us: 0.0 };
     View {
-        repair_warning: None,
+        repair_warning: Some("why".into()),
         stat,
         timeline: Timeline { events, ..Timeline::default() },
         jobs: vec![job(1, JobState::Failed), job(2, JobState::Queued)],

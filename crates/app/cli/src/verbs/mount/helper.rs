@@ -49,7 +49,7 @@ fn unmount(own_name: &str, arguments: &[String]) -> i32 {
         flags.drain(at..flags.len().min(at + 2));
     }
     let waits = !flags.iter().any(|flag| matches!(flag.as_str(), "-f" | "-l" | "-N"));
-    let committed = MountEntry::named(Path::new(dir)).filter(|_| waits).map_or(Ok(()), |entry| entry.commit());
+    let committed = MountEntry::named(Path::new(dir)).filter(|_| waits).map_or(Ok(()), |entry| entry.commit_deferred());
     if let Err(error) = &committed {
         eprintln!(
             "{own_name}: changes to {dir} that had returned are lost, and the log of the mount has them: {error}"
