@@ -67,6 +67,8 @@ fn guesses(root: &Command, words: &[&str]) -> Vec<String> {
     if let Some(path) = turned {
         return vec![path];
     }
+    // `volume restore` is about the trash.
+    let word = if (noun.as_str(), *word) == ("snapshot", "restore") { &"rollback" } else { word };
     // `bucket list`, `snapshot rollback`
     let is_meant = |command: &Command| readings(word).any(|it| it == command.get_name()) && !command.is_hide_set();
     let mut paths: Vec<String> = walk(root).into_iter().filter(|(_, it)| is_meant(it)).map(|(path, _)| path).collect();
@@ -108,6 +110,7 @@ mod tests {
             ("help hosts", "node"),
             ("volume rm a", "volume delete"),
             ("snapshot rollback a@b", "volume rollback"),
+            ("snapshot restore a@b", "volume rollback"),
             ("snapshot clone a@b", "volume clone"),
             ("volume snapshot create a b", "snapshot create"),
             ("list volumes", "volume list"),

@@ -43,7 +43,7 @@ fn encrypted_files_are_packed_promoted_and_compacted_without_plaintext() {
     let mut clone = kept.clone_to(&cluster, "clone");
     let mut empty = Model::create(dir.join("empty"), 0).clone_to(&cluster, "empty");
     done(&cluster, "set-attr safe/grown encryption=small");
-    assert_eq!(pointer(&cluster, &clone), pointer(&cluster, &kept));
+    super::packs::assert_copy_of_record(&cluster, &clone, &kept);
     changed.change(1);
     for file in [&mut grown, &mut clone, &mut empty] {
         file.write(&file.open(), 100, &SECRET_TEXT.repeat(4 * KIB));

@@ -33,6 +33,13 @@ pub(super) fn files(dir: &Path, prefix: &str, count: usize, size: usize) -> Vec<
     (0..count).map(|number| Model::create(dir.join(format!("{prefix}{number}")), size + number)).collect()
 }
 
+/// A clone has a record of its own, by which a recovery finds it.
+pub(super) fn assert_copy_of_record(cluster: &Cluster, clone: &Model, source: &Model) {
+    let [own, theirs] = [clone, source].map(|file| pointer(cluster, file).expect("it is packed"));
+    assert_eq!((own.len, own.checksum, own.key), (theirs.len, theirs.checksum, theirs.key));
+    assert_ne!((own.pack, own.offset), (theirs.pack, theirs.offset));
+}
+
 fn sync(dir: &Path) {
     File::open(dir).and_then(|dir| dir.sync_all()).expect("fsync of a directory");
 }
@@ -53,7 +60,7 @@ fn small_files_are_packed_and_leave_their_pack_when_they_change() {
     assert_eq!(fs::metadata(other.dir.join("small")).expect("stat").blocks(), 8);
 
     let clone = small.clone_to(&cluster, "clone");
-    assert_eq!(pointer(&cluster, &clone), pointer(&cluster, &small));
+    assert_copy_of_record(&cluster, &clone, &small);
     // A reader that was open before sees the change, and keeps the file after its removal.
     let mut reader = File::open(other.dir.join("small")).expect("open");
     small.write(&small.open(), 998, b"longer");

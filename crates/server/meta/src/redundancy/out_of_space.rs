@@ -104,7 +104,7 @@ impl<K: Kv> Meta<K> {
                     }
                     Room::Busy => {}
                     // It goes on as it would if that server were dead.
-                    Room::None(_) if reserve::may_leave_behind(self, &old, cs) => {
+                    Room::None(_) if reserve::may_leave_behind(self, volume, &old, cs) => {
                         new.bump();
                         new.take_out(cs, false);
                     }

@@ -46,9 +46,12 @@ pub(crate) fn replica_size<K: Kv>(meta: &Meta<K>, chunk: &Chunk, policy: &Policy
 /// True for a chunk that is placed on full servers unasked, because deleting data needs it.
 pub(crate) fn is_entitled<K: Kv>(meta: &Meta<K>, volume: VolumeId, index: u64, policy: &Policy) -> bool {
     let is_header = index >= LAYER_HEADER_OFFSET >> policy.chunk_shift;
-    let is_for_job = || meta.role(volume) == Some(DataRole::Draft) || merged_into(meta, volume).is_some();
     let is_unpacked = || index == 0 && crate::packs::source_of(meta, volume).is_some();
-    is_enabled(meta) && (is_header || is_for_job() || is_unpacked())
+    is_enabled(meta) && (is_header || is_written_by_job(meta, volume) || is_unpacked())
+}
+
+fn is_written_by_job<K: Kv>(meta: &Meta<K>, volume: VolumeId) -> bool {
+    meta.role(volume) == Some(DataRole::Draft) || merged_into(meta, volume).is_some()
 }
 
 /// The data volume of the layer that is being merged into this one.
@@ -92,9 +95,12 @@ pub(crate) fn explain<K: Kv>(meta: &Meta<K>, request: &PlacementRequest<'_>, nee
     )
 }
 
-/// True when the chunk keeps its minimum without the replica on `full`, on servers that take new data.
-pub(crate) fn may_leave_behind<K: Kv>(meta: &Meta<K>, chunk: &Chunk, full: CsId) -> bool {
+/// True when the chunk keeps its minimum without the replica on `full`, on servers that take new data. A job can wait, so
+/// it costs no replica.
+pub(crate) fn may_leave_behind<K: Kv>(meta: &Meta<K>, volume: VolumeId, chunk: &Chunk, full: CsId) -> bool {
     let has_space = |cs: &CsId| *cs != full && meta.slots().iter().any(|slot| slot.cs == *cs && slot.weight > 0);
     let is_sound = |cs: &CsId| !meta.is_marked(chunk, *cs);
-    is_enabled(meta) && chunk.currents().filter(has_space).filter(is_sound).count() >= usize::from(chunk.minimum)
+    is_enabled(meta)
+        && !is_written_by_job(meta, volume)
+        && chunk.currents().filter(has_space).filter(is_sound).count() >= usize::from(chunk.minimum)
 }

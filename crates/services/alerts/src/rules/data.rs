@@ -39,7 +39,7 @@ pub(super) fn add_space(view: &View, mut finding: Finding) -> Finding {
     }
     finding
         .run("cairn space", "See which volumes, snapshots, files and buckets hold the space")
-        .run("cairn trash list", "Look for volumes to purge; they keep their space while they are in the trash")
+        .run("cairn volume trash", "Look for volumes to purge; they keep their space while they are in the trash")
         .run("cairn snapshot list", "Look for snapshots to delete")
         .run("cairn volume list", "Look for volumes to delete")
         .run("cairn disk create DEVICE_OR_MOUNT_POINT", "On a host with a new disk, add it")

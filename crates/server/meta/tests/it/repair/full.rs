@@ -6,7 +6,7 @@ const MIB: u64 = 1 << 20;
 
 #[test]
 fn repair_leaves_the_last_space_to_writes_and_goes_on_when_there_is_more() {
-    let mut cluster = filled(4, 100);
+    let mut cluster = crate::locality::raise(filled(4, 100), cairn_types::Level::RESERVE);
     cluster.capacity = Some(100 * MIB);
     cluster.run(10);
     let lost = *cluster.servers.keys().next().unwrap();
@@ -25,7 +25,7 @@ fn repair_leaves_the_last_space_to_writes_and_goes_on_when_there_is_more() {
 
 #[test]
 fn a_chunk_goes_on_without_its_replica_on_a_full_server_that_nothing_can_replace() {
-    let mut cluster = filled(3, 1);
+    let mut cluster = crate::locality::raise(filled(3, 1), cairn_types::Level::RESERVE);
     let all = cluster.current(0);
     cluster.full = Some(all[0]);
     cluster.run(10);
