@@ -224,6 +224,10 @@ pub const PLANTED: &[Planted] = &[
     among((SEEDS_BRIM_FROM, 1), exactly(bug("merge_copies_all_first", Invariant::I16, 40))),
     among((SEEDS_BRIM_FROM, 1), exactly(bug("merge_frees_before_readers_know", Invariant::I13, 40))),
     among((SEEDS_BRIM_FROM, 1), exactly(bug("merge_frees_under_whiteouts", Invariant::I13, 40))),
+    among(Scene::StalledLeader.seeds(), exactly(bug("stalled_leader_convicts", Invariant::Overload, 40))),
+    among(Scene::LateVerdict.seeds(), exactly(bug("verdict_waits_in_the_log", Invariant::Overload, 40))),
+    among(Scene::MassSilence.seeds(), exactly(bug("mass_silence_convicts", Invariant::Overload, 40))),
+    among(Scene::Racks.seeds(), exactly(bug("arrivals_are_not_awaited", Invariant::Overload, 40))),
 ];
 
 /// What came of proving planted bugs.

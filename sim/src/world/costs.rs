@@ -11,8 +11,8 @@ use std::collections::BTreeMap;
 const STEP_NS: u64 = 2_000;
 const SEND_NS: u64 = 3_000;
 const HANDSHAKE_NS: u64 = 300_000;
-/// For an entry of the metadata log. Repairing a replica takes six, and 150 µs on a real leader.
-const ENTRY_NS: u64 = 25_000;
+/// For a unit of the work that a metadata server counts: an operation on its store, or a fifteenth of an entry.
+const EFFORT_NS: u64 = 1_000;
 /// Bytes that a CPU receives or sends in a nanosecond.
 const BYTES_PER_NS: u64 = 2;
 
@@ -46,7 +46,7 @@ pub(crate) struct Host {
     disks_until: BTreeMap<u8, u64>,
     /// [`Happening::Free`] is scheduled.
     is_awaited: bool,
-    applied: u64,
+    effort: u64,
 }
 
 /// See the module.
@@ -82,15 +82,15 @@ impl Costs {
     /// Occupies the CPU for an event, and for what the process has applied and sent in return.
     pub(super) fn charge(&mut self, now: u64, node: NodeIndex, cost: u64, by: &mut dyn SimProcess, net: &[NetEffect]) {
         let host = self.host(node);
-        let applied = by.as_any().downcast_ref::<MdsCore<MemBase>>().map_or(0, MdsCore::applied);
-        let entries = applied.saturating_sub(std::mem::replace(&mut host.applied, applied));
+        let effort = by.as_any().downcast_ref::<MdsCore<MemBase>>().map_or(0, MdsCore::effort);
+        let work = effort.saturating_sub(std::mem::replace(&mut host.effort, effort));
         let of_effect = |effect: &NetEffect| match effect {
             NetEffect::Send { payload, .. } => {
                 SEND_NS + payload.iter().map(|buf| buf.len() as u64).sum::<u64>() / BYTES_PER_NS
             }
             _ => 0,
         };
-        let cost = cost + entries * ENTRY_NS + net.iter().map(of_effect).sum::<u64>();
+        let cost = cost + work * EFFORT_NS + net.iter().map(of_effect).sum::<u64>();
         host.computes_until = now + cost * host.speeds.cpu_slowness;
     }
 

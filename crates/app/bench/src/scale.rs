@@ -135,7 +135,19 @@ pub fn run(context: &Context, args: &BenchArgs) -> Result<()> {
         let client = LocalClient::connect(group.context.client_config(SessionKind::Client, "bench")?).await?;
         fleet.with(|fleet, _| volumes.into_iter().for_each(|volume| fleet.add_writer(volume))).await?;
         let (observer, lines, killed) = (observer::Observer::start(client), Vec::new(), Default::default());
-        scenes::Scenes { size, runtime, group: &mut group, fleet, observer, lines, killed, written: 0 }.play().await
+        scenes::Scenes {
+            size,
+            runtime,
+            group: &mut group,
+            fleet,
+            observer,
+            lines,
+            killed,
+            written: 0,
+            elections_due: 1.0,
+        }
+        .play()
+        .await
     });
     print_lines(context, &lines??)
 }

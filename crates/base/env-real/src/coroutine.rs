@@ -91,6 +91,14 @@ pub fn read_exact_at(file: &File, offset: u64, out: &mut [u8]) -> io::Result<()>
 
 type Call<P> = Box<dyn FnOnce(&mut P, Now, &mut Effects)>;
 
+/// Speaks for a process while one of its steps waits, so that its peers do not take it for dead.
+pub trait Standby {
+    /// A step has begun to wait, which shows that its last wait has ended.
+    fn begin(&mut self, now: Now, effects: &mut Effects);
+    /// An event has come meanwhile. The process gets it later.
+    fn see(&mut self, now: Now, event: &Event, effects: &mut Effects);
+}
+
 /// Something to do with the process.
 enum Task<P> {
     Step(Event),
@@ -143,6 +151,7 @@ pub struct CoroutineProcess<P: Process> {
     works: Sender<Work>,
     /// Steps that waited.
     waited: u64,
+    standby: Option<Box<dyn Standby>>,
 }
 
 impl<P: Process + 'static> CoroutineProcess<P> {
@@ -176,9 +185,14 @@ impl<P: Process + 'static> CoroutineProcess<P> {
         });
         let inside = Rc::clone(&shared);
         let stack = Some(Coroutine::new(move |exit: &Exit, ()| inside.run(exit)));
-        let mut new = Self { shared, stack, waits: false, kept: VecDeque::new(), works, waited: 0 };
+        let mut new = Self { shared, stack, waits: false, kept: VecDeque::new(), works, waited: 0, standby: None };
         new.resume();
         new
+    }
+
+    /// Has `standby` speak for the process while a step waits.
+    pub fn set_standby(&mut self, standby: impl Standby + 'static) {
+        self.standby = Some(Box::new(standby));
     }
 
     /// Runs `call` on the process, after what has arrived before.
@@ -193,10 +207,13 @@ impl<P: Process + 'static> CoroutineProcess<P> {
 
     fn run(&mut self, now: Now, task: Task<P>, effects: &mut Effects) {
         if self.waits {
+            if let (Some(standby), Task::Step(event)) = (&mut self.standby, &task) {
+                standby.see(now, event, effects);
+            }
             return self.keep(task, effects);
         }
         self.shared.task.replace(Some((now, task)));
-        self.go_on(effects);
+        self.go_on(now, effects);
     }
 
     fn keep(&mut self, task: Task<P>, effects: &mut Effects) {
@@ -213,7 +230,7 @@ impl<P: Process + 'static> CoroutineProcess<P> {
     }
 
     /// Enters the process's stack until its step ends or waits.
-    fn go_on(&mut self, effects: &mut Effects) {
+    fn go_on(&mut self, now: Now, effects: &mut Effects) {
         self.waits = match self.resume() {
             Left::Done => {
                 let mut left = self.shared.effects.borrow_mut();
@@ -230,6 +247,9 @@ impl<P: Process + 'static> CoroutineProcess<P> {
                 // Without the thread the program is ending, and nobody returns to this step.
                 let _ = self.works.send(work);
                 self.waited += 1;
+                if let Some(standby) = &mut self.standby {
+                    standby.begin(now, effects);
+                }
                 true
             }
         };
@@ -237,7 +257,7 @@ impl<P: Process + 'static> CoroutineProcess<P> {
 
     /// The work that the step waited for is done.
     fn work_done(&mut self, now: Now, effects: &mut Effects) {
-        self.go_on(effects);
+        self.go_on(now, effects);
         while !self.waits
             && let Some(task) = self.kept.pop_front()
         {
@@ -349,6 +369,32 @@ mod tests {
         assert_eq!(finish(&mut patient), first, "two turns in a row are one, and the second timer waits");
         assert_eq!(finish(&mut patient), ["Timer begins", "SECOND", "Timer ends", "called"]);
         assert!(patient.look(|_| ()).is_some());
+    }
+
+    #[test]
+    fn the_standby_speaks_only_while_a_step_waits() {
+        struct Logs;
+        impl Standby for Logs {
+            fn begin(&mut self, _now: Now, out: &mut Effects) {
+                out.log.push("standing by".to_owned());
+            }
+
+            fn see(&mut self, _now: Now, event: &Event, out: &mut Effects) {
+                out.log.push(format!("{event:?} seen"));
+            }
+        }
+        let (words, receiver) = std::sync::mpsc::channel();
+        words.send("word").expect("it listens");
+        let (works, queue) = channel();
+        let (mut patient, mut effects) = (CoroutineProcess::new(Waits(receiver), works), Effects::default());
+        patient.set_standby(Logs);
+        for event in [Event::Start, Event::Timer, Event::Turn] {
+            patient.step(NOW, event, &mut effects);
+        }
+        assert_eq!(std::mem::take(&mut effects.log), ["Start begins", "Start ends", "standing by", "Turn seen"]);
+        queue.try_recv().expect("work")();
+        patient.work_done(NOW, &mut effects);
+        assert_eq!(effects.log, ["Timer begins", "WORD", "Timer ends", "Turn begins", "Turn ends"]);
     }
 
     #[test]

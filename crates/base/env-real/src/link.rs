@@ -44,6 +44,8 @@ const READ_BUDGET: usize = 1 << 20;
 /// How long one link may write before the others and the timers have their turn. A sender that encrypts more slowly
 /// than its peer reads never finds the socket full.
 const WRITE_TIME: cairn_types::Duration = cairn_types::Duration::from_millis(2);
+/// Links that are accepted in one round of the runtime. Hundreds of handshakes at once would hold up timers and frames.
+const ACCEPTS_AT_ONCE: u64 = 8;
 /// After an accept that failed for want of descriptors or memory.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// A refused peer has this long to read why.
@@ -422,6 +424,9 @@ impl<P: Process + 'static> Inner<P> {
             self.handshakes.borrow_mut().insert(number, task.abort_handle());
             let (count, count_max) = (self.handshakes.borrow().len(), self.state().options.unauthenticated_max);
             assert!(count <= count_max.max(1), "{count} handshakes are unfinished");
+            if (number + 1).is_multiple_of(ACCEPTS_AT_ONCE) {
+                tokio::task::yield_now().await;
+            }
         }
     }
 

@@ -276,6 +276,7 @@ impl<P: Process + 'static> Reactor<P> {
         }
         for listener in config.listen {
             listener.set_nonblocking(true)?;
+            sys::widen_backlog(std::os::fd::AsFd::as_fd(&listener))?;
             let listener = tokio::net::TcpListener::from_std(listener)?;
             match Listener::beside(&listener) {
                 Ok(near) => reactor.0.spawn(Rc::clone(&reactor.0).accept_links(near)),

@@ -101,6 +101,12 @@ fn set_option(fd: BorrowedFd<'_>, level: libc::c_int, name: libc::c_int, value: 
     check(unsafe { libc::setsockopt(fd.as_raw_fd(), level, name, (&raw const value).cast(), size) })
 }
 
+/// Lets as many connections wait on a listening socket as the system allows. The standard library asks for 128.
+pub fn widen_backlog(fd: BorrowedFd<'_>) -> io::Result<()> {
+    // SAFETY: the call takes no pointer, and the descriptor is open.
+    check(unsafe { libc::listen(fd.as_raw_fd(), libc::c_int::MAX) })
+}
+
 /// The kernel's counters of a TCP socket. None before Linux 4.1.
 pub fn tcp_transfer(fd: BorrowedFd<'_>) -> Option<cairn_wire::flow::Transfer> {
     /// `struct tcp_info` as far as `tcpi_bytes_received`; that of libc may end earlier.

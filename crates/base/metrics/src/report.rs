@@ -46,6 +46,10 @@ pub mod gauge {
     pub const LOG_BYTES: &str = "log_bytes";
     /// Reads of the state that this metadata server has answered.
     pub const READS: &str = "reads";
+    /// Age of the oldest proposal of a metadata leader that is not applied yet.
+    pub const BACKLOG_MS: &str = "backlog_ms";
+    /// Calls that this metadata server has refused for overload.
+    pub const REFUSED_CALLS: &str = "refused_calls";
 }
 
 /// Who sends a report.

@@ -54,6 +54,7 @@ pub fn mds_errno(error: &MdsError) -> Errno {
         MdsError::StaleEpoch { .. } => Errno::ESTALE,
         MdsError::NotLeader { .. }
         | MdsError::Unavailable(_)
+        | MdsError::Busy { .. }
         | MdsError::Unknown
         | MdsError::SessionEnded(_)
         | MdsError::NotSent(_) => Errno::EIO,

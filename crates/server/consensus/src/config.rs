@@ -28,7 +28,8 @@ pub struct Config {
     pub tick: Duration,
     /// Ticks between two heartbeats of a leader.
     pub heartbeat_ticks: u32,
-    /// A follower campaigns after `election_ticks..2 * election_ticks` silent ticks.
+    /// A node without a leader, or whose link to it was reset, campaigns after `election_ticks..2 * election_ticks`
+    /// silent ticks. A leader that may only be slow gets twice as long.
     pub election_ticks: u32,
     /// Append messages in flight to one follower.
     pub inflight_max: u32,
@@ -39,7 +40,7 @@ pub struct Config {
 }
 
 impl Config {
-    /// The defaults: 64 MiB of log, ticks of 50 ms, heartbeats every 100 ms, elections after 0.5 to 1 s.
+    /// The defaults: 64 MiB of log, ticks of 50 ms, heartbeats every 200 ms, elections after 0.5 to 2 s.
     pub fn new(node: Member, cluster: ClusterId) -> Self {
         Self {
             id: node.id,
@@ -48,7 +49,7 @@ impl Config {
             log_size_bytes: 64 << 20,
             write_through: false,
             tick: Duration::from_millis(50),
-            heartbeat_ticks: 2,
+            heartbeat_ticks: 4,
             election_ticks: 10,
             inflight_max: 64,
             proposals_max: 4096,
@@ -69,6 +70,11 @@ impl Config {
         assert!(self.heartbeat_ticks > 0 && self.election_ticks > self.heartbeat_ticks, "ticks out of order");
         assert!(self.inflight_max > 0 && self.proposals_max > 0 && self.reads_max > 0, "a limit is zero");
         assert!(!self.tick.is_zero(), "a tick of no length");
+    }
+
+    /// Ticks for which a peer may be silent and still count as there.
+    pub fn patience_ticks(&self) -> u32 {
+        2 * self.election_ticks
     }
 
     /// A leader refuses proposals when the uncompacted log holds more bytes than this.

@@ -182,6 +182,19 @@ impl Consensus {
         node.receive(&self.config, from, bytes, out)
     }
 
+    /// A link of a peer has ended. If it leads, it has probably died, and is not waited for as long.
+    pub fn link_lost(&mut self, peer: MdsId) {
+        if let Some(node) = self.node_mut().filter(|node| node.leader() == Some(peer)) {
+            node.lost_link_to = Some(peer);
+        }
+    }
+
+    /// Heartbeats, or the answer to one, that say nothing but the term. Whoever cannot step this node for a moment may
+    /// send them, at any time and any number of times: to Raft they are late duplicates.
+    pub fn signs_of_life(&self) -> Vec<(MdsId, Vec<u8>)> {
+        self.node().map(Node::signs_of_life).unwrap_or_default()
+    }
+
     /// Queues a command for the next turn. `token` comes back with the committed entry, or in `Output::dropped`.
     ///
     /// # Errors

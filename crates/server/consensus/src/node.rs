@@ -57,6 +57,8 @@ pub(crate) struct Node {
     pub commit_due: bool,
     pub election_key: (u64, StateRole, u64),
     pub election_timeout: usize,
+    /// The leader, if a link to it has ended since it last spoke.
+    pub lost_link_to: Option<MdsId>,
     /// Last entry given to the state machine.
     pub emitted: u64,
     /// What the shell reported as applied; the library is told when its own bounds allow.
@@ -122,8 +124,12 @@ impl Node {
         let key = (raft.term, raft.state, raft.leader_id);
         if key != self.election_key {
             self.election_key = key;
-            self.election_timeout =
-                (config.election_ticks + rng.below(u64::from(config.election_ticks)) as u32) as usize;
+            let patience = config.patience_ticks();
+            self.election_timeout = (patience + rng.below(u64::from(patience)) as u32) as usize;
+        }
+        let is_gone = raft.leader_id == INVALID_ID || self.lost_link_to == Some(MdsId(raft.leader_id));
+        if raft.state != StateRole::Leader && is_gone {
+            raft.election_elapsed += 1;
         }
         // The library draws its timeout from a random generator of its own; ours replaces it before it is looked at.
         raft.set_randomized_election_timeout(self.election_timeout);
@@ -135,12 +141,12 @@ impl Node {
         } else {
             // Who may not stand still notices that its leader is gone: it would refuse its vote for ever.
             let raft = &mut self.raw.raft;
-            raft.election_elapsed = (raft.election_elapsed + 1).min(config.election_ticks as usize);
+            raft.election_elapsed = (raft.election_elapsed + 1).min(config.patience_ticks() as usize);
         }
         self.tick_inquiry(out);
         self.tick_hang(config, out);
+        self.answered.retain(|_, tick| *tick + u64::from(config.patience_ticks()) >= self.ticks);
         let patience = u64::from(config.election_ticks);
-        self.answered.retain(|_, tick| *tick + patience >= self.ticks);
         self.reads.retry_before(self.ticks.saturating_sub(patience));
         self.reads.expire_before(self.ticks.saturating_sub(4 * patience), &mut out.read_dropped);
         // An idle node brings its commit index to disk too. The group proves the one before it, so a torn tail then
@@ -179,6 +185,7 @@ impl Node {
             return Ok(());
         }
         let (kind, log) = (message.get_msg_type(), &self.raw.raft.raft_log);
+        self.lost_link_to.take_if(|leader| *leader == from);
         let (term, last) = (self.raw.raft.term, log.last_index());
         match kind {
             MessageType::MsgHeartbeat if message.term >= term && message.commit > last => {
@@ -215,6 +222,25 @@ impl Node {
         // What the library refuses (an answer of a node that is no member any more) is no error of the connection.
         let _ = self.raw.step(message);
         Ok(())
+    }
+
+    /// See [`crate::Consensus::signs_of_life`].
+    pub fn signs_of_life(&self) -> Vec<(MdsId, Vec<u8>)> {
+        let (raft, own) = (&self.raw.raft, self.identity.id);
+        let (kind, peers): (MessageType, Vec<MdsId>) = match raft.state {
+            _ if self.term_needed > self.sync_durable || !self.inquiry.is_sound() => return Vec::new(),
+            StateRole::Leader => {
+                let members = self.raw.store().members();
+                (MessageType::MsgHeartbeat, members.voters.keys().copied().filter(|id| *id != own).collect())
+            }
+            _ => (MessageType::MsgHeartbeatResponse, self.leader().into_iter().collect()),
+        };
+        let encode = |to: MdsId| {
+            let mut message = Message { from: own.0, to: to.0, term: raft.term, ..Message::default() };
+            message.set_msg_type(kind);
+            Some((to, wire::encode(&self.identity, &message)?))
+        };
+        peers.into_iter().filter_map(encode).collect()
     }
 
     pub fn disk_done(&mut self, done: &DiskDone, out: &mut Output) -> Result<(), DiskError> {

@@ -73,7 +73,7 @@ impl Node {
         store.start_conf = store.members().conf_state();
         out.opened = Some(Ok(Opened { instance: identity.instance, term: store.hard.term, base, last, cut_bytes }));
 
-        let election_tick = config.election_ticks as usize;
+        let election_tick = config.patience_ticks() as usize;
         let library = raft::Config {
             id: identity.id.0,
             election_tick,
@@ -117,6 +117,7 @@ impl Node {
             commit_due: false,
             election_key: (u64::MAX, StateRole::Follower, 0),
             election_timeout: election_tick,
+            lost_link_to: None,
             emitted: applied,
             applied_goal: applied,
             waiting: VecDeque::new(),

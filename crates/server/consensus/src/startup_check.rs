@@ -224,7 +224,7 @@ impl Node {
             return;
         }
         self.judge();
-        let hears_a_leader = self.raw.raft.election_elapsed < self.inquiry.election_ticks as usize;
+        let hears_a_leader = self.raw.raft.election_elapsed < self.raw.raft.election_timeout();
         let could_elect = self.other_voters().is_some_and(|others| {
             let answers = self.answers_of(&others).count();
             answers + 1 >= quorum_of(&others)

@@ -9,7 +9,7 @@ use cairn_stdx::{FixedMap, planted};
 use cairn_types::{ClientId, CsId, Level, MdsId, NodeId};
 use cairn_wire::mds::quotas::QuotaNews;
 use cairn_wire::mds::services::ServiceRequest;
-use cairn_wire::mds::{Call, ClusterHealth, CsOrder, MdsError, MdsReply, MdsRequest, ORDERS_MAX, Push};
+use cairn_wire::mds::{Call, ClusterHealth, CsOrder, CsProfile, MdsError, MdsReply, MdsRequest, ORDERS_MAX, Push};
 use cairn_wire::{Effects, FrameKind, LinkId, Now};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -120,8 +120,9 @@ impl Calls {
         Some(asked)
     }
 
-    pub fn read_ready(&mut self, token: u64, index: u64) {
-        self.ready.push_back((token, index));
+    /// True when a read could be answered with this much applied.
+    pub fn has_ready(&self, applied: u64) -> bool {
+        self.ready.front().is_some_and(|(_, index)| *index <= applied)
     }
 
     pub fn drop_read(&mut self, token: u64, error: &MdsError, effects: &mut Effects) {
@@ -188,6 +189,9 @@ impl<B: Base> MdsCore<B> {
             if source == crate::group::ADDRESS_REPORT {
                 return self.address_reported(link, &body);
             }
+            if source == crate::liveness::CALLERS_REPORT {
+                return self.callers_reported(now, link, &body);
+            }
             return self.member_metrics(now, source, body);
         }
         let waiting = self.calls.removals.len() + self.directory_leases.parked();
@@ -200,12 +204,22 @@ impl<B: Base> MdsCore<B> {
         if let Some(refused) = self.refuse_level(link, &call.request) {
             return send_answer(asked, &Err(refused), effects);
         }
+        // Earlier releases do not know the answer.
+        if let Some(busy) = self.admission.refusal(now.mono, &call.request)
+            && self.calls.level(link) >= Some(Level::BRAKES)
+        {
+            self.refused += 1;
+            return send_answer(asked, &Err(busy), effects);
+        }
         directory_leases::admit(self, now, asked, call, effects);
     }
 
     /// A call is a sign of life as soon as it arrives, however long its answer takes.
     fn note_caller(&mut self, now: Now, link: LinkId, call: &Call) {
         if !self.leading {
+            if let MdsRequest::CsJoin { server: CsProfile { cs: Some(cs), .. }, .. } = call.request {
+                self.liveness.brake.note_caller(cs);
+            }
             return;
         }
         match &call.request {
@@ -220,7 +234,7 @@ impl<B: Base> MdsCore<B> {
 
     fn hear_server_at(&mut self, now: Now, link: LinkId) {
         if let Some(cs) = self.calls.server_links.get(&link).filter(|_| !planted!("only_heartbeats_are_heard")) {
-            self.leader_tasks.server_is_alive(*cs, now.mono);
+            self.liveness.server_is_alive(*cs, now.mono);
         }
     }
 
@@ -342,6 +356,13 @@ impl<B: Base> MdsCore<B> {
     }
 
     pub(crate) fn propose_call(&mut self, now: Now, asked: Asked, call: Call, effects: &mut Effects) {
+        if self.applying.leads_after.is_some() {
+            return send_answer(
+                asked,
+                &Err(MdsError::Unavailable("the new leader is catching up".to_owned())),
+                effects,
+            );
+        }
         let session = call.session;
         self.calls.bind_session(session, asked.link);
         if let Some(why) = self.leading.then(|| self.refuse_to_log(&call.request)).flatten() {
@@ -359,8 +380,9 @@ impl<B: Base> MdsCore<B> {
         let error = match self.consensus.propose(token, command.encode()) {
             // Only a leader looks after what it has heard.
             Ok(()) => {
+                self.admission.proposed(token, now.mono);
                 if let Some(cs) = missed {
-                    self.leader_tasks.missed_server(cs);
+                    self.liveness.missed_server(cs);
                 }
                 return self.leader_tasks.heard_session(session, now.mono);
             }
@@ -375,12 +397,30 @@ impl<B: Base> MdsCore<B> {
 
     /// Answers a call that was proposed.
     pub(crate) fn answer_call(&mut self, now: Now, token: u64, answer: &Answer, effects: &mut Effects) {
-        self.leader_tasks.verdicts.retain(|_, proposal| *proposal != token);
+        self.liveness.verdicts.retain(|_, proposal| *proposal != token);
         if let Some(asked) = self.calls.answer(token, answer, effects) {
             // Its silence counts from now: it could not send a heartbeat while it waited.
             self.hear_server_at(now, asked.link);
             self.directory_leases.end(now.mono, asked, answer);
         }
+    }
+
+    /// A majority has confirmed who leads. A renewal need not wait until `index` is applied, if this leader has applied
+    /// all of the earlier terms: whatever ends a session in its own term passes the leases on only after that is applied.
+    pub(crate) fn read_ready(&mut self, now: Now, token: u64, index: u64, effects: &mut Effects) {
+        let is_renewal = |(_, call): &(Asked, Call)| {
+            call.request == MdsRequest::SessionRenew
+                && self.meta.session_alive(call.session)
+                && !self.leader_tasks.is_expiring(call.session)
+        };
+        if index > self.applied
+            && self.calls.reads.get(&token).is_some_and(is_renewal)
+            && self.applying.term == self.consensus.status().term
+            && let Some((asked, call)) = self.calls.reads.remove(&token)
+        {
+            return send_answer(asked, &self.renew(now, asked.link, call.session), effects);
+        }
+        self.calls.ready.push_back((token, index));
     }
 
     fn renew(&mut self, now: Now, link: LinkId, client: ClientId) -> Answer {
@@ -402,12 +442,12 @@ impl<B: Base> MdsCore<B> {
         };
         self.calls.bind_server(*cs, asked.link);
         if let Some(logged) = self.meta.logged_stats(*cs, *boot).filter(|_| self.meta.level() >= Level::COMPARISON) {
-            self.leader_tasks.resume_server(*cs, *boot, logged, now.mono);
+            self.liveness.resume_server(*cs, *boot, logged, now.mono);
         }
         let lasting = !done.is_empty() || !damaged.is_empty() || failed.is_some() || !self.is_active(*cs);
         // One that was started from another copy of its store meanwhile is told so by the state.
         let lasting = lasting || !self.meta.is_of_last_start(*cs, *boot);
-        if self.leader_tasks.heard_server(*cs, *boot, stats, lasting, now.mono) {
+        if self.liveness.heard_server(*cs, *boot, stats, lasting, now.mono) {
             return self.propose_call(now, asked, call, effects);
         }
         let mut orders = self.meta.orders_for(*cs, ORDERS_MAX);
@@ -425,7 +465,7 @@ impl<B: Base> MdsCore<B> {
     pub(crate) fn answer_reads(&mut self, now: Now, effects: &mut Effects) {
         self.decide_removals(now, effects);
         while let Some(&(token, index)) = self.calls.ready.front() {
-            if index > self.applied {
+            if index > self.applied || !self.applying.may_read() {
                 return;
             }
             self.calls.ready.pop_front();
@@ -446,7 +486,14 @@ impl<B: Base> MdsCore<B> {
                     ref request if let Some(why) = self.needs_finalize(request) => Err(MdsError::Refused(why)),
                     ref request => {
                         self.work.reads += 1;
+                        let before = self.meta.kv().operations();
                         let mut answer = self.meta.query(request);
+                        let listed = match &answer {
+                            Ok(MdsReply::Stat(stat)) => stat.cs.len() + stat.clients.len(),
+                            Ok(MdsReply::Topology { cs, .. }) => cs.len(),
+                            _ => 0,
+                        };
+                        self.applying.count_read(self.meta.kv().operations() - before + listed as u64);
                         directory_leases::grant(self, now, asked, &call, &mut answer);
                         self.add_volatile(now, &mut answer);
                         if *request == MdsRequest::StatFs && self.meta.has_directory_quotas() {
@@ -472,13 +519,13 @@ impl<B: Base> MdsCore<B> {
                 if !stat.mds_silent.is_empty() && stat.health == ClusterHealth::Healthy {
                     stat.health = ClusterHealth::Degraded;
                 }
-                let awaits = self.leading && self.leader_tasks.awaits_first_words(&stat.cs, now.mono);
+                let awaits = self.leading && self.liveness.is_in_doubt(&stat.cs, now.mono);
                 if awaits && stat.health != ClusterHealth::Failed {
                     stat.health = ClusterHealth::Unknown;
                 }
-                self.leader_tasks.freshen(&mut stat.cs);
+                self.liveness.freshen(&mut stat.cs);
             }
-            Ok(MdsReply::Topology { cs, .. }) => self.leader_tasks.freshen(cs),
+            Ok(MdsReply::Topology { cs, .. }) => self.liveness.freshen(cs),
             _ => {}
         }
     }
@@ -493,7 +540,7 @@ impl<B: Base> MdsCore<B> {
             .collect()
     }
 
-    fn own_status(&self) -> MdsReply {
+    pub(crate) fn own_status(&self) -> MdsReply {
         let status = self.consensus.status();
         MdsReply::MdsStatus {
             mds: self.config.id,
@@ -507,12 +554,16 @@ impl<B: Base> MdsCore<B> {
 
     /// A link went down, whoever had opened it.
     pub(crate) fn link_down(&mut self, now: Now, link: LinkId) {
+        self.stay_alert(now);
+        if let Some(NodeId::Mds(peer)) = self.calls.peer(link) {
+            self.consensus.link_lost(peer);
+        }
         if self.group.forget_wrong_move(link) {
             self.refresh_group();
         }
         self.group.link_down(link, now.mono);
         if let Some(cs) = self.calls.forget_link(link) {
-            self.leader_tasks.lost_server(cs, now.mono);
+            self.liveness.lost_server(cs, now.mono);
         }
         self.images.link_down(link);
     }

@@ -21,6 +21,9 @@ const SENDING_SHARE: f64 = 0.25;
 /// Memtable size that starts a checkpoint where room is short: small ones find it in what earlier ones left free.
 const SHORT_OF_ROOM_BYTES: usize = 256 << 10;
 
+/// Work that starts a checkpoint, since a restart has to repeat it: a few seconds.
+const REPLAY_EFFORT_MAX: u64 = 4_000_000;
+
 /// The checkpoint under way.
 #[derive(Default)]
 pub(crate) struct Checkpoint {
@@ -98,10 +101,15 @@ impl<B: Base> MdsCore<B> {
         let bytes_max = self.config.checkpoint_bytes.min(if short { SHORT_OF_ROOM_BYTES } else { usize::MAX });
         // Calls that were refused, and more that changes nothing in the memtable, take room in the log like any other.
         let log_full = log_full && self.applied > index;
-        if !(wanted || log_full || self.meta.kv().active_bytes() > bytes_max) {
+        // All servers apply the same entries, and should not all write their images at the same moment.
+        let eighths = 8 - self.config.id.0 % 3;
+        let is_due = self.meta.kv().active_bytes() as u64 > bytes_max as u64 / 8 * eighths
+            || self.applying.effort_to_replay > REPLAY_EFFORT_MAX / 8 * eighths;
+        if !(wanted || log_full || is_due) {
             return;
         }
         let Some(meta) = self.consensus.snapshot_meta(self.applied) else { return };
+        self.applying.effort_to_replay = 0;
         let (_, changes) = self.meta.freeze();
         self.meta.kv_mut().base_mut().begin_flush(ImageMark::of(&meta), Arc::clone(&changes));
         self.checkpoint.flushing = Some(Flushing { from: index, to: meta.index, changes });

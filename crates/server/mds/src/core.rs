@@ -1,5 +1,7 @@
 //! The server's core: events in, effects out.
 
+use crate::admission::Admission;
+use crate::applying::Applying;
 use crate::backup::Backups;
 use crate::base::{Base, BaseError};
 use crate::calls::{Calls, send_answer};
@@ -11,6 +13,7 @@ use crate::free_space::FreeSpace;
 use crate::group::Group;
 use crate::image::Images;
 use crate::leader_tasks::LeaderTasks;
+use crate::liveness::Liveness;
 use crate::marks::Marks;
 use crate::probe::Probes;
 use crate::reports::Reports;
@@ -27,6 +30,9 @@ use std::net::SocketAddr;
 const LOG_DISK: DiskIndex = DiskIndex(0);
 /// How often the leader looks at what it has to do by itself, and everyone at the checkpoint.
 const DUTY_PERIOD: Duration = Duration::from_millis(100);
+/// ... and how often once nothing has happened for a while: wake-ups are most of what an idle server costs.
+const IDLE_PERIOD: Duration = Duration::from_millis(200);
+const IDLE_AFTER: Duration = Duration::from_secs(3);
 /// While a state image is written: the time between two looks whether a piece of it is.
 const IMAGE_PERIOD: Duration = Duration::from_millis(2);
 
@@ -75,6 +81,9 @@ pub struct MdsCore<B: Base> {
     pub(crate) meta: Meta<Overlay<B>>,
     pub(crate) calls: Calls,
     pub(crate) leader_tasks: LeaderTasks,
+    pub(crate) liveness: Liveness,
+    pub(crate) admission: Admission,
+    pub(crate) applying: Applying,
     pub(crate) group: Group,
     pub(crate) checkpoint: Checkpoint,
     pub(crate) images: Images,
@@ -87,6 +96,8 @@ pub struct MdsCore<B: Base> {
     pub(crate) pace: Pace,
     pub(crate) marks: Marks,
     pub(crate) work: Work,
+    pub(crate) refused: u64,
+    idle_from: Instant,
     pub(crate) leading: bool,
     /// The log goes on after what the lost state contained: another server must give the state.
     pub(crate) state_lost: bool,
@@ -108,6 +119,9 @@ impl<B: Base> MdsCore<B> {
             meta: Meta::open_at(Overlay::new(base), config.level),
             calls: Calls::default(),
             leader_tasks: LeaderTasks::default(),
+            liveness: Liveness::default(),
+            admission: Admission::default(),
+            applying: Applying::default(),
             group: Group::new(config.id, &config.servers, &config.moved),
             checkpoint: Checkpoint::default(),
             images: Images::default(),
@@ -120,6 +134,8 @@ impl<B: Base> MdsCore<B> {
             pace: Pace::default(),
             marks: Marks::default(),
             work: Work::default(),
+            refused: 0,
+            idle_from: Instant(0),
             leading: false,
             state_lost: false,
             applied,
@@ -156,6 +172,16 @@ impl<B: Base> MdsCore<B> {
         self.work
     }
 
+    /// Calls that it has refused for overload since it started.
+    pub fn refused_calls(&self) -> u64 {
+        self.refused
+    }
+
+    /// The counted work of applying and reading since it started, in about microseconds.
+    pub fn effort(&self) -> u64 {
+        self.applying.effort
+    }
+
     /// Last log index applied here.
     pub fn applied(&self) -> u64 {
         self.applied
@@ -178,7 +204,16 @@ impl<B: Base> MdsCore<B> {
         let _ = self.consensus.propose(token, command.encode());
     }
 
-    /// Carries out what consensus wants and applies what it committed, until nothing is left.
+    /// Something has happened, and more may follow.
+    pub(crate) fn stay_alert(&mut self, now: Now) {
+        self.idle_from = now.mono + IDLE_AFTER;
+    }
+
+    fn period(&self, now: Now) -> Duration {
+        if now.mono < self.idle_from { DUTY_PERIOD } else { IDLE_PERIOD }
+    }
+
+    /// Carries out what consensus wants, and applies a slice of what it has committed.
     pub(crate) fn drain(&mut self, now: Now, effects: &mut Effects) {
         let mut out = std::mem::take(&mut self.out);
         for request in out.disk.drain(..) {
@@ -210,14 +245,20 @@ impl<B: Base> MdsCore<B> {
                 self.config.id.0
             ));
         }
-        for committed in out.committed.drain(..) {
-            if self.cannot_read {
-                break;
-            }
-            self.apply(now, committed, effects);
-        }
+        self.applying.extend(out.committed.drain(..));
         if let Some(role) = out.role.take() {
-            self.role_changed(now, role.we_are_leader, effects);
+            self.stay_alert(now);
+            let begins = role.we_are_leader && !self.leading;
+            self.applying.leads_after = begins.then(|| self.applying.last().unwrap_or(self.applied));
+            if !role.we_are_leader {
+                self.admission = Admission::default();
+            }
+            self.apply_slice(now, effects);
+            self.role_changed(now, role.we_are_leader && self.leading, effects);
+        }
+        self.apply_slice(now, effects);
+        if self.applying.leads_after.take_if(|index| *index <= self.applied).is_some() {
+            self.role_changed(now, true, effects);
         }
         self.consensus.applied(self.applied);
         // After the answers to those whose commands were committed: they wait, the other servers do not.
@@ -227,7 +268,7 @@ impl<B: Base> MdsCore<B> {
             self.answer_marks(token, false, effects);
         }
         for (token, index) in out.read_ready.drain(..) {
-            self.calls.read_ready(token, index);
+            self.read_ready(now, token, index, effects);
         }
         for token in out.read_dropped.drain(..) {
             let error =
@@ -243,6 +284,17 @@ impl<B: Base> MdsCore<B> {
         self.answer_reads(now, effects);
         self.feed.wake(now.mono, self.applied, effects);
         self.out = out;
+    }
+
+    fn apply_slice(&mut self, now: Now, effects: &mut Effects) {
+        while !self.cannot_read
+            && let Some(committed) = self.applying.next()
+        {
+            let before = self.meta.kv().operations();
+            self.applying.term = committed.term;
+            self.apply(now, committed, effects);
+            self.applying.count_entry(self.meta.kv().operations() - before);
+        }
     }
 
     fn send_raft(&mut self, out: &mut Output, effects: &mut Effects) {
@@ -353,11 +405,19 @@ impl<B: Base> MdsCore<B> {
                 }
                 let (level, command) = command.expect("decoded above");
                 let moves = matches!(command, Command::MdsMoved { .. });
-                let is_tick = matches!(command, Command::Tick { .. } | Command::ShortTick { .. });
-                if is_tick && self.leader_tasks.ticks.apply(now.mono) {
-                    effects.wake_at(now.mono);
+                if !matches!(command, Command::Tick { .. }) {
+                    self.stay_alert(now);
                 }
-                let mut applied = self.meta.apply(committed.index, level, command);
+                let mut applied = match committed.token {
+                    Some(token) => {
+                        self.admission.applied(token);
+                        if self.leader_tasks.ticks.apply(now.mono, token) {
+                            effects.wake_at(now.mono);
+                        }
+                        self.meta.apply(committed.index, level, command)
+                    }
+                    None => self.meta.apply_unanswered(committed.index, level, command),
+                };
                 self.feed.record(committed.index, self.meta.take_changes());
                 if moves {
                     // After a restart, the image and the earlier entries have told the old address.
@@ -475,10 +535,10 @@ impl<B: Base> MdsCore<B> {
 
     fn timer(&mut self, now: Now, effects: &mut Effects) {
         self.leader_tasks.ticks.woken(now.mono);
-        // One wake-up serves two ticks and the duties: wake-ups are most of what an idle server costs.
-        let tick_before = Instant(now.mono.0.saturating_sub(self.config.log.tick.as_nanos() as u64));
-        for at in [tick_before, now.mono] {
-            self.consensus.tick(at, &mut self.rng, &mut self.out);
+        // One wake-up serves several ticks and the duties.
+        let tick = self.config.log.tick.as_nanos() as u64;
+        for before in (0..(IDLE_PERIOD.as_nanos() as u64).div_ceil(tick)).rev() {
+            self.consensus.tick(Instant(now.mono.0.saturating_sub(before * tick)), &mut self.rng, &mut self.out);
         }
         self.drain(now, effects);
         if !self.open {
@@ -489,7 +549,10 @@ impl<B: Base> MdsCore<B> {
             self.look_at_images(effects);
         }
         directory_leases::look(self, now, effects);
-        if self.leader_tasks.due(now.mono, DUTY_PERIOD) {
+        if let Some(passed) = self.leader_tasks.due(now.mono, self.period(now)) {
+            if self.applying.last().is_none() && self.meta.collect_census() || self.meta.kv().is_flushing() {
+                self.stay_alert(now);
+            }
             self.directory_leases.expire(now.mono);
             self.backups.look(now.mono);
             self.reports.expire(now.mono);
@@ -499,7 +562,7 @@ impl<B: Base> MdsCore<B> {
             self.look_at_room(now, effects);
             self.propose_marks(effects);
             if self.leading {
-                self.look_at_duties(now, effects);
+                self.look_at_duties(now, passed, effects);
             }
         }
     }
@@ -510,8 +573,10 @@ impl<B: Base> Process for MdsCore<B> {
         if self.cannot_read {
             return;
         }
+        let ends_turn = matches!(event, Event::Turn);
         match event {
             Event::Start => {
+                self.stay_alert(now);
                 if let Some(level) = self.meta.too_new() {
                     self.cannot_read = true;
                     effects.fatal = Some(self.too_new("the metadata image", level));
@@ -529,15 +594,21 @@ impl<B: Base> Process for MdsCore<B> {
             }
         }
         self.drain(now, effects);
+        if ends_turn {
+            self.applying.end_turn();
+        }
+        if self.applying.last().is_some() || self.calls.has_ready(self.applied) {
+            effects.wake_at(now.mono);
+        }
         if !self.open {
             // The log is being read: its disk wakes us. The duties stand since before time began and would have us
             // spin.
             return;
         }
-        let duty = self.leader_tasks.next(DUTY_PERIOD).max(now.mono);
+        let duty = self.leader_tasks.next(self.period(now)).max(now.mono);
         let duty = if self.images.writing() { duty.min(now.mono + IMAGE_PERIOD) } else { duty };
         let duty = self.directory_leases.next_look(now.mono).map_or(duty, |look| look.min(duty));
-        effects.wake_at(self.consensus.next_tick().map_or(duty, |tick| duty.min(tick + self.config.log.tick * 2)));
+        effects.wake_at(self.consensus.next_tick().map_or(duty, |tick| duty.min(tick + self.period(now))));
     }
 }
 

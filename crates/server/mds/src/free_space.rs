@@ -121,6 +121,7 @@ impl<B: Base> MdsCore<B> {
             self.judge_members(now, effects);
         } else {
             self.report_room(effects);
+            self.report_callers(effects);
         }
     }
 

@@ -9,10 +9,10 @@ use crate::base::Base;
 use crate::core::MdsCore;
 use cairn_consensus::{Change, Members};
 use cairn_stdx::planted;
-use cairn_types::{ClientId, Duration, Instant, Level, MdsId, NodeId};
+use cairn_types::{ClientId, CsId, Duration, Instant, Level, MdsId, NodeId};
 use cairn_wire::mds::services::ServiceRequest;
 use cairn_wire::mds::{Call, MdsError, MdsInfo, MdsReply, MdsRequest};
-use cairn_wire::{Effects, FrameKind, LinkId, NetEffect};
+use cairn_wire::{Effects, FrameKind, LinkId, NetEffect, Now};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
@@ -162,6 +162,13 @@ impl Group {
     }
 }
 
+/// Sends a report to another metadata server, which does not answer it.
+fn send_report(link: LinkId, source: &str, body: Vec<u8>, effects: &mut Effects) {
+    let request = MdsRequest::Service(ServiceRequest::Report { source: source.to_owned(), body });
+    let call = Call { session: ClientId(0), sequence: 0, acknowledged: 0, wall_ns: 0, request };
+    effects.send(link, FrameKind::MdsCall, 0, cairn_wire::encode(&call));
+}
+
 impl<B: Base> MdsCore<B> {
     /// Learns the addresses the state knows.
     pub(crate) fn refresh_group(&mut self) {
@@ -191,10 +198,24 @@ impl<B: Base> MdsCore<B> {
         // Release 0.2.0 would take the report for metrics.
         let link = link.filter(|link| self.calls.level(*link) > Some(Level::SERVICES));
         if let Some((link, addr)) = link.zip(self.group.moved.get(&self.config.id)) {
-            let report = ServiceRequest::Report { source: ADDRESS_REPORT.to_owned(), body: cairn_wire::encode(addr) };
-            let request = MdsRequest::Service(report);
-            let call = Call { session: ClientId(0), sequence: 0, acknowledged: 0, wall_ns: 0, request };
-            effects.send(link, FrameKind::MdsCall, 0, cairn_wire::encode(&call));
+            send_report(link, ADDRESS_REPORT, cairn_wire::encode(addr), effects);
+        }
+    }
+
+    /// Tells the leader which chunk servers have asked here. It needs that when they do not reach it.
+    pub(crate) fn report_callers(&mut self, effects: &mut Effects) {
+        let callers = self.liveness.brake.take_callers();
+        let link = self.consensus.status().leader.and_then(|leader| self.group.link(leader));
+        if let Some(link) = link.filter(|link| !callers.is_empty() && self.calls.level(*link) >= Some(Level::BRAKES)) {
+            send_report(link, crate::liveness::CALLERS_REPORT, cairn_wire::encode(&callers), effects);
+        }
+    }
+
+    pub(crate) fn callers_reported(&mut self, now: Now, link: LinkId, body: &[u8]) {
+        let callers = cairn_wire::decode::<Vec<CsId>>("callers", body);
+        if let (Some(NodeId::Mds(mds)), Ok(callers)) = (self.calls.peer(link), callers) {
+            let known = callers.into_iter().filter(|cs| self.meta.cs_state(*cs).is_some());
+            self.liveness.brake.witnessed(now.mono, mds, known);
         }
     }
 

@@ -332,6 +332,7 @@ impl<B: Base> MdsCore<B> {
                     effects.fatal = Some(self.too_new("the received metadata image", level));
                     return self.cannot_go_on();
                 }
+                self.out.dropped.extend(self.applying.skip());
                 self.applied = receiving.meta.index;
                 self.feed.skip_to(self.applied);
                 self.state_lost = false;

@@ -1,30 +1,23 @@
-//! The leader's periodic tasks: expiring sessions, detecting unreachable chunk servers, adding and removing members,
-//! and driving the state machine's background work.
+//! The leader's periodic tasks: expiring sessions, adding and removing members, and driving
+//! the state machine's background work.
 //!
-//! The state of these tasks is volatile. A new leader starts as if it had just heard from every session and server.
+//! The state of these tasks is volatile. A new leader starts as if it had just heard from every session.
 
 use crate::base::Base;
 use crate::core::MdsCore;
-use crate::ticks::Ticks;
+use crate::ticks::{Demand, Ticks};
 use cairn_consensus::{Change, Member, PeerStatus};
 use cairn_meta::{Command, Recipient};
 use cairn_stdx::planted;
 use cairn_types::{ClientId, CsId, Duration, Instant, Level, MdsId, VolumeId};
-use cairn_wire::mds::{CsInfo, CsOrder, CsState, CsStats, LEASE_TERM, LIST_MAX, MdsInfo, Push, SESSION_TERM};
+use cairn_wire::mds::{CsOrder, CsState, LEASE_TERM, LIST_MAX, MdsInfo, Push, SESSION_TERM};
 use cairn_wire::{Effects, LinkId, Now};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Chunk servers that are heard have so long to fence what a revoked client held; then its leases pass on without that.
 const FENCE_PATIENCE: Duration = SESSION_TERM;
-/// A chunk server silent for this long is inactive.
-const SERVER_SILENT: Duration = Duration::from_secs(4);
-/// ... or for so long since this leader began, if it never spoke to it: it may wait for an answer of the last leader
-/// (3 s), then try the others with pauses of up to 2 s.
-const FIRST_WORDS: Duration = Duration::from_secs(8);
-/// A chunk server whose link broke gets this long to come back before it counts as inactive.
-const SERVER_LINK_GRACE: Duration = Duration::from_millis(1500);
-/// Figures of a chunk server enter the log this often at most, unless they moved a lot.
-const STATS_PERIOD: Duration = Duration::from_secs(20);
+/// Of the time between two looks, so much counts at most.
+const LOOK_COUNTS_MAX: Duration = Duration::from_millis(300);
 /// Everybody is told this often at most that the topology has changed.
 const TOPOLOGY_PERIOD: Duration = Duration::from_millis(100);
 /// A learner this close to the end of the log becomes a voter.
@@ -34,25 +27,6 @@ const PROMOTE_LAG_MAX: u64 = 256;
 /// taken none, however short the log is.
 fn has_caught_up(peer: &PeerStatus) -> bool {
     peer.active && peer.matched > 0 && peer.lag <= PROMOTE_LAG_MAX && !peer.in_snapshot
-}
-
-struct Server {
-    heard: Instant,
-    link_lost: Option<Instant>,
-    boot: u64,
-    /// A client does not reach it.
-    missed: bool,
-    stats: CsStats,
-    logged: CsStats,
-    logged_at: Option<Instant>,
-}
-
-impl Server {
-    /// One that is heard just now. `logged`: its figures in the log.
-    fn new(now: Instant, boot: u64, stats: CsStats, logged: CsStats) -> Self {
-        let [stats, logged] = [stats, logged].map(|stats| CsStats { flags: stats.flags.of_disk(), ..stats });
-        Self { heard: now, link_lost: None, boot, missed: false, stats, logged, logged_at: None }
-    }
 }
 
 /// A session that has ended and still has its leases.
@@ -72,18 +46,13 @@ struct Fencing {
     done: bool,
 }
 
-/// A look so much later than it was due means that the process was stopped meanwhile.
-const SLEPT: Duration = Duration::from_secs(2);
-
 /// The leader's volatile knowledge.
 #[derive(Default)]
 pub(crate) struct LeaderTasks {
     sessions: BTreeMap<ClientId, Instant>,
     ended: BTreeMap<ClientId, Ended>,
-    servers: BTreeMap<CsId, Server>,
-    /// The tokens of verdicts of silence that are proposed and not yet applied. A second one could outlast the
-    /// server's return.
-    pub verdicts: BTreeMap<CsId, u64>,
+    /// Sessions whose end is proposed.
+    expiring: BTreeSet<ClientId>,
     looked: Option<Instant>,
     pub ticks: Ticks,
     /// The topology has changed since everybody was told, and when they may be told again.
@@ -94,15 +63,20 @@ pub(crate) struct LeaderTasks {
 }
 
 impl LeaderTasks {
-    pub fn due(&mut self, now: Instant, period: Duration) -> bool {
-        let due = self.looked.is_none_or(|at| now >= at + period);
-        if due && self.looked.replace(now).is_some_and(|at| now > at + period + SLEPT) {
-            // This process was not running: nobody could be heard, so everybody gets a new term.
-            let ended = self.ended.values_mut().map(|ended| &mut ended.renewed);
-            self.sessions.values_mut().chain(ended).for_each(|heard| *heard = now);
-            self.servers.values_mut().for_each(|server| (server.heard, server.link_lost) = (now, None));
-        }
-        due
+    /// The time since the last look, if the next one is due.
+    pub fn due(&mut self, now: Instant, period: Duration) -> Option<Duration> {
+        let is_due = self.looked.is_none_or(|at| now >= at + period);
+        is_due.then(|| self.looked.replace(now).map_or(Duration::ZERO, |at| now.saturating_since(at)))
+    }
+
+    /// Nobody could be heard for so long. Passing a lease on later is always safe.
+    fn excuse(&mut self, now: Instant, lost: Duration) {
+        let ended = self.ended.values_mut().map(|ended| &mut ended.renewed);
+        self.sessions.values_mut().chain(ended).for_each(|heard| *heard = now.min(*heard + lost));
+    }
+
+    pub fn is_expiring(&self, client: ClientId) -> bool {
+        self.expiring.contains(&client)
     }
 
     pub fn next(&self, period: Duration) -> Instant {
@@ -125,78 +99,6 @@ impl LeaderTasks {
     pub fn topology_changed(&mut self) {
         self.has_topology_news = true;
     }
-
-    /// The log has a heartbeat of this process. Its first one to this leader is then no news by itself.
-    pub fn resume_server(&mut self, cs: CsId, boot: u64, logged: CsStats, now: Instant) {
-        if let Some(server) = self.servers.get_mut(&cs).filter(|server| server.boot == 0) {
-            (server.boot, server.logged, server.logged_at) = (boot, logged, Some(now));
-        }
-    }
-
-    /// Notes a heartbeat; true when it enters the log, because it says something that must last (`lasting`), or for its
-    /// figures.
-    pub fn heard_server(&mut self, cs: CsId, boot: u64, stats: &CsStats, lasting: bool, now: Instant) -> bool {
-        let new = || Server::new(now, boot, *stats, CsStats::default());
-        let server = self.servers.entry(cs).or_insert_with(new);
-        server.heard = now;
-        server.link_lost = None;
-        server.stats = *stats;
-        let restarted = std::mem::replace(&mut server.boot, boot) != boot;
-        let moved = stats.capacity != server.logged.capacity
-            || stats.flags != server.logged.flags
-            || stats.used.abs_diff(server.logged.used) > (stats.capacity / 64).max(1)
-            // Placement counts thin chunks, which take almost no space yet.
-            || stats.chunks.saturating_sub(server.logged.chunks) > (stats.capacity / 64 / cairn_types::CHUNK_SIZE_DEFAULT).max(256);
-        let old = server.logged_at.is_none_or(|at| now >= at + STATS_PERIOD);
-        let differs = stats.used != server.logged.used || stats.chunks != server.logged.chunks;
-        let late = old && differs && !planted!("server_figures_told_once");
-        let news = lasting || restarted || server.logged_at.is_none() || moved || late;
-        if news {
-            server.logged = *stats;
-            server.logged_at = Some(now);
-        }
-        news
-    }
-
-    /// A server has shown by something else than a heartbeat that it runs.
-    pub fn server_is_alive(&mut self, cs: CsId, now: Instant) {
-        if let Some(server) = self.servers.get_mut(&cs) {
-            (server.heard, server.link_lost) = (now, None);
-        }
-    }
-
-    pub fn lost_server(&mut self, cs: CsId, now: Instant) {
-        if let Some(server) = self.servers.get_mut(&cs) {
-            server.link_lost = Some(now);
-        }
-    }
-
-    /// A client gave a server up. If it never spoke to this leader either, it more likely died than looks for it: while
-    /// it counts as active it is given copies, and writes wait for them.
-    pub fn missed_server(&mut self, cs: CsId) {
-        if let Some(server) = self.servers.get_mut(&cs) {
-            server.missed = true;
-        }
-    }
-
-    /// True when a server that may live has said nothing since this leader began: whether it does shows when its term
-    /// is over. One that was inactive may have come back with this leader, as all do in a recovered cluster.
-    pub fn awaits_first_words(&self, servers: &[CsInfo], now: Instant) -> bool {
-        servers.iter().any(|info| {
-            let Some(server) = self.servers.get(&info.cs).filter(|server| server.boot == 0) else { return false };
-            info.state.serves() || (info.state == CsState::Inactive && now <= server.heard + FIRST_WORDS)
-        })
-    }
-
-    /// Puts the figures of the last heartbeats in place of those in the log.
-    pub fn freshen(&self, servers: &mut [CsInfo]) {
-        for info in servers {
-            if let Some(server) = self.servers.get(&info.cs) {
-                let flags = info.stats.flags.with(server.stats.flags);
-                info.stats = CsStats { flags, ..server.stats };
-            }
-        }
-    }
 }
 
 impl<B: Base> MdsCore<B> {
@@ -213,13 +115,11 @@ impl<B: Base> MdsCore<B> {
         self.leader_tasks.sessions = alive.into_iter().map(|(client, _)| (client, renewed)).collect();
         let ended = ended.into_iter().map(|(client, _)| (client, Ended { renewed, fences: Some(BTreeMap::new()) }));
         self.leader_tasks.ended = ended.collect();
-        self.leader_tasks.servers.clear();
-        self.leader_tasks.verdicts.clear();
+        self.leader_tasks.expiring.clear();
+        self.leader_tasks.looked = None;
         self.leader_tasks.leaving.clear();
         self.leader_tasks.ticks = Ticks::default();
-        for info in self.meta.cs_infos() {
-            self.leader_tasks.servers.insert(info.cs, Server::new(now.mono, 0, info.stats, info.stats));
-        }
+        self.liveness.begin(now.mono, &self.meta.cs_infos());
     }
 
     pub(crate) fn session_ended(&mut self, now: Now, client: ClientId) {
@@ -269,16 +169,40 @@ impl<B: Base> MdsCore<B> {
         late.is_empty()
     }
 
-    pub(crate) fn look_at_duties(&mut self, now: Now, effects: &mut Effects) {
+    pub(crate) fn look_at_duties(&mut self, now: Now, passed: Duration, effects: &mut Effects) {
+        let lost = self.lost_time(passed);
+        if !lost.is_zero() {
+            self.leader_tasks.excuse(now.mono, lost);
+        }
+        self.liveness.excuse(now.mono, lost);
         self.look_at_bootstrap(now);
         self.look_at_sessions(now, effects);
-        self.look_at_servers(now);
+        let is_wanted = crate::liveness::look(self, now, effects);
         self.look_at_members(now);
         self.push_topology(now, effects);
+        let (has_work, is_held) = (self.meta.has_work(), self.liveness.is_unsettled());
+        if has_work || is_wanted || is_held {
+            self.stay_alert(now);
+        }
+        let (token, demand) = (self.calls.next_token(), Demand { has_work, is_wanted, is_held });
         if self.meta.identity().is_some()
-            && let Some(tick) = self.leader_tasks.ticks.next(now, self.meta.has_work(), self.meta.level())
+            && let Some(tick) = self.leader_tasks.ticks.next(now, token, demand, self.meta.level())
+            && self.consensus.propose(token, tick.encode()).is_ok()
         {
-            self.propose_own(&tick);
+            self.admission.proposed(token, now.mono);
+        }
+    }
+
+    /// How much of the time since the last look does not count as anybody's silence: this server was stalled, or it is
+    /// not sure that it still leads.
+    fn lost_time(&self, passed: Duration) -> Duration {
+        let status = self.consensus.status();
+        let voters = &status.members.voters;
+        let answering = status.peers.iter().filter(|peer| peer.active && voters.contains_key(&peer.id)).count();
+        match 2 * (answering + 1) > voters.len() {
+            _ if planted!("stalled_leader_convicts") => Duration::ZERO,
+            true => passed.saturating_sub(LOOK_COUNTS_MAX),
+            false => passed,
         }
     }
 
@@ -311,9 +235,11 @@ impl<B: Base> MdsCore<B> {
         let known: Vec<ClientId> = known.into_iter().map(|(client, _)| client).collect();
         let ended: Vec<ClientId> = ended.into_iter().map(|(client, _)| client).collect();
         self.leader_tasks.sessions.retain(|client, _| known.binary_search(client).is_ok());
+        self.leader_tasks.expiring.retain(|client| known.binary_search(client).is_ok());
         for client in known {
             let heard = *self.leader_tasks.sessions.entry(client).or_insert(now.mono);
             if now.mono > heard + SESSION_TERM {
+                self.leader_tasks.expiring.insert(client);
                 self.propose_own(&Command::SessionExpired { client });
             }
         }
@@ -327,37 +253,6 @@ impl<B: Base> MdsCore<B> {
             let is_over = now.mono > renewed + term || planted!("lease_of_revoked_passes_at_once");
             if is_fenced && is_over {
                 self.propose_own(&Command::LeasesFree { client });
-            }
-        }
-    }
-
-    fn look_at_servers(&mut self, now: Now) {
-        let offline_after = Duration::from_secs(self.meta.config("mds.wd.offline_tout"));
-        if self.meta.servers().any(|(cs, _)| !self.leader_tasks.servers.contains_key(&cs)) {
-            // Registered under this leader and not heard since: begin to count now.
-            for info in self.meta.cs_infos() {
-                self.leader_tasks.servers.entry(info.cs).or_insert(Server::new(now.mono, 0, info.stats, info.stats));
-            }
-        }
-        let mut waiting = None;
-        for (cs, state) in self.meta.servers().collect::<Vec<_>>() {
-            let server = &self.leader_tasks.servers[&cs];
-            let link_gone = server.link_lost.is_some_and(|at| now.mono > at + SERVER_LINK_GRACE);
-            let patience = if server.boot == 0 && !server.missed { FIRST_WORDS } else { SERVER_SILENT };
-            let silent = now.mono > server.heard + patience || link_gone;
-            let long_silent = now.mono > server.heard + offline_after;
-            let state = match state {
-                CsState::Active | CsState::Draining if silent => CsState::Inactive,
-                CsState::Inactive if long_silent => CsState::Offline,
-                _ => continue,
-            };
-            let is_waiting = waiting.get_or_insert_with(|| self.calls.waiting_servers()).contains(&cs);
-            if self.leader_tasks.verdicts.contains_key(&cs) || (is_waiting && !planted!("only_heartbeats_are_heard")) {
-                continue;
-            }
-            let (token, verdict) = (self.calls.next_token(), Command::CsSilent { cs, state, wall_ns: now.wall_ns });
-            if self.consensus.propose(token, verdict.encode()).is_ok() {
-                self.leader_tasks.verdicts.insert(cs, token);
             }
         }
     }
@@ -444,18 +339,5 @@ mod tests {
         assert!(has_caught_up(&peer(90, 10, true)));
         assert!(!has_caught_up(&peer(0, 10, true)), "admitted, and never started");
         assert!(!has_caught_up(&peer(90, 10, false)) && !has_caught_up(&peer(90, 1000, true)));
-    }
-
-    #[test]
-    fn figures_that_go_back_to_what_was_logged_before_are_news() {
-        let mut duty = LeaderTasks::default();
-        let mut hear = |used: u64, lasting: bool, second: u64| {
-            let stats = CsStats { capacity: 1 << 30, used, ..CsStats::default() };
-            duty.heard_server(CsId(1), 1, &stats, lasting, Instant(0) + Duration::from_secs(second))
-        };
-        assert!(hear(4096, false, 1), "the first");
-        assert!(hear(8192, true, 2), "what it says besides takes its figures along");
-        assert!(!hear(8192, false, 30));
-        assert!(hear(4096, false, 31), "the log says 8192");
     }
 }

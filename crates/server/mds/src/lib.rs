@@ -9,6 +9,8 @@
 //! [`group`] for the other servers, [`checkpoint`] and [`image`] for the durable state, [`room`] for full disks and
 //! servers that lag, [`backup`] and [`disaster`] for when it is lost, [`probe`] for firewalls.
 
+mod admission;
+mod applying;
 mod backup;
 pub mod backup_file;
 pub mod base;
@@ -26,12 +28,14 @@ pub mod image_file;
 mod image_sender;
 mod leader_tasks;
 mod levels;
+mod liveness;
 mod marks;
 mod probe;
 pub mod redb_base;
 mod reports;
 pub mod repository;
 pub mod shell;
+mod standby;
 mod ticks;
 
 pub use base::{Base, MemBase, Room};

@@ -4,6 +4,7 @@ use crate::base::BaseError;
 use crate::core::{MdsConfig, MdsCore, Work};
 use crate::redb_base::{RedbBase, contain};
 use crate::repository::{Repository, RepositoryError, log_config};
+use crate::standby::Pulse;
 use cairn_env_real::metrics::Reporter;
 use cairn_env_real::{
     CoroutineProcess, Disk, DiskOptions, Identity, OpenDiskError, Reactor, ReactorConfig, ReactorOptions, Stopped,
@@ -12,7 +13,7 @@ use cairn_metrics::{Source, gauge};
 use cairn_stdx::Rng;
 use cairn_types::{ClusterId, Duration, Instant, MdsId, NodeId};
 use cairn_wire::auth::ClusterKey;
-use cairn_wire::{Effects, Event, Now, Process};
+use cairn_wire::{Effects, Event, NetEffect, Now, Process};
 use std::cell::RefCell;
 use std::net::{SocketAddr, TcpListener};
 use std::path::PathBuf;
@@ -201,9 +202,11 @@ fn run_core(
     };
     let damage = Rc::new(RefCell::new(None));
     let repository = Rc::clone(repository);
-    let watched = Watched { core: Some(core), damage: Rc::clone(&damage), repository, looked: Instant(0) };
+    let (pulse, looked) = (Pulse::default(), Instant(0));
+    let watched = Watched { core: Some(core), damage: Rc::clone(&damage), repository, looked, pulse: pulse.clone() };
     let stopped = cairn_env_real::block_on_local(async move {
         let reactor = CoroutineProcess::start(reactor_config, watched)?;
+        reactor.with(|process, _, _| process.set_standby(pulse));
         if let Some(on_ready) = on_ready.take() {
             on_ready(addr);
         }
@@ -226,11 +229,13 @@ struct Watched {
     damage: Rc<RefCell<Option<String>>>,
     repository: Rc<RefCell<Repository>>,
     looked: Instant,
+    pulse: Pulse,
 }
 
 impl Process for Watched {
     fn step(&mut self, now: Now, event: Event, effects: &mut Effects) {
         let Some(core) = &mut self.core else { return };
+        let is_timer = matches!(event, Event::Timer);
         if let Err(error) = contain(|| core.step(now, event, effects)) {
             // An image that could not be read may be whole, and the only one: the disks of all servers may hang on one
             // cable. The next start compares all of its checksums.
@@ -241,6 +246,9 @@ impl Process for Watched {
             self.remember_servers();
             std::mem::forget(self.core.take());
             return;
+        }
+        if is_timer || effects.net.iter().any(|effect| matches!(effect, NetEffect::Close { .. })) {
+            self.pulse.refresh(now.mono, core);
         }
         if now.mono >= self.looked + SERVERS_PERIOD {
             self.looked = now.mono;
@@ -280,6 +288,9 @@ fn report_metrics(reactor: &Reactor<CoroutineProcess<Watched>>, id: MdsId) {
             if let Some(core) = &mut watched.core {
                 let Work { commits, log_bytes, reads } = core.work();
                 let work = [(gauge::COMMITS, commits), (gauge::LOG_BYTES, log_bytes), (gauge::READS, reads)];
+                let backlog_ms = core.admission.backlog(now.mono).as_millis() as u64;
+                let load = [(gauge::BACKLOG_MS, backlog_ms), (gauge::REFUSED_CALLS, core.refused)];
+                report.gauges.extend(load.map(|(name, value)| (name.to_owned(), value)));
                 report.gauges.extend(work.map(|(name, value)| (name.to_owned(), value)));
                 core.send_metrics(now, Source::Mds(id).to_string(), report.encode(), effects);
             }

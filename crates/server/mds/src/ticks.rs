@@ -1,9 +1,9 @@
-//! Paces the ticks that drive the background work of the state.
+//! Paces the ticks that drive the background work of the state. Their size is the one budget of that work.
 //!
-//! A server answers nothing while it applies a tick, not even its peers. How long that takes depends on the disk of
-//! the image, so the leader measures it: work begins with the shortest ticks, and they grow while they are quick.
+//! It follows the time from the proposal of a tick until it is applied, which includes the tick itself and all that the
+//! earlier ones have set off. Work begins with short ticks, and they grow while they are quick.
 
-use cairn_meta::{Command, TICK_HALVINGS_MAX};
+use cairn_meta::{Command, TICK_HALVINGS_MAX, TICK_HALVINGS_OVERLOADED, TICK_HELD};
 use cairn_types::{Duration, Instant, Level};
 use cairn_wire::Now;
 
@@ -11,53 +11,84 @@ use cairn_wire::Now;
 const PERIOD: Duration = Duration::from_millis(100);
 /// ... and this often otherwise, so that work with a time of its own comes up.
 const PERIOD_IDLE: Duration = Duration::from_secs(1);
-/// After a tick that took less, the next does twice the work.
+/// After a tick that took less than this beyond an idle commit, the next does twice the work.
 const QUICK: Duration = Duration::from_millis(40);
-/// After one that took more, it does half. An election begins after five times as long.
+/// After one that took more, it does half, and none grows for [`CAUTION`].
 const SLOW: Duration = Duration::from_millis(100);
+const CAUTION: Duration = Duration::from_secs(1);
+/// An idle commit counts with no more than this, however slow the disks of the logs are.
+const IDLE_COMMIT_MAX: Duration = Duration::from_millis(100);
 
-#[derive(Default)]
+/// What the next tick is for.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Demand {
+    pub has_work: bool,
+    /// A verdict waits for proof that the log flows.
+    pub is_wanted: bool,
+    /// See [`TICK_HELD`].
+    pub is_held: bool,
+}
+
 pub(crate) struct Ticks {
-    proposed: Option<Instant>,
-    /// The last one was proposed for work, and is not applied yet.
-    is_pending: bool,
-    /// When this server began to apply it, until the time that it took is known.
-    applying: Option<Instant>,
-    /// How often the work of the shortest tick is doubled.
-    doublings: u8,
+    /// The last one, and whether it was for work.
+    proposed: Option<(Instant, bool)>,
+    /// Its token, until it is applied.
+    pending: Option<u64>,
+    /// It was applied in this turn. The time that this took shows at the next.
+    is_applied: bool,
+    idle_commit: Duration,
+    halvings: u8,
+    grows_from: Instant,
+}
+
+impl Default for Ticks {
+    fn default() -> Self {
+        let (idle_commit, halvings, grows_from) = (IDLE_COMMIT_MAX, TICK_HALVINGS_MAX, Instant(0));
+        Self { proposed: None, pending: None, is_applied: false, idle_commit, halvings, grows_from }
+    }
 }
 
 impl Ticks {
-    /// The tick to propose now, if one is due.
-    pub fn next(&mut self, now: Now, has_work: bool, level: Level) -> Option<Command> {
+    /// The tick to propose now with `token`, if one is due.
+    pub fn next(&mut self, now: Now, token: u64, demand: Demand, level: Level) -> Option<Command> {
         // Ticks that pile up would hold up all calls behind them.
-        let period = if has_work && !self.is_pending { PERIOD } else { PERIOD_IDLE };
-        if self.proposed.is_some_and(|at| now.mono < at + period) {
+        let period = if (demand.has_work || demand.is_wanted) && self.pending.is_none() { PERIOD } else { PERIOD_IDLE };
+        if self.proposed.is_some_and(|(at, _)| now.mono < at + period) {
             return None;
         }
-        if !has_work || self.is_pending {
-            self.doublings = 0;
+        if self.pending.is_some() {
+            (self.halvings, self.grows_from) = (TICK_HALVINGS_OVERLOADED, now.mono + CAUTION);
+        } else if !demand.has_work {
+            self.halvings = self.halvings.max(TICK_HALVINGS_MAX);
         }
-        (self.proposed, self.is_pending) = (Some(now.mono), has_work);
-        Some(match TICK_HALVINGS_MAX - self.doublings {
-            halvings @ 1.. if has_work && level >= Level::COMPARISON => {
-                Command::ShortTick { wall_ns: now.wall_ns, halvings }
-            }
-            _ => Command::Tick { wall_ns: now.wall_ns },
-        })
+        (self.proposed, self.pending) = (Some((now.mono, demand.has_work)), Some(token));
+        let halvings = match self.halvings {
+            _ if level < Level::COMPARISON => 0,
+            _ if demand.is_held && level >= Level::BRAKES => TICK_HELD,
+            halvings if halvings > TICK_HALVINGS_MAX && level >= Level::BRAKES => halvings,
+            halvings if demand.has_work => halvings.min(TICK_HALVINGS_MAX),
+            _ => 0,
+        };
+        let wall_ns = now.wall_ns;
+        Some(if halvings == 0 { Command::Tick { wall_ns } } else { Command::ShortTick { wall_ns, halvings } })
     }
 
-    /// A tick is being applied. True when [`Ticks::woken`] is to follow as soon as possible.
-    pub fn apply(&mut self, now: Instant) -> bool {
-        self.applying = std::mem::take(&mut self.is_pending).then_some(now);
-        self.applying.is_some()
+    /// A proposal is being applied. True when [`Ticks::woken`] is to follow as soon as possible.
+    pub fn apply(&mut self, now: Instant, token: u64) -> bool {
+        let Some((at, has_work)) = self.pending.take_if(|own| *own == token).and(self.proposed) else { return false };
+        let commit = now.saturating_since(at).min(IDLE_COMMIT_MAX);
+        self.idle_commit = if has_work { self.idle_commit.min(commit) } else { (self.idle_commit + commit) / 2 };
+        self.is_applied = has_work || self.halvings > TICK_HALVINGS_MAX;
+        self.is_applied
     }
 
     pub fn woken(&mut self, now: Instant) {
-        match self.applying.take().map(|begun| now.saturating_since(begun)) {
-            Some(took) if took < QUICK => self.doublings = (self.doublings + 1).min(TICK_HALVINGS_MAX),
-            Some(took) if took > SLOW => self.doublings = self.doublings.saturating_sub(1),
-            _ => {}
+        let Some((at, _)) = self.proposed.filter(|_| std::mem::take(&mut self.is_applied)) else { return };
+        let took = now.saturating_since(at).saturating_sub(self.idle_commit);
+        if took > SLOW {
+            (self.halvings, self.grows_from) = ((self.halvings + 1).min(TICK_HALVINGS_OVERLOADED), now + CAUTION);
+        } else if took < QUICK && now >= self.grows_from {
+            self.halvings = self.halvings.saturating_sub(1);
         }
     }
 }
@@ -66,17 +97,19 @@ impl Ticks {
 mod tests {
     use super::*;
 
+    const WORK: Demand = Demand { has_work: true, is_wanted: false, is_held: false };
+
     fn at(ms: u64) -> Now {
         Now { mono: Instant(ms * 1_000_000), wall_ns: 0 }
     }
 
-    /// The halvings of ticks that take so many milliseconds each.
-    fn halvings(level: Level, took: &[u64]) -> Vec<u8> {
+    /// The halvings of ticks that take so many milliseconds to be committed, and to be applied.
+    fn halvings(level: Level, took: &[(u64, u64)]) -> Vec<u8> {
         let mut ticks = Ticks::default();
-        let tick = |(took, second): (&u64, u64)| {
-            let command = ticks.next(at(1000 * second), true, level).expect("it is due");
-            assert!(ticks.apply(at(1000 * second).mono));
-            ticks.woken(at(1000 * second + took).mono);
+        let tick = |((commit, apply), number): (&(u64, u64), u64)| {
+            let command = ticks.next(at(2000 * number), number, WORK, level).expect("it is due");
+            assert!(ticks.apply(at(2000 * number + commit).mono, number));
+            ticks.woken(at(2000 * number + commit + apply).mono);
             if let Command::ShortTick { halvings, .. } = command { halvings } else { 0 }
         };
         took.iter().zip(0..).map(tick).collect()
@@ -84,14 +117,23 @@ mod tests {
 
     #[test]
     fn ticks_grow_while_they_are_quick_and_shrink_when_they_are_slow() {
-        assert_eq!(halvings(Level::COMPARISON, &[1, 1, 1, 1, 1, 300, 70, 1]), [4, 3, 2, 1, 0, 0, 1, 1]);
-        assert_eq!(halvings(Level::SERVICES, &[300, 300]), [0, 0]);
+        let took = [1, 1, 1, 1, 1, 300, 70, 1].map(|apply| (1, apply));
+        assert_eq!(halvings(Level::COMPARISON, &took), [4, 3, 2, 1, 0, 0, 1, 1]);
+        assert_eq!(halvings(Level::SERVICES, &[(1, 300), (1, 300)]), [0, 0]);
+    }
+
+    #[test]
+    fn ticks_shrink_when_commits_slow_down_but_not_on_disks_that_are_always_slow() {
+        let took = [1, 400, 400, 400, 400, 1, 1].map(|commit| (commit, 1));
+        assert_eq!(halvings(Level::BRAKES, &took), [4, 3, 4, 5, 6, 6, 5]);
+        assert_eq!(halvings(Level::COMPARISON, &took), [4, 3, 4, 4, 4, 4, 4]);
+        assert_eq!(halvings(Level::BRAKES, &[(90, 1); 5]), [4, 3, 2, 1, 0]);
     }
 
     #[test]
     fn a_tick_waits_a_second_for_the_one_before() {
         let mut ticks = Ticks::default();
-        let due = [0, 100, 900, 1000].map(|ms| ticks.next(at(ms), true, Level::CURRENT).is_some());
+        let due = [0, 100, 900, 1000].map(|ms| ticks.next(at(ms), ms, WORK, Level::CURRENT).is_some());
         assert_eq!(due, [true, false, false, true]);
     }
 }

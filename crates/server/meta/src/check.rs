@@ -118,7 +118,7 @@ impl<K: Kv> Meta<K> {
 
     fn check_chunks(&self, inodes: &BTreeMap<InodeId, Inode>) {
         let sweeping = !self.table(keys::SWEEP).is_empty();
-        let mut counts = ChunkCounts::default();
+        let (mut counts, mut true_counts) = (ChunkCounts::default(), ChunkCounts::default());
         let mut of_volume: BTreeMap<InodeId, u64> = BTreeMap::new();
         let (mut replicas, mut copies, mut queue) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
         for (key, value) in self.table(keys::CHUNK) {
@@ -130,6 +130,7 @@ impl<K: Kv> Meta<K> {
                 assert_eq!(work, chunk.queued.map(|(priority, _)| priority), "work for {}: {chunk:?}", chunk.id);
             }
             chunks::tally(&mut counts, &chunk, true);
+            chunks::tally(&mut true_counts, &Chunk { state: self.evaluate(&chunk).0, ..chunk.clone() }, true);
             *of_volume.entry(InodeId(volume.0)).or_default() += 1;
             replicas.extend(chunk.replicas.iter().map(|replica| keys::replica(replica.cs, volume, index).to_vec()));
             copies.extend(chunk.servers().map(|cs| keys::copy(cs, chunk.id).to_vec()));
@@ -158,6 +159,9 @@ impl<K: Kv> Meta<K> {
             }
         }
         counts.deleting = deleting;
+        if let (shown, true) = crate::monitor::census::counts(self) {
+            assert_eq!(shown, ChunkCounts { deleting, pending: shown.pending, ..true_counts }, "I8: what stat shows");
+        }
         assert_eq!(counts, self.globals.counts, "I8: chunks by state");
         for (cs, server) in &self.servers {
             assert_eq!(server.rebuilding, rebuilding.get(cs).copied().unwrap_or(0), "rebuild orders of {cs}");

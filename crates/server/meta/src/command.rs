@@ -7,6 +7,10 @@ use std::net::SocketAddr;
 
 /// The shortest tick does a sixteenth of the work.
 pub const TICK_HALVINGS_MAX: u8 = 4;
+/// From [`Level::BRAKES`] on, an overloaded leader goes down to a sixty-fourth.
+pub const TICK_HALVINGS_OVERLOADED: u8 = 6;
+/// In place of the halvings, from that level on: many servers are not heard, so only what writes wait for is done.
+pub const TICK_HELD: u8 = u8::MAX;
 
 /// One command of the log. Variants are only ever appended. The first byte of each in the log is the lowest level that
 /// knows it.
@@ -116,8 +120,19 @@ pub enum Command {
     ShortTick {
         /// The leader's clock.
         wall_ns: u64,
-        /// The work is halved so many times, at most [`TICK_HALVINGS_MAX`].
+        /// The work is halved so many times, at most [`TICK_HALVINGS_OVERLOADED`]; or [`TICK_HELD`].
         halvings: u8,
+    },
+    /// Many chunk servers have fallen silent together, and the leader withholds its verdicts.
+    MassSilence {
+        /// How many.
+        silent: u32,
+        /// Of how many.
+        servers: u32,
+        /// For how many seconds at most.
+        seconds: u32,
+        /// The leader's clock.
+        wall_ns: u64,
     },
 }
 
@@ -149,6 +164,7 @@ impl Command {
             },
             Self::MdsMoved { .. } => Level::MDS_MOVES,
             Self::CsMarks { .. } | Self::ShortTick { .. } => Level::COMPARISON,
+            Self::MassSilence { .. } => Level::BRAKES,
             Self::Bootstrap { .. }
             | Self::SessionExpired { .. }
             | Self::LeasesFree { .. }

@@ -43,7 +43,10 @@ mod stripes;
 mod userkv;
 mod volume;
 
-pub use command::{Answer, Applied, Command, CommandError, MetaEffect, Recipient, TICK_HALVINGS_MAX};
+pub use command::{
+    Answer, Applied, Command, CommandError, MetaEffect, Recipient, TICK_HALVINGS_MAX, TICK_HALVINGS_OVERLOADED,
+    TICK_HELD,
+};
 pub use namespace::inodes::SIZE_MAX;
 pub use nodes::comparison::Expected;
 pub use nodes::servers::REPORT_MAX;

@@ -4,6 +4,9 @@ use crate::command::{Answer, Applied, Command, MetaEffect, Recipient};
 use crate::config;
 use crate::damage::{self, DamageIndex};
 use crate::directory_quotas::{self, DirectoryQuotas};
+use crate::monitor::census::Census;
+use crate::nodes::topology::TopologyChanges;
+use crate::redundancy::background::Budget;
 use crate::redundancy::orders::OrderIndex;
 use crate::redundancy::placement::{Domains, Slot};
 use crate::redundancy::probation::{self, Probation};
@@ -83,6 +86,10 @@ pub struct Meta<K> {
     pub(crate) quotas: DirectoryQuotas,
     pub(crate) probation: Probation,
     pub(crate) damage: DamageIndex,
+    pub(crate) census: Census,
+    topology_changes: TopologyChanges,
+    /// Somebody waits for the answer to the command being applied.
+    pub(crate) is_answering: bool,
     effects: Vec<MetaEffect>,
     /// What the last command changed.
     pub(crate) changes: BTreeSet<Change>,
@@ -131,6 +138,9 @@ impl<K: Kv> Meta<K> {
             quotas: DirectoryQuotas::default(),
             probation: Probation::default(),
             damage: DamageIndex::default(),
+            census: Census::default(),
+            topology_changes: TopologyChanges::default(),
+            is_answering: true,
             effects: Vec::new(),
             changes: BTreeSet::new(),
             map_pushes: BTreeSet::new(),
@@ -186,6 +196,16 @@ impl<K: Kv> Meta<K> {
         for (key, value) in self.kv.scan(&[keys::SESSION], &[keys::SESSION + 1], usize::MAX) {
             self.sessions.insert(ClientId(keys::number(&key, 1)), decode_record(&value));
         }
+        (self.census, self.topology_changes) = Default::default();
+        self.topology_changes.note(self.globals.topology_revision, &self.servers, &self.probation);
+    }
+
+    /// As [`Meta::apply`], for a command whose answer nobody waits for. The answer may be incomplete.
+    pub fn apply_unanswered(&mut self, index: u64, level: Level, command: Command) -> Applied {
+        self.is_answering = false;
+        let applied = self.apply(index, level, command);
+        self.is_answering = true;
+        applied
     }
 
     /// Applies the command at `index` of the log, with its stamp; indexes rise, though not by one (the log has entries
@@ -201,6 +221,7 @@ impl<K: Kv> Meta<K> {
             self.run_sweeps(sweep_inline());
         }
         directory_quotas::end_command(self);
+        self.topology_changes.note(self.globals.topology_revision, &self.servers, &self.probation);
         for (client, volume) in std::mem::take(&mut self.map_pushes) {
             self.push(Recipient::Session(client), Push::MapChanged { volume });
         }
@@ -253,11 +274,19 @@ impl<K: Kv> Meta<K> {
             }
             Command::Tick { wall_ns } => {
                 self.globals.wall_ns = wall_ns;
-                self.tick(wall_ns, 0);
+                self.tick(wall_ns, Budget::of(0, self.level()));
             }
             Command::ShortTick { wall_ns, halvings } => {
                 self.globals.wall_ns = wall_ns;
-                self.tick(wall_ns, halvings.min(crate::TICK_HALVINGS_MAX));
+                self.tick(wall_ns, Budget::of(halvings, self.level()));
+            }
+            Command::MassSilence { silent, servers, seconds, wall_ns } => {
+                self.globals.wall_ns = wall_ns;
+                let text = format!(
+                    "{silent} of {servers} chunk servers do not reach the metadata leader; the cause may be on its \
+                     side, so it waits up to {seconds} s before it marks them down"
+                );
+                self.event(cairn_wire::mds::Severity::Warning, "MDS-4017", text);
             }
             Command::MdsCondition { mds, condition, free, lacks, silent_s, wall_ns } => {
                 self.globals.wall_ns = wall_ns;
@@ -444,6 +473,10 @@ impl<K: Kv> Meta<K> {
             VolumeList { after, limit } => Ok(self.volume_list(after, *limit)),
             ChunkMap { volume, index, limit } => self.chunk_map(*volume, *index, *limit),
             Topology => Ok(self.topology(self.cs_infos())),
+            TopologySince { revision } => {
+                let changed = self.topology_changes.since(*revision);
+                Ok(self.topology(changed.map(|cs| self.cs_info(cs)).collect()))
+            }
             MdsTopology => Ok(self.topology(Vec::new())),
             VolumesGone { volumes } => {
                 let is_gone = |volume: &VolumeId| self.inode(InodeId(volume.0)).is_err();

@@ -13,6 +13,8 @@ const ALLOCATION_FAILURE_NS: u64 = 75 * SECOND_NS;
 const FLAPPING_NS: u64 = 600 * SECOND_NS;
 /// A server is reported as flapping after this many state changes.
 const FLAPPING_CHANGES: usize = 6;
+/// The brake at mass silence has ended after this time.
+const MASS_SILENCE_NS: u64 = 60 * SECOND_NS;
 
 /// The newest events of a cluster.
 #[derive(Clone, Debug, Default)]
@@ -55,6 +57,12 @@ impl Timeline {
         let counts = |event: &ClusterEvent| ["JRN-1033", "JRN-1035", "MON-1039"].contains(&event.code.as_str());
         let last = self.events.iter().rfind(|it| counts(it) && self.fact(it) == Some(EventFact::MdsLag { mds }));
         last.filter(|event| event.severity != Severity::Info).map(|event| event.wall_ns)
+    }
+
+    /// The event of a mass silence for which the present leader may still withhold its verdicts.
+    pub(crate) fn mass_silence(&self) -> Option<&ClusterEvent> {
+        let last = self.events.iter().rfind(|event| ["MDS-4017", "JRN-1036"].contains(&event.code.as_str()));
+        last.filter(|event| event.code == "MDS-4017" && self.now_ns.saturating_sub(event.wall_ns) < MASS_SILENCE_NS)
     }
 
     /// The last failure to place a chunk, if such failures continue.

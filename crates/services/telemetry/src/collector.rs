@@ -108,6 +108,8 @@ impl Collector {
             direct_io: value(gauge::DIRECT_IO) != 0,
             journal_bytes: gauges.get(gauge::JOURNAL_BYTES).copied(),
             leader_ms: gauges.get(gauge::LEADER_MS).copied(),
+            backlog_ms: value(gauge::BACKLOG_MS),
+            refused_calls: value(gauge::REFUSED_CALLS),
             memory_limit_bytes: gauges.get(gauge::MEMORY_LIMIT_BYTES).copied(),
             scrub_period_seconds: gauges.get(gauge::SCRUB_PERIOD_SECONDS).copied(),
             scrub_pass_seconds: gauges.get(gauge::SCRUB_PASS_SECONDS).copied(),

@@ -45,6 +45,10 @@ pub struct Process {
     pub journal_bytes: Option<u64>,
     /// Time since a metadata server was elected, if it leads.
     pub leader_ms: Option<u64>,
+    /// Age of a metadata server's oldest proposal that is not applied yet.
+    pub backlog_ms: u64,
+    /// Calls that a metadata server has refused for overload.
+    pub refused_calls: u64,
     /// The memory that a chunk server keeps to.
     pub memory_limit_bytes: Option<u64>,
     /// Time within which a chunk server is to scrub all its replicas.

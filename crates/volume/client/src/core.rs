@@ -139,6 +139,7 @@ pub struct ClientCore {
     known_client: Option<ClientId>,
     known_linked: bool,
     known_failures: u64,
+    topology: crate::topology::Topology,
     topology_asked: bool,
     topology_at: Option<Instant>,
     idle_armed: bool,
@@ -183,6 +184,7 @@ impl ClientCore {
             known_client: None,
             known_linked: false,
             known_failures: 0,
+            topology: crate::topology::Topology::default(),
             topology_asked: false,
             topology_at: None,
             idle_armed: false,
@@ -703,11 +705,15 @@ impl ClientCore {
             }
             Waiter::Topology => {
                 self.topology_asked = false;
-                if let Ok(MdsReply::Topology { mds, cs, .. }) = result {
+                let mut topology = std::mem::take(&mut self.topology);
+                if let Ok(MdsReply::Topology { revision, mds, cs, .. }) = result {
                     let (mut ctx, _) = self.ctx(now, out);
                     ctx.session.learn_servers(mds.iter().map(|info| info.addr).collect());
-                    ctx.servers.learn(&mut ctx.io, &cs);
+                    ctx.servers.learn(&mut ctx.io, topology.update(revision, cs));
+                } else {
+                    self.servers.wants_topology |= topology.failed();
                 }
+                self.topology = topology;
             }
             Waiter::Heard(log) => {
                 let (mut ctx, _) = self.ctx(now, out);
@@ -817,6 +823,7 @@ impl ClientCore {
             if let (Some(client), Some(cluster)) = (client, self.session.cluster()) {
                 self.servers.set_session(client);
                 self.servers.wants_topology = true;
+                self.topology.begin_session();
                 self.done.push(Completion::Notice(Notice::Session(client, cluster)));
             }
         }
@@ -828,8 +835,9 @@ impl ClientCore {
             self.servers.wants_topology = false;
             self.topology_asked = true;
             self.topology_at = Some(now.mono);
+            let request = self.topology.request();
             let (mut ctx, _) = self.ctx(now, out);
-            ctx.call(MdsRequest::Topology, Waiter::Topology);
+            ctx.call(request, Waiter::Topology);
         }
     }
 

@@ -31,6 +31,7 @@ mod shell;
 mod slow_reports;
 mod stall;
 mod timers;
+mod topology;
 mod unflushed;
 mod unpack;
 mod volume;

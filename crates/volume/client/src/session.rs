@@ -671,13 +671,20 @@ impl Session {
         }
         match result {
             Err(MdsError::NotLeader { leader }) => self.follow(io, leader),
-            Err(error @ (MdsError::Unavailable(_) | MdsError::Unknown)) => {
+            Err(error @ (MdsError::Unavailable(_) | MdsError::Unknown | MdsError::Busy { .. })) => {
+                let (error, asked) = match error {
+                    MdsError::Busy { retry_after_ms } => {
+                        let pause = Duration::from_millis(retry_after_ms.into());
+                        (MdsError::Unavailable("they are overloaded".to_owned()), Some(pause))
+                    }
+                    error => (error, None),
+                };
                 let is_opening = matches!(call.request, MdsRequest::SessionOpen { .. });
                 call.sent_at = None;
                 call.attempts += 1;
                 call.last_error = Some(error.clone());
                 self.in_flight -= 1;
-                let base = BACKOFF_FIRST.saturating_mul(1 << call.attempts.min(4)).min(BACKOFF_MAX);
+                let base = asked.unwrap_or(BACKOFF_FIRST.saturating_mul(1 << call.attempts.min(4))).min(BACKOFF_MAX);
                 let jitter = Duration::from_nanos(io.rng.below(base.as_nanos() as u64 / 2 + 1));
                 self.delayed.insert((io.now + base + jitter, id));
                 if is_opening && let Link::Up { peer, .. } = self.link {

@@ -3,6 +3,7 @@
 use super::slow_servers::guest;
 use super::traffic::Flow;
 use super::{Layout, MIB, Run, require};
+use crate::scenario::cluster::SimMds;
 use crate::scenario::load::{Kind, Pending};
 use crate::scenario::{END_WITHIN, Verdict};
 use crate::world::{MS, NodeIndex, SECOND};
@@ -15,13 +16,17 @@ pub(super) const BUSY_LEADER: Layout = Layout { servers: 12, volumes: 2, volume_
 impl Run {
     /// Kills a chunk server, and waits until the cluster knows.
     pub(super) fn kill(&mut self, index: usize) -> Verdict {
+        self.kill_unnoticed(index);
+        self.wait("a dead server is noticed", END_WITHIN, |run| {
+            !run.watch.info(&mut run.scenario, index).state.serves()
+        })
+    }
+
+    pub(super) fn kill_unnoticed(&mut self, index: usize) {
         let node = self.server(index);
         self.watch.set_hindered(index, true);
         self.scenario.disturb(node);
         self.world().kill(node);
-        self.wait("a dead server is noticed", END_WITHIN, |run| {
-            !run.watch.info(&mut run.scenario, index).state.serves()
-        })
     }
 
     pub(super) fn restart(&mut self, index: usize) {
@@ -36,7 +41,7 @@ impl Run {
         self.scenario.call(self.client(), token, request);
     }
 
-    fn metadata_servers(&self) -> Vec<NodeIndex> {
+    pub(super) fn metadata_servers(&self) -> Vec<NodeIndex> {
         self.scenario.cluster.mds.iter().map(|mds| mds.node).collect()
     }
 
@@ -76,6 +81,11 @@ pub(super) fn stalled_logs(run: &mut Run) -> Verdict {
         followers.iter().for_each(|node| run.world().nodes[node.0].disk_stuck = true);
         run.ask(MdsRequest::ConfigSet { pairs: vec![("mds.events.kept".to_owned(), (20_000 + round).to_string())] });
         run.pass(stall)?;
+        let refused = |run: &mut Run| run.world().inspect(leader, |core: &mut SimMds| core.refused_calls());
+        let before = refused(run);
+        run.ask(MdsRequest::KvPut { key: b"late".into(), value: Vec::new(), expected: None });
+        run.pass(10 * MS)?;
+        require(stall < 4 * SECOND || refused(run) > before, || "a user's call was added to the backlog".to_owned())?;
         followers.iter().for_each(|node| run.world().nodes[node.0].disk_stuck = false);
         run.recover(normal)?;
     }
@@ -103,4 +113,34 @@ pub(super) fn busy_leader(run: &mut Run) -> Verdict {
     })?;
     run.restart(index);
     run.recover(normal)
+}
+
+pub(super) fn stalled_leader(run: &mut Run) -> Verdict {
+    run.fill(Layout::SMALL.volume_size)?;
+    for _ in 0..4 {
+        let (stall, rest) = (run.rng.range(1500 * MS, 7 * SECOND), run.pick(&[50 * MS, 500 * MS, 5 * SECOND]));
+        run.note(format!("they stop for {} ms and run for {} ms", stall / MS, rest / MS));
+        for (is_paused, length) in [(true, stall), (false, rest)] {
+            run.metadata_servers().into_iter().for_each(|node| run.world().pause(node, is_paused));
+            run.pass(length)?;
+        }
+    }
+    run.pass(10 * SECOND)
+}
+
+pub(super) fn late_verdict(run: &mut Run) -> Verdict {
+    run.fill(Layout::SMALL.volume_size)?;
+    run.pass(25 * SECOND)?;
+    let (leader, index) = (run.watch.leader(), run.rng.below(Layout::SMALL.servers as u64) as usize);
+    let followers: Vec<NodeIndex> = run.metadata_servers().into_iter().filter(|node| *node != leader).collect();
+    let (server, hang) = (run.server(index), run.rng.range(4500 * MS, 7 * SECOND));
+    run.note(format!("it hangs for {} ms", hang / MS));
+    run.world().pause(server, true);
+    run.pass(2 * SECOND)?;
+    followers.iter().for_each(|node| run.world().nodes[node.0].disk_stuck = true);
+    run.pass(hang - 2 * SECOND)?;
+    run.world().pause(server, false);
+    run.pass(SECOND)?;
+    followers.iter().for_each(|node| run.world().nodes[node.0].disk_stuck = false);
+    run.pass(5 * SECOND)
 }

@@ -3,6 +3,7 @@
 //! Each seed plays one [`Scene`] under a closed-loop load, and ends with the checks of every other seed. Design:
 //! `docs/design/simulator.md`, "Overload".
 
+mod crowds;
 mod links;
 mod liveness;
 mod slow_servers;
@@ -24,7 +25,7 @@ use watch::Watch;
 /// The first of these seeds.
 pub const SEEDS_FROM: u64 = 8 << 56;
 /// Consecutive seeds go through these.
-pub const SCENES: [Scene; 11] = [
+pub const SCENES: [Scene; 15] = [
     Scene::Congestion,
     Scene::Burst,
     Scene::Rebuild,
@@ -36,6 +37,10 @@ pub const SCENES: [Scene; 11] = [
     Scene::SlowRestart,
     Scene::StalledLogs,
     Scene::BusyLeader,
+    Scene::StalledLeader,
+    Scene::LateVerdict,
+    Scene::MassSilence,
+    Scene::Racks,
 ];
 
 /// A seed whose plan draws nothing of its own.
@@ -69,6 +74,14 @@ pub enum Scene {
     StalledLogs,
     /// Metadata servers with slow CPUs repair the loss of a server.
     BusyLeader,
+    /// All metadata servers are stopped again and again.
+    StalledLeader,
+    /// A server hangs and returns while the log takes nothing.
+    LateVerdict,
+    /// The chunk servers are cut off from the leader, or from all metadata servers.
+    MassSilence,
+    /// 63 hosts lose their leader, a host and a rack, and then all restart.
+    Racks,
 }
 
 impl Scene {
@@ -123,6 +136,10 @@ pub(crate) fn run(seed: u64, options: &Options) -> Outcome {
         Scene::SlowRestart => (Layout::SMALL, Box::new(liveness::slow_restart)),
         Scene::StalledLogs => (Layout::SMALL, Box::new(liveness::stalled_logs)),
         Scene::BusyLeader => (liveness::BUSY_LEADER, Box::new(liveness::busy_leader)),
+        Scene::StalledLeader => (Layout::SMALL, Box::new(liveness::stalled_leader)),
+        Scene::LateVerdict => (Layout::SMALL, Box::new(liveness::late_verdict)),
+        Scene::MassSilence => (Layout::SMALL, Box::new(crowds::mass_silence)),
+        Scene::Racks => (crowds::RACKS, Box::new(crowds::racks)),
     };
     let mut scenario = Scenario::with_plan(seed, plan(layout), options);
     scenario.cluster.world.charge_costs();

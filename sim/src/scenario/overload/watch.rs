@@ -6,11 +6,13 @@ use crate::scenario::{Scenario, Verdict};
 use crate::world::NodeIndex;
 use cairn_types::{ChunkVersion, CsId};
 use cairn_wire::mds::CsInfo;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Default)]
 pub(super) struct Watch {
     leader: Option<NodeIndex>,
+    may_elect: bool,
+    is_vacant: bool,
     applied: u64,
     /// Servers that a scene has stopped or killed, by index.
     hindered: BTreeSet<usize>,
@@ -28,6 +30,16 @@ impl Watch {
         self.leader.expect("the watch has begun")
     }
 
+    /// The next election is none of the watch's business.
+    pub fn allow_election(&mut self) {
+        self.may_elect = true;
+    }
+
+    /// True once it has taken place.
+    pub fn has_elected(&self) -> bool {
+        !self.may_elect
+    }
+
     /// Says whether a server may be called down.
     pub fn set_hindered(&mut self, index: usize, is_hindered: bool) {
         self.hindered.remove(&index);
@@ -40,12 +52,24 @@ impl Watch {
         let seen =
             scenario.cluster.world.inspect(self.leader(), |core: &mut SimMds| (core.is_leader(), core.applied()));
         let (is_leader, applied) = seen.unwrap_or_default();
+        if !is_leader && self.may_elect {
+            self.is_vacant = true;
+        }
+        if self.is_vacant {
+            if let Some(next) = scenario.leader() {
+                (self.leader, self.may_elect, self.is_vacant) = (Some(next), false, false);
+            }
+            return Ok(());
+        }
         require(is_leader, || "the leader was deposed while all metadata servers ran".to_owned())?;
         if std::mem::replace(&mut self.applied, applied) == applied {
             return Ok(());
         }
-        for index in 0..scenario.cluster.cs.len() {
-            let CsInfo { cs, state, .. } = self.info(scenario, index);
+        let states = |core: &mut SimMds| core.meta().servers().collect::<BTreeMap<_, _>>();
+        let states = scenario.cluster.world.inspect(self.leader(), states).unwrap_or_default();
+        for (index, server) in scenario.cluster.cs.iter().enumerate() {
+            let cs = server.id.expect("it has registered");
+            let state = states[&cs];
             if state.serves() && !self.hindered.contains(&index) {
                 self.excused.remove(&index);
             }

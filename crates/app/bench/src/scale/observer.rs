@@ -21,6 +21,7 @@ pub struct Observed {
     pub pause: Duration,
     /// Chunk servers that were marked inactive or offline.
     pub marked_down: BTreeSet<CsId>,
+    pub elections: usize,
     /// Commands and their bytes; none when the metadata servers did not tell.
     pub log: Option<[u64; 2]>,
 }
@@ -31,6 +32,7 @@ pub struct Observer {
     /// The longest call that has ended, and when the present one began.
     probe: Rc<Cell<(Duration, Option<Instant>)>>,
     last_event: u64,
+    last_election: u64,
     /// Commands and bytes that each run of a metadata server has logged as the leader.
     logged: BTreeMap<u64, [u64; 2]>,
 }
@@ -39,7 +41,7 @@ impl Observer {
     pub fn start(client: LocalClient) -> Self {
         let probe = Rc::default();
         cairn_env_real::spawn_local(keep_calling(client.clone(), Rc::clone(&probe)));
-        Self { client, since: Instant::now(), probe, last_event: 0, logged: BTreeMap::new() }
+        Self { client, since: Instant::now(), probe, last_event: 0, last_election: 0, logged: BTreeMap::new() }
     }
 
     async fn call(&self, request: MdsRequest) -> Option<MdsReply> {
@@ -56,7 +58,19 @@ impl Observer {
         let pause = begun.map_or(longest, |begun| longest.max(begun.elapsed()));
         self.probe.set((Duration::ZERO, begun.map(|_| Instant::now())));
         let seconds = std::mem::replace(&mut self.since, Instant::now()).elapsed().as_secs_f64();
-        Observed { seconds, pause, marked_down, log }
+        Observed { seconds, pause, marked_down, elections: self.elections().await, log }
+    }
+
+    async fn elections(&mut self) -> usize {
+        let mut count = 0;
+        while let Some(MdsReply::Events(events)) =
+            self.call(MdsRequest::Events { after: self.last_election, limit: u32::MAX }).await
+            && let Some(last) = events.last()
+        {
+            self.last_election = last.number;
+            count += events.iter().filter(|event| event.code == "JRN-1036").count();
+        }
+        count
     }
 
     async fn marked_down(&mut self) -> BTreeSet<CsId> {

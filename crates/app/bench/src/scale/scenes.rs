@@ -17,6 +17,9 @@ const PATIENCE: Duration = Duration::from_secs(600);
 const PAUSE_TARGET_S: f64 = 5.0;
 /// A restart includes the check of the whole image, and reading every store.
 const RESTART_TARGET_S: f64 = 60.0;
+/// Four of these seconds may pass before a silent server is marked down.
+const STAT_TARGET_S: f64 = 10.0;
+const FIRST_MOVE_TARGET: Duration = Duration::from_secs(60);
 const REPAIR_BEGINS_TARGET_S: f64 = 10.0;
 /// Replicas a second that 756 disks copy at 170 MB/s each: planning must be faster than that.
 const PLANNING_TARGET: f64 = 2000.0;
@@ -34,6 +37,8 @@ pub struct Scenes<'a> {
     /// Chunk servers that were killed in this scene, or are still dead.
     pub killed: BTreeSet<CsId>,
     pub written: u64,
+    /// One when this scene has left the cluster without a leader.
+    pub elections_due: f64,
 }
 
 impl Scenes<'_> {
@@ -58,6 +63,7 @@ impl Scenes<'_> {
     async fn lose_leader(&mut self) -> Result<()> {
         let leader = self.observer.stat().await.and_then(|stat| stat.leader).context("find the leader")?;
         self.group.kill(leader);
+        self.elections_due = 1.0;
         tokio::time::sleep(self.runtime).await;
         self.end_quiet_scene("leader killed").await?;
         self.group.start(leader)?;
@@ -88,12 +94,14 @@ impl Scenes<'_> {
         self.end_scene("host killed", PAUSE_TARGET_S).await.map(drop)
     }
 
-    /// Another rack is down until all its chunks have been looked at, and returns.
+    /// Another rack is down for a while, and returns.
     async fn lose_rack(&mut self) -> Result<()> {
         let dead = self.killed.clone();
         let rack = self.kill(|number| Size::rack_of(number) == 1).await?;
+        let (since, down) = (Instant::now(), self.killed.len());
+        self.until(|stat| !stat.counting && stat.cs.iter().filter(|it| !it.state.serves()).count() >= down).await;
+        self.line("rack killed: stat is right", since.elapsed().as_secs_f64(), "s", STAT_TARGET_S, String::new());
         tokio::time::sleep(self.runtime).await;
-        self.until(|stat| !stat.counting).await;
         self.end_scene("rack killed", PAUSE_TARGET_S).await?;
         self.killed = dead;
         self.fleet.with(move |fleet, _| rack.iter().for_each(|server| fleet.start(server.number))).await?;
@@ -105,6 +113,7 @@ impl Scenes<'_> {
     async fn restart_everything(&mut self) -> Result<()> {
         let dead = self.killed.clone();
         SERVERS.into_iter().for_each(|mds| self.group.kill(mds));
+        self.elections_due = 1.0;
         let servers = self.kill(|_| true).await?;
         self.killed = dead;
         self.fleet.with(move |fleet, _| servers.iter().for_each(|server| fleet.start(server.number))).await?;
@@ -122,10 +131,16 @@ impl Scenes<'_> {
             let server = population::server(population::config(number, self.group.cluster, &self.group.addrs), &[])?;
             self.fleet.with(move |fleet, _| fleet.add_server(server)).await?;
         }
-        self.until_all_serve().await?;
+        let since = Instant::now();
+        let moved = |all: Vec<Running>| all.iter().filter(|it| it.number >= first).map(|it| it.replicas).sum::<u64>();
+        while moved(self.running().await?) == 0 && since.elapsed() < 2 * FIRST_MOVE_TARGET {
+            tokio::time::sleep(POLL).await;
+        }
+        let [took, target] = [since.elapsed(), FIRST_MOVE_TARGET].map(|time| time.as_secs_f64());
+        self.line("host added: first replica arrives", took, "s", target, String::new());
         tokio::time::sleep(self.runtime).await;
-        let moved: u64 = self.running().await?.iter().filter(|it| it.number >= first).map(|it| it.replicas).sum();
-        let note = format!("to the new host within {} s", self.runtime.as_secs());
+        let moved = moved(self.running().await?);
+        let note = format!("to the new host within {} s", since.elapsed().as_secs());
         self.lines.push(Line::new("host added: replicas moved", moved as f64, "", Goal::AtLeast, 1.0, note));
         self.end_scene("host added", PAUSE_TARGET_S).await.map(drop)
     }
@@ -145,6 +160,8 @@ impl Scenes<'_> {
         self.line(&format!("{name}: longest call"), seen.pause.as_secs_f64(), "s", pause_target_s, note);
         let wrongly = seen.marked_down.difference(&self.killed).count();
         self.line(&format!("{name}: wrongly marked down"), wrongly as f64, "", 0.0, String::new());
+        let expected = std::mem::take(&mut self.elections_due);
+        self.line(&format!("{name}: elections"), seen.elections as f64, "", expected, String::new());
         Ok(rates)
     }
 

@@ -612,6 +612,12 @@ pub enum MdsRequest {
     },
     /// Lost data. Of [`Level::DAMAGE`].
     Damage(damage::DamageRequest),
+    /// As [`Self::Topology`], but chunk servers may be left out whose address, place, tier, state and probation have
+    /// not changed. Of [`Level::BRAKES`].
+    TopologySince {
+        /// That of the caller's last answer.
+        revision: u64,
+    },
 }
 
 /// What [`MdsRequest::CreateUnnamed`] creates.
@@ -660,6 +666,7 @@ impl MdsRequest {
             Self::ChunksFollow { .. } => locality::LEVEL,
             Self::ReplicaSlow { .. } | Self::ReadsSlow { .. } => Level::PROBATION,
             Self::Damage(_) => Level::DAMAGE,
+            Self::TopologySince { .. } => Level::BRAKES,
             Self::SessionOpen { .. }
             | Self::SessionRenew
             | Self::SessionClose
@@ -781,6 +788,7 @@ impl MdsRequest {
                 | CsExamine { .. }
                 | Topology
                 | MdsTopology
+                | TopologySince { .. }
                 | Stat
                 | Events { .. }
                 | ConfigList

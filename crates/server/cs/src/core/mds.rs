@@ -748,10 +748,9 @@ impl CsCore {
     }
 
     /// The leader is busy. Closing the link would cost it a handshake, and this server its grace.
-    fn mds_ask_later(&mut self, now: Now, asked: &Asked, put_off: u32) {
-        let pause = (BACKOFF[0] * (1 << put_off)).min(PING_EVERY);
+    fn mds_ask_later(&mut self, now: Now, asked: &Asked, pause: Duration, put_off: u32) {
         let jitter = Duration::from_nanos(self.rng.below(pause.as_nanos() as u64 / 2));
-        (self.mds.put_off, self.mds.ask_at) = (put_off + 1, now.mono + pause / 2 + jitter);
+        (self.mds.put_off, self.mds.ask_at) = (put_off, now.mono + pause / 2 + jitter);
         self.mds.urgent = true;
         if matches!(asked, Asked::Report { .. }) {
             (self.mds.report, self.mds.report_at) = (None, now.mono);
@@ -892,6 +891,10 @@ impl CsCore {
                 self.stop(reason, out);
             }
             (_, Err(MdsError::NotLeader { leader })) => self.mds_follow(now, leader, out),
+            (asked, Err(MdsError::Busy { retry_after_ms })) => {
+                let pause = Duration::from_millis(retry_after_ms.into()).clamp(BACKOFF[0], PING_EVERY);
+                self.mds_ask_later(now, &asked, pause, put_off.max(1));
+            }
             // It is told again when it has changed, and they are asked again.
             (Asked::Busy, Ok(MdsReply::Done) | Err(_)) | (Asked::Gone, Err(_)) => {}
             // They are asked again; the link is good for everything else.
@@ -901,7 +904,7 @@ impl CsCore {
                 self.stop(reason, out);
             }
             (asked, Err(MdsError::Unavailable(_) | MdsError::Unknown)) if put_off < PUT_OFF_MAX => {
-                self.mds_ask_later(now, &asked, put_off);
+                self.mds_ask_later(now, &asked, (BACKOFF[0] * (1 << put_off)).min(PING_EVERY), put_off + 1);
             }
             (_, Err(error)) => self.mds_give_up(now, &error.to_string(), out),
             (asked, Ok(other)) => {

@@ -54,9 +54,13 @@ impl Lone {
     }
 
     pub fn step(&mut self, event: Event) {
+        self.turn(vec![event]);
+    }
+
+    fn turn(&mut self, events: Vec<Event>) {
         let now = Now { mono: Instant(self.ms * 1_000_000), wall_ns: 0 };
         let mut effects = Effects::default();
-        self.core.step(now, event, &mut effects);
+        events.into_iter().for_each(|event| self.core.step(now, event, &mut effects));
         self.core.step(now, Event::Turn, &mut effects);
         while !effects.disk.is_empty() {
             for (index, request) in std::mem::take(&mut effects.disk) {
@@ -93,11 +97,25 @@ impl Lone {
 
     /// Sends a call and waits for nothing; gives its number.
     pub fn ask(&mut self, link: LinkId, session: ClientId, request: MdsRequest) -> u64 {
-        self.next += 1;
-        let call = Call { session, sequence: self.next, acknowledged: self.next - 1, wall_ns: 0, request };
-        let (kind, prefix) = (FrameKind::MdsCall, cairn_wire::encode(&call));
-        let frame = Frame { kind, id: self.next, prefix, payload: Buf::default() };
-        self.step(Event::Net(NetEvent::Frame { link, frame }));
+        self.ask_together(link, session, [request])
+    }
+
+    /// Sends calls that arrive in one turn; gives the number of the last.
+    pub fn ask_together(
+        &mut self,
+        link: LinkId,
+        session: ClientId,
+        requests: impl IntoIterator<Item = MdsRequest>,
+    ) -> u64 {
+        let mut events = Vec::new();
+        for request in requests {
+            self.next += 1;
+            let call = Call { session, sequence: self.next, acknowledged: self.next - 1, wall_ns: 0, request };
+            let (kind, prefix) = (FrameKind::MdsCall, cairn_wire::encode(&call));
+            let frame = Frame { kind, id: self.next, prefix, payload: Buf::default() };
+            events.push(Event::Net(NetEvent::Frame { link, frame }));
+        }
+        self.turn(events);
         self.next
     }
 
@@ -162,7 +180,7 @@ impl Lone {
         (volume, epoch)
     }
 
-    fn acquire(&mut self, link: LinkId, client: ClientId, volume: VolumeId) -> Result<Epoch, MdsError> {
+    pub fn acquire(&mut self, link: LinkId, client: ClientId, volume: VolumeId) -> Result<Epoch, MdsError> {
         match self.call(link, client, MdsRequest::LeaseAcquire { volume, mode: LeaseMode::Exclusive })? {
             MdsReply::Lease(grant) => Ok(grant.epoch),
             other => panic!("{other:?}"),

@@ -1,7 +1,8 @@
 //! Tests of what keeps the log and the leader's work small in a large cluster.
 
 use super::leader_tests::{ADMIN, HOLDER, Lone, SERVER};
-use cairn_types::{ChunkId, ChunkVersion, ClientId, CsId, HostId};
+use cairn_consensus::{Initial, Member};
+use cairn_types::{ChunkId, ChunkVersion, ClientId, CsId, HostId, MdsId};
 use cairn_wire::mds::replicas::{ReplicaReply, ReplicaRequest};
 use cairn_wire::mds::services::{Change, Filter, ServiceReply, ServiceRequest, Transaction, Write};
 use cairn_wire::mds::*;
@@ -131,4 +132,117 @@ fn a_subscriber_is_woken_only_by_what_it_waits_for() {
     let (changes, missed) = (vec![(position, Change::Key("a/1".to_owned()))], false);
     assert_eq!(lone.answers[&waiting], Ok(MdsReply::Service(ServiceReply::Changes { position, changes, missed })));
     assert!(matches!(lone.call(HOLDER, ClientId(0), watch(position, 33)), Err(MdsError::Invalid(_))));
+}
+
+impl Lone {
+    fn stat(&mut self) -> Box<ClusterStat> {
+        let Ok(MdsReply::Stat(stat)) = self.call(ADMIN, ClientId(0), MdsRequest::Stat) else { panic!("no summary") };
+        stat
+    }
+
+    /// Time passes, in which these servers and this session show that they run.
+    fn run_with(&mut self, seconds: u64, servers: &[CsId], session: ClientId) {
+        for _ in 0..seconds {
+            servers.iter().for_each(|cs| drop(self.beat_as_new(*cs)));
+            self.call(HOLDER, session, MdsRequest::SessionRenew).unwrap();
+            self.run(1_000);
+        }
+    }
+
+    fn beat_as_new(&mut self, cs: CsId) -> u64 {
+        let (stats, done) = (CsStats { capacity: 1 << 50, ..CsStats::default() }, Vec::new());
+        self.ask(
+            SERVER,
+            ClientId(0),
+            MdsRequest::CsHeartbeat { cs, boot: BOOT, stats, done, damaged: vec![], failed: None },
+        )
+    }
+
+    /// Six servers with a volume of so many chunks, and its holder.
+    fn with_chunks(count: u64) -> (Self, Vec<CsId>, ClientId) {
+        let mut lone = Lone::new(super::tests::server_of(
+            1,
+            16 << 20,
+            true,
+            &Initial::Bootstrap { voters: vec![Member { id: MdsId(1), instance: 101 }] },
+        ));
+        lone.begin();
+        let (servers, holder): (Vec<CsId>, _) =
+            ((1..=6).map(|number| lone.joined(number)).collect(), lone.open_session(HOLDER));
+        lone.run_with(1, &servers, holder);
+        let create =
+            MdsRequest::VolumeCreate { name: "disk".to_owned(), size: 1 << 42, options: VolumeOptions::default() };
+        let Ok(MdsReply::Volume(VolumeInfo { volume, .. })) = lone.call(HOLDER, holder, create) else {
+            panic!("no volume")
+        };
+        let epoch = lone.acquire(HOLDER, holder, volume).unwrap();
+        for indexes in (1..=count).collect::<Vec<_>>().chunks(ALLOCATE_MAX) {
+            lone.call(HOLDER, holder, MdsRequest::ChunkAllocate { volume, epoch, indexes: indexes.to_vec() }).unwrap();
+        }
+        lone.run_with(2, &servers, holder);
+        (lone, servers, holder)
+    }
+}
+
+#[test]
+fn stat_is_right_before_the_chunks_of_servers_that_went_are_rewritten() {
+    let (mut lone, servers, holder) = Lone::with_chunks(12_000);
+    lone.run_with(2, &servers[2..], holder);
+    while lone.core.meta().servers().filter(|(_, state)| !state.serves()).count() < 2 {
+        servers[2..].iter().for_each(|cs| drop(lone.beat_as_new(*cs)));
+        lone.run(50);
+    }
+    let (shown, recorded) = (lone.stat(), lone.core.meta().chunk_counts());
+    assert!(!shown.counting && shown.chunks.standby > 2 * recorded.standby, "{:?} {recorded:?}", shown.chunks);
+    lone.core.meta().check();
+    lone.run_with(5, &servers[2..], holder);
+    assert_eq!(lone.core.meta().chunk_counts(), shown.chunks);
+    assert!(shown.chunks.blocked > 0 && shown.chunks.healthy > 0);
+}
+
+#[test]
+fn only_the_servers_that_changed_are_fetched() {
+    let (mut lone, servers, holder) = Lone::with_chunks(1);
+    let since = |lone: &mut Lone, revision| match lone.call(ADMIN, ClientId(0), MdsRequest::TopologySince { revision })
+    {
+        Ok(MdsReply::Topology { revision, cs, .. }) => (revision, cs.iter().map(|info| info.cs).collect::<Vec<_>>()),
+        other => panic!("{other:?}"),
+    };
+    let (revision, all) = since(&mut lone, 0);
+    assert_eq!((all, since(&mut lone, revision).1), (servers.clone(), Vec::new()));
+    lone.run_with(6, &servers[1..], holder);
+    assert_eq!(since(&mut lone, revision).1, servers[..1]);
+    assert_eq!(since(&mut lone, revision + 100).1, servers, "of another past");
+}
+
+#[test]
+fn pings_and_renewals_pass_what_waits_to_be_applied() {
+    let (mut lone, _, holder) = Lone::with_chunks(1);
+    let put = |number: u32| MdsRequest::KvPut { key: number.to_be_bytes().into(), value: Vec::new(), expected: None };
+    let last = lone.ask_together(HOLDER, holder, (0..3000).map(put));
+    let renewal = lone.call(HOLDER, holder, MdsRequest::SessionRenew);
+    let Ok(MdsReply::MdsStatus { committed, applied, .. }) = lone.call(SERVER, ClientId(0), MdsRequest::MdsStatus)
+    else {
+        panic!("no status")
+    };
+    assert!(renewal == Ok(MdsReply::Done) && applied + 100 < committed, "{renewal:?} at {applied} of {committed}");
+    let read = lone.ask(ADMIN, ClientId(0), MdsRequest::ConfigList);
+    assert!(!lone.answers.contains_key(&(ADMIN, read)), "a read waits");
+    lone.run(1_000);
+    assert!(lone.answers.contains_key(&(HOLDER, last)) && lone.answers.contains_key(&(ADMIN, read)));
+}
+
+#[test]
+fn mass_silence_is_told_once_and_believed_after_thirty_seconds() {
+    let (mut lone, servers, holder) = Lone::with_chunks(1);
+    let down = |stat: &ClusterStat| stat.cs.iter().filter(|info| !info.state.serves()).count();
+    lone.run_with(30, &servers[..2], holder);
+    let stat = lone.stat();
+    assert_eq!((down(&stat), stat.health), (0, ClusterHealth::Unknown));
+    lone.run_with(10, &servers[..2], holder);
+    let stat = lone.stat();
+    assert_eq!((down(&stat), stat.health), (4, ClusterHealth::Degraded));
+    let events = lone.call(ADMIN, ClientId(0), MdsRequest::Events { after: 0, limit: 1000 });
+    let Ok(MdsReply::Events(events)) = events else { panic!("no events") };
+    assert_eq!(events.iter().filter(|event| event.code == "MDS-4017").count(), 1);
 }

@@ -78,6 +78,13 @@ fn is_unsure_since<K: Kv>(meta: &Meta<K>, cs: CsId, since_ns: u64) -> bool {
     meta.damage.dropped_logs.get(&cs).is_some_and(|at_ns| at_ns + VOID_WITHIN_NS >= since_ns)
 }
 
+/// False when no replica at all is unsure.
+pub(crate) fn is_any_unsure<K: Kv>(meta: &Meta<K>) -> bool {
+    let is_unsure = |since_ns: u64| meta.damage.dropped_logs.keys().any(|cs| is_unsure_since(meta, *cs, since_ns));
+    !meta.damage.dropped_logs.is_empty()
+        && meta.table(keys::UNCOMPARED).iter().filter_map(|(key, _)| meta.row(key)).any(is_unsure)
+}
+
 /// True when the replica on `cs` may lack flushed writes.
 pub(crate) fn is_unsure<K: Kv>(meta: &Meta<K>, chunk: &Chunk, cs: CsId) -> bool {
     let since_ns = || meta.row(&keys::one(keys::UNCOMPARED, meta.place(cs, chunk.id)?.0.0));

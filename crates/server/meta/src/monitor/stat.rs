@@ -13,9 +13,13 @@ use std::collections::BTreeMap;
 impl<K: Kv> Meta<K> {
     /// The chunk servers as callers see them, removed ones included.
     pub fn cs_infos(&self) -> Vec<CsInfo> {
-        let mut infos: Vec<CsInfo> = self.servers.iter().map(|(cs, server)| server.info(*cs)).collect();
-        infos.iter_mut().for_each(|info| info.stats.flags = info.stats.flags.with(self.probation.flags(info.cs)));
-        infos
+        self.servers.keys().map(|cs| self.cs_info(*cs)).collect()
+    }
+
+    pub(crate) fn cs_info(&self, cs: CsId) -> CsInfo {
+        let mut info = self.servers[&cs].info(cs);
+        info.stats.flags = info.stats.flags.with(self.probation.flags(cs));
+        info
     }
 
     /// The sessions that have not ended.
@@ -57,7 +61,10 @@ impl<K: Kv> Meta<K> {
     }
 
     pub(crate) fn health(&self) -> ClusterHealth {
-        let counts = &self.globals.counts;
+        self.health_with(&self.globals.counts)
+    }
+
+    fn health_with(&self, counts: &ChunkCounts) -> ClusterHealth {
         let ill = |state| matches!(state, CsState::Inactive | CsState::Offline | CsState::Failed);
         if self.globals.brake.is_some() {
             ClusterHealth::Failed
@@ -81,15 +88,16 @@ impl<K: Kv> Meta<K> {
         let (capacity, used) = in_use.fold((0u64, 0u64), |(capacity, used), server| {
             (capacity.saturating_add(server.stats.capacity), used.saturating_add(server.stats.used))
         });
+        let (chunks, is_exact) = super::census::counts(self);
         MdsReply::Stat(Box::new(ClusterStat {
             name: identity.name.clone(),
             cluster: identity.cluster,
-            health: self.health(),
+            health: self.health_with(&chunks),
             capacity,
             used,
             inodes: self.globals.inodes - crate::packs::sums(self).packs,
             volumes: self.globals.volumes,
-            chunks: self.globals.counts,
+            chunks,
             damaged: self.damaged.len() as u64,
             mds: self.members().collect(),
             leader: None,
@@ -98,7 +106,7 @@ impl<K: Kv> Meta<K> {
             clients: self.session_infos(),
             mds_ill: self.ailing.iter().map(|(mds, condition)| (*mds, *condition)).collect(),
             brake: self.globals.brake.clone(),
-            counting: !self.kv.scan(&[keys::SWEEP], &[keys::SWEEP + 1], 1).is_empty(),
+            counting: !is_exact,
             stuck: self.stuck().or_else(|| self.why_no_repair()),
         }))
     }

@@ -9,3 +9,4 @@ pub(crate) mod removal;
 mod replies;
 pub(crate) mod servers;
 pub(crate) mod sessions;
+pub(crate) mod topology;

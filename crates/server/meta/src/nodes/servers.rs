@@ -112,6 +112,7 @@ impl<K: Kv> Meta<K> {
                 new.tier
             );
             self.event(Severity::Info, "MDS-4001", text);
+            self.end_balance_rest();
         }
         self.digest(&cairn_wire::encode(&server));
         self.changed();
@@ -243,7 +244,7 @@ impl<K: Kv> Meta<K> {
         for place in damaged.keys().filter_map(|chunk| self.place(cs, *chunk)).collect::<Vec<_>>() {
             losses::review(self, place, Some(cs));
         }
-        Ok(MdsReply::Orders(self.orders_for(cs, ORDERS_MAX)))
+        Ok(MdsReply::Orders(if self.is_answering { self.orders_for(cs, ORDERS_MAX) } else { Vec::new() }))
     }
 
     pub(crate) fn known_server(&mut self, cs: CsId) -> Result<&mut Server, MdsError> {

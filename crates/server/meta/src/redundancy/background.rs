@@ -3,7 +3,7 @@
 //!
 //! Each task is a record of the work that remains, so it resumes where it stopped after a crash.
 
-use crate::command::Command;
+use crate::command::{Command, TICK_HALVINGS_MAX, TICK_HALVINGS_OVERLOADED, TICK_HELD};
 use crate::nodes::sessions::session_clear_step;
 use crate::redundancy::placement::Domains;
 use crate::state::{Meta, decode_record};
@@ -27,6 +27,39 @@ fn step_plans() -> usize {
     limit!(512, 6)
 }
 
+/// How much one tick may do. The leader sets it by the latency of its commits.
+#[derive(Clone, Copy)]
+pub(crate) struct Budget {
+    halvings: u8,
+    /// See [`TICK_HELD`].
+    pub is_held: bool,
+    is_whole_for_exclusions: bool,
+}
+
+impl Budget {
+    pub fn of(halvings: u8, level: Level) -> Self {
+        let is_old = level < Level::BRAKES;
+        let is_held = halvings == TICK_HELD && !is_old;
+        let most = if is_old || is_held { TICK_HALVINGS_MAX } else { TICK_HALVINGS_OVERLOADED };
+        Self { halvings: halvings.min(most), is_held, is_whole_for_exclusions: is_old }
+    }
+
+    /// The share of a whole step. The small limits of the simulator stay as they are.
+    fn share(self, step: usize) -> usize {
+        (step >> self.halvings).max(step.min(8))
+    }
+
+    /// Writes wait for exclusions, so they keep a quarter.
+    pub fn share_of_exclusions(self, step: usize) -> usize {
+        if self.is_whole_for_exclusions { step } else { self.share(step).max(step / 4) }
+    }
+
+    /// Moves are the first to wait.
+    fn allows_moves(self) -> bool {
+        !self.is_held && self.halvings <= TICK_HALVINGS_MAX
+    }
+}
+
 /// The clock follows the leader's clock by at most this much per tick.
 const CLOCK_STEP_MAX_NS: u64 = 10_000_000_000;
 
@@ -41,9 +74,8 @@ fn levels_that_count_once(location: &Location, most_are_there: bool) -> impl Ite
 }
 
 impl<K: Kv> Meta<K> {
-    pub(crate) fn tick(&mut self, wall_ns: u64, halvings: u8) {
-        // The small limits of the simulator stay as they are.
-        let [chunks, plans] = [step_chunks(), step_plans()].map(|step| (step >> halvings).max(step.min(8)));
+    pub(crate) fn tick(&mut self, wall_ns: u64, budget: Budget) {
+        let [chunks, plans] = [step_chunks(), step_plans()].map(|step| budget.share(step));
         let passed = wall_ns.saturating_sub(self.globals.tick_wall_ns).min(CLOCK_STEP_MAX_NS);
         self.globals.tick_wall_ns = wall_ns;
         self.globals.clock_ns += passed;
@@ -53,17 +85,23 @@ impl<K: Kv> Meta<K> {
         super::probation::tick(self);
         self.clear_sessions();
         self.clear_abandoned();
-        self.run_sweeps(chunks);
+        self.run_sweeps(if budget.is_held { 0 } else { chunks });
         self.run_stripes();
         self.run_garbage(chunks);
         self.run_drops(chunks);
         crate::directory_quotas::run(self, chunks);
-        self.run_exclusions();
+        self.run_exclusions(budget);
         self.run_surveys();
         self.run_retarget(chunks);
-        self.run_queue(plans);
-        self.run_relocation();
-        self.run_balance();
+        if budget.is_held {
+            self.run_blocked(plans);
+        } else {
+            self.run_queue(plans);
+        }
+        if budget.allows_moves() {
+            self.run_relocation();
+            self.run_balance();
+        }
         self.finish_drains();
         crate::moves::follow(self);
         self.report_repair();
@@ -104,7 +142,10 @@ impl<K: Kv> Meta<K> {
     /// hundred servers would otherwise hold up all calls for a hundred steps.
     pub(crate) fn has_sweep_backlog(&self, command: &Command) -> bool {
         let is_of_presence = match command {
-            Command::Call { call, .. } => matches!(call.request, MdsRequest::CsJoin { .. }),
+            Command::Call { call, .. } => match call.request {
+                MdsRequest::CsHeartbeat { cs, .. } => self.level() >= Level::BRAKES && !self.standing(cs).answers(),
+                ref request => matches!(request, MdsRequest::CsJoin { .. }),
+            },
             command => matches!(command, Command::CsSilent { .. }),
         };
         is_of_presence

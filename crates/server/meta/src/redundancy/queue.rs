@@ -91,6 +91,13 @@ impl<K: Kv> Meta<K> {
         }
     }
 
+    /// As [`Meta::run_queue`], only for the chunks for which writes wait.
+    pub(crate) fn run_blocked(&mut self, budget: usize) {
+        for (volume, index) in self.line(PRIORITY_BLOCKED, self.globals.clock_ns.saturating_add(1), budget) {
+            self.plan(volume, index);
+        }
+    }
+
     /// Nothing is due: where servers take copies, chunks that wait long only because many did have their turn.
     fn look_early(&mut self) {
         for priority in PRIORITY_BLOCKED..=PRIORITY_MOVE {

@@ -111,6 +111,14 @@ impl<K: Kv> Meta<K> {
         self.note_balance(state, Some(Balance::Moving { moved, last_ns }));
     }
 
+    /// A new server may take what could not be moved before.
+    pub(crate) fn end_balance_rest(&mut self) {
+        let state: Option<Balance> = self.record(&[keys::BALANCE]);
+        if self.level() >= cairn_types::Level::BRAKES && matches!(state, Some(Balance::Resting { .. })) {
+            self.note_balance(state, None);
+        }
+    }
+
     /// True while no chunk needs repair and nothing holds it up.
     pub(crate) fn may_balance(&self) -> bool {
         let counts = self.globals.counts;

@@ -47,6 +47,29 @@ pub(crate) fn priority_of(state: ChunkState) -> u8 {
     }
 }
 
+/// The state of a chunk by its current replicas, those of them that are online, and those that have just become silent.
+/// One that `is_damaged` lacks a replica whatever they are.
+pub(crate) fn state_of(
+    [current, online, silent]: [usize; 3],
+    [normal, minimum]: [usize; 2],
+    is_damaged: bool,
+    has_stale: bool,
+) -> ChunkState {
+    if online == 0 {
+        ChunkState::Offline
+    } else if online < minimum {
+        ChunkState::Blocked
+    } else if online + silent < normal || is_damaged {
+        if has_stale { ChunkState::Urgent } else { ChunkState::Degraded }
+    } else if online < normal {
+        ChunkState::Standby
+    } else if current > normal {
+        ChunkState::Overcommitted
+    } else {
+        ChunkState::Healthy
+    }
+}
+
 /// The replicas of a chunk by how their servers stand.
 #[derive(Default)]
 struct Census {
@@ -122,19 +145,9 @@ impl<K: Kv> Meta<K> {
         let stale = chunk.stale.iter().any(|stale| !stale.deleting);
         let is_torn = self.is_torn(chunk);
         let lacks_block = self.is_scattered(chunk) || !self.returning(chunk).is_empty();
-        let state = if census.online == 0 {
-            ChunkState::Offline
-        } else if census.online < minimum {
-            ChunkState::Blocked
-        } else if census.online + census.silent < normal + census.damaged || lacks_block {
-            if stale { ChunkState::Urgent } else { ChunkState::Degraded }
-        } else if census.online < normal {
-            ChunkState::Standby
-        } else if chunk.current() > normal && !is_torn {
-            ChunkState::Overcommitted
-        } else {
-            ChunkState::Healthy
-        };
+        let is_short = lacks_block || census.online + census.silent < normal + census.damaged;
+        let current = if is_torn { 0 } else { chunk.current() };
+        let state = state_of([current, census.online, census.silent], [normal, minimum], is_short, stale);
         let missing = self.missing(chunk, &census) > 0;
         let surplus = match is_torn {
             true => self.next_covered(chunk, 1).is_some(),

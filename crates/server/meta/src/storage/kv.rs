@@ -5,6 +5,7 @@
 //! memtable and flushes it to the base in the background, while a new memtable takes writes. A crash loses the
 //! memtables, and the log is replayed from the base's index.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::collections::VecDeque;
 use std::ops::Bound;
@@ -188,6 +189,7 @@ pub struct Overlay<B> {
     active_bytes: usize,
     frozen: Option<Arc<Memtable>>,
     base: B,
+    operations: Cell<u64>,
 }
 
 /// Smallest page asked of the base by a scan.
@@ -198,7 +200,16 @@ const BASE_PAGE_MAX: usize = 4096;
 impl<B: BaseKv> Overlay<B> {
     /// An empty memtable over `base`.
     pub fn new(base: B) -> Self {
-        Self { active: BTreeMap::new(), active_bytes: 0, frozen: None, base }
+        Self { active: BTreeMap::new(), active_bytes: 0, frozen: None, base, operations: Cell::new(0) }
+    }
+
+    /// Keys that were read or written so far: a measure of work that needs no clock.
+    pub fn operations(&self) -> u64 {
+        self.operations.get()
+    }
+
+    fn count_operation(&self) {
+        self.operations.set(self.operations.get() + 1);
     }
 
     /// The base.
@@ -246,11 +257,13 @@ impl<B: BaseKv> Overlay<B> {
 
     /// What the memtables say of a key: nothing, a deletion, or a value.
     fn cached(&self, key: &[u8]) -> Option<Option<&[u8]>> {
+        self.count_operation();
         let found = self.active.get(&Key::from(key)).or_else(|| self.frozen.as_ref()?.get(key));
         found.map(Option::as_deref)
     }
 
     fn record(&mut self, key: &[u8], value: Option<Vec<u8>>) {
+        self.count_operation();
         self.active_bytes += key.len() + value.as_ref().map_or(0, Vec::len);
         self.active.insert(Key::from(key), value);
     }
@@ -308,6 +321,7 @@ impl<B: BaseKv> BaseKv for Overlay<B> {
         let size = limit.clamp(BASE_PAGE_MIN, BASE_PAGE_MAX);
         let mut pager = Pager { base: &self.base, page: VecDeque::new(), from: from.to_vec(), to, size, done: false };
         while result.len() < limit {
+            self.count_operation();
             let keys = [
                 active.peek().map(|(key, _)| key.as_slice()),
                 frozen.peek().map(|(key, _)| key.as_slice()),

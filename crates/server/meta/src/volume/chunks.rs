@@ -187,6 +187,7 @@ impl<K: Kv> Meta<K> {
                 self.queue_heads.joined(priority, (due_ns, volume.0, index));
             }
         }
+        self.census.replaced((volume, index), old, new);
         self.index_copies(volume, index, id, old, new);
         crate::damage::losses::chunk_changed(self, (volume, index), id, new);
         if let Some(new) = new.filter(|new| old.is_some_and(|old| old.current() > new.current())) {

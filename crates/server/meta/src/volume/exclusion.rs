@@ -135,9 +135,9 @@ impl<K: Kv> Meta<K> {
     }
 
     /// Goes on for holders that were told to come again; all get equal shares of a tick.
-    pub(crate) fn run_exclusions(&mut self) {
+    pub(crate) fn run_exclusions(&mut self, budget: crate::redundancy::background::Budget) {
         let all = self.kv.scan(&[keys::EXCLUSION], &[keys::EXCLUSION + 1], usize::MAX);
-        let share = (tick_chunks() / all.len().max(1)).max(1);
+        let share = (budget.share_of_exclusions(tick_chunks()) / all.len().max(1)).max(1);
         for (key, value) in all {
             let (volume, cs) = (VolumeId(keys::number(&key, 1)), CsId(keys::number(&key, 9) as u32));
             let mut exclusion: Exclusion = decode_record(&value);

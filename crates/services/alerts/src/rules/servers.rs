@@ -31,13 +31,21 @@ pub(super) fn health_unknown(view: &View) -> Vec<Condition> {
     if view.stat.health != ClusterHealth::Unknown {
         return Vec::new();
     }
-    let finding = Finding::new(
-        Unknown,
-        "The metadata leader is new and has not heard from every chunk server. This lasts at most 8 seconds after an \
-         election, so if it persists, elections keep recurring.",
-        "The states of servers and chunks may be out of date.",
-    )
-    .run("cairn event list --code JRN-1036", "List the elections; frequent ones indicate a network or disk problem");
+    let effect = "The states of servers and chunks may be out of date.";
+    let finding = match view.timeline.mass_silence() {
+        Some(event) => Finding::new(Unknown, format!("{}.", event.text), format!("{effect} Repair and moves wait."))
+            .run("cairn mds list", "Find the leader, and check its network and the power of the silent hosts"),
+        None => Finding::new(
+            Unknown,
+            "The metadata leader is new and has not heard from every chunk server. This lasts 8 seconds after an \
+             election, or as long as servers keep arriving. If it persists, elections keep recurring.",
+            effect,
+        )
+        .run(
+            "cairn event list --code JRN-1036",
+            "List the elections; frequent ones indicate a network or disk problem",
+        ),
+    };
     Condition::of_cluster("The health of the cluster is unknown", finding)
 }
 

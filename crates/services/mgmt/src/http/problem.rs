@@ -153,9 +153,13 @@ impl From<MdsError> for Problem {
             Posix(_) | StaleEpoch { .. } | Packed(_) => Self::refused(detail),
             Held { holder, .. } => Self::in_use(holder),
             NoSpace(_) => Self::new(StatusCode::CONFLICT, "no_space", detail),
-            NotLeader { .. } | Unavailable(_) | Unknown | SessionEnded(_) | SessionRevoked(_) | NotSent(_) => {
-                Self::unavailable(detail)
-            }
+            NotLeader { .. }
+            | Unavailable(_)
+            | Unknown
+            | SessionEnded(_)
+            | SessionRevoked(_)
+            | NotSent(_)
+            | Busy { .. } => Self::unavailable(detail),
         }
     }
 }

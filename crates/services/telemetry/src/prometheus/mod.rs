@@ -282,6 +282,11 @@ impl Page<'_> {
         io(out, "mds", LABELS, "requests to the metadata log", &rows);
         busy(out, "mds", LABELS, &rows);
         processes(out, "mds", LABELS, &servers);
+        let known = || servers.iter().filter_map(|(item, labels)| Some((item.process.as_ref()?, labels.clone())));
+        let family = out.gauge("mds_backlog_seconds", LABELS, "Age of the oldest change that waits to be applied.");
+        known().for_each(|(process, labels)| family.set(labels, process.backlog_ms as f64 / 1e3));
+        let family = out.counter("mds_refused_calls", LABELS, "Calls that were put off because of overload.");
+        known().for_each(|(process, labels)| family.set(labels, process.refused_calls as f64));
     }
 
     fn clients(&self, out: &mut Families) {

@@ -1,0 +1,264 @@
+//! Which chunk servers the leader hears, and its verdicts on those that it does not. Design: `docs/design/overload.md`.
+//!
+//! All of it is volatile. A new leader starts as if it had just heard every server.
+
+mod brake;
+
+use crate::base::Base;
+use crate::core::MdsCore;
+pub(crate) use brake::{Brake, CALLERS_REPORT};
+use cairn_meta::Command;
+use cairn_stdx::planted;
+use cairn_types::{CsId, Duration, Instant};
+use cairn_wire::mds::{CsInfo, CsState, CsStats};
+use cairn_wire::{Effects, Now};
+use std::collections::BTreeMap;
+
+/// A chunk server silent for this long is inactive.
+const SERVER_SILENT: Duration = Duration::from_secs(4);
+/// ... or for so long since this leader began, if it never spoke to it: it may wait for an answer of the last leader
+/// (3 s), then try the others with pauses of up to 2 s.
+const FIRST_WORDS: Duration = Duration::from_secs(8);
+/// While others keep arriving, such a server is waited for longer, but no longer than this.
+const ARRIVALS_MAX: Duration = Duration::from_secs(120);
+/// A chunk server whose link broke gets this long to come back before it counts as inactive.
+const SERVER_LINK_GRACE: Duration = Duration::from_millis(1500);
+/// A server has missed two heartbeats.
+const QUIET: Duration = Duration::from_millis(2500);
+/// After a stall of this length, chunk servers may have left to look for another leader.
+const LONG_STALL: Duration = Duration::from_secs(2);
+/// Figures of a chunk server enter the log this often at most, unless they moved a lot.
+const STATS_PERIOD: Duration = Duration::from_secs(20);
+
+struct Server {
+    heard: Instant,
+    link_lost: Option<Instant>,
+    /// Zero until its first heartbeat.
+    boot: u64,
+    /// A client does not reach it.
+    missed: bool,
+    stats: CsStats,
+    logged: CsStats,
+    logged_at: Option<Instant>,
+}
+
+impl Server {
+    /// One that is heard just now. `logged`: its figures in the log.
+    fn new(now: Instant, boot: u64, stats: CsStats, logged: CsStats) -> Self {
+        let [stats, logged] = [stats, logged].map(|stats| CsStats { flags: stats.flags.of_disk(), ..stats });
+        Self { heard: now, link_lost: None, boot, missed: false, stats, logged, logged_at: None }
+    }
+
+    /// More than silence speaks against it: a client misses it, or its own host ended the link.
+    fn is_reported(&self) -> bool {
+        self.missed || self.link_lost.is_some_and(|at| at <= self.heard + QUIET)
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct Liveness {
+    servers: BTreeMap<CsId, Server>,
+    /// The tokens of verdicts that are proposed and not yet applied. A second one could outlast the server's return.
+    pub verdicts: BTreeMap<CsId, u64>,
+    begun: Instant,
+    /// When a server last spoke for the first time.
+    last_arrival: Instant,
+    /// Time that the last looks in a row have lost, and until when ended links are put down to that.
+    stall: Duration,
+    links_excused_until: Instant,
+    /// More than a tenth of the servers have yet to find this leader.
+    is_gathering: bool,
+    pub brake: Brake,
+}
+
+impl Liveness {
+    pub fn begin(&mut self, now: Instant, servers: &[CsInfo]) {
+        *self = Self { begun: now, brake: self.brake.for_next_term(), ..Self::default() };
+        self.admit(now, servers);
+    }
+
+    fn admit(&mut self, now: Instant, servers: &[CsInfo]) {
+        for info in servers {
+            self.servers.entry(info.cs).or_insert(Server::new(now, 0, info.stats, info.stats));
+        }
+    }
+
+    /// Silence is counted in the judge's own time: the `lost` time before this look does not count.
+    pub fn excuse(&mut self, now: Instant, lost: Duration) {
+        self.stall = if lost.is_zero() { lost } else { self.stall + lost };
+        if lost.is_zero() {
+            return;
+        }
+        let later = |time: Instant| now.min(time + lost);
+        (self.begun, self.last_arrival) = (later(self.begun), later(self.last_arrival));
+        let is_long = self.stall >= LONG_STALL;
+        if is_long {
+            self.links_excused_until = now + SERVER_SILENT;
+        }
+        for server in self.servers.values_mut() {
+            (server.heard, server.link_lost) =
+                if is_long { (now, None) } else { (later(server.heard), server.link_lost.map(later)) };
+        }
+    }
+
+    /// The log has a heartbeat of this process. Its first one to this leader is then no news by itself.
+    pub fn resume_server(&mut self, cs: CsId, boot: u64, logged: CsStats, now: Instant) {
+        if let Some(server) = self.servers.get_mut(&cs).filter(|server| server.boot == 0) {
+            (server.boot, server.logged, server.logged_at) = (boot, logged, Some(now));
+            self.last_arrival = now;
+        }
+    }
+
+    /// Notes a heartbeat; true when it enters the log, because it says something that must last (`lasting`), or for its
+    /// figures.
+    pub fn heard_server(&mut self, cs: CsId, boot: u64, stats: &CsStats, lasting: bool, now: Instant) -> bool {
+        self.server_is_alive(cs, now);
+        let new = || Server::new(now, boot, *stats, CsStats::default());
+        let server = self.servers.entry(cs).or_insert_with(new);
+        server.stats = *stats;
+        let restarted = std::mem::replace(&mut server.boot, boot) != boot;
+        let moved = stats.capacity != server.logged.capacity
+            || stats.flags != server.logged.flags
+            || stats.used.abs_diff(server.logged.used) > (stats.capacity / 64).max(1)
+            // Placement counts thin chunks, which take almost no space yet.
+            || stats.chunks.saturating_sub(server.logged.chunks) > (stats.capacity / 64 / cairn_types::CHUNK_SIZE_DEFAULT).max(256);
+        let old = server.logged_at.is_none_or(|at| now >= at + STATS_PERIOD);
+        let differs = stats.used != server.logged.used || stats.chunks != server.logged.chunks;
+        let late = old && differs && !planted!("server_figures_told_once");
+        // It follows a verdict in the log, and undoes it.
+        let is_appeal = self.verdicts.contains_key(&cs);
+        let news = lasting || restarted || server.logged_at.is_none() || moved || late || is_appeal;
+        if news {
+            server.logged = *stats;
+            server.logged_at = Some(now);
+        }
+        news
+    }
+
+    /// A server has shown that it runs.
+    pub fn server_is_alive(&mut self, cs: CsId, now: Instant) {
+        if let Some(server) = self.servers.get_mut(&cs) {
+            let is_back = now > server.heard + QUIET;
+            if server.boot == 0 || (is_back && self.brake.is_on()) {
+                self.last_arrival = now;
+            }
+            (server.heard, server.link_lost) = (now, None);
+            server.missed &= server.boot == 0;
+        }
+    }
+
+    pub fn lost_server(&mut self, cs: CsId, now: Instant) {
+        if let Some(server) = self.servers.get_mut(&cs).filter(|_| now >= self.links_excused_until) {
+            server.link_lost = Some(now);
+        }
+    }
+
+    /// A client gave a server up. It more likely died than looks for this leader: while it counts as active it is given
+    /// copies, and writes wait for them.
+    pub fn missed_server(&mut self, cs: CsId) {
+        if let Some(server) = self.servers.get_mut(&cs) {
+            server.missed = true;
+        }
+    }
+
+    /// When a server that stays silent is inactive.
+    fn deadline(&self, server: &Server) -> Instant {
+        let silent = match server.boot == 0 && !server.missed {
+            true if planted!("arrivals_are_not_awaited") => server.heard + FIRST_WORDS,
+            true => (server.heard + FIRST_WORDS).max(self.last_arrival.min(self.begun + ARRIVALS_MAX) + SERVER_SILENT),
+            false => server.heard + SERVER_SILENT,
+        };
+        server.link_lost.map_or(silent, |at| silent.min(at + SERVER_LINK_GRACE))
+    }
+
+    /// True while sweeps and moves would act on a picture of the servers that may be wrong.
+    pub fn is_unsettled(&self) -> bool {
+        self.is_gathering || self.brake.is_on()
+    }
+
+    /// True when it is not known whether a server lives: verdicts are withheld, or it has said nothing since this leader
+    /// began. One that was inactive may have come back with this leader, as all do in a recovered cluster.
+    pub fn is_in_doubt(&self, servers: &[CsInfo], now: Instant) -> bool {
+        let is_awaited = |info: &CsInfo| {
+            let Some(server) = self.servers.get(&info.cs).filter(|server| server.boot == 0) else { return false };
+            info.state.serves() || (info.state == CsState::Inactive && now <= server.heard + FIRST_WORDS)
+        };
+        self.brake.is_on() || servers.iter().any(is_awaited)
+    }
+
+    /// Puts the figures of the last heartbeats in place of those in the log.
+    pub fn freshen(&self, servers: &mut [CsInfo]) {
+        for info in servers {
+            if let Some(server) = self.servers.get(&info.cs) {
+                let flags = info.stats.flags.with(server.stats.flags);
+                info.stats = CsStats { flags, ..server.stats };
+            }
+        }
+    }
+}
+
+/// Proposes the verdicts that are due. True when one waits for the log to show that it flows.
+pub(crate) fn look<B: Base>(core: &mut MdsCore<B>, now: Now, effects: &mut Effects) -> bool {
+    let offline_after = Duration::from_secs(core.meta.config("mds.wd.offline_tout"));
+    if core.meta.servers().any(|(cs, _)| !core.liveness.servers.contains_key(&cs)) {
+        // Registered under this leader and not heard since: begin to count now.
+        core.liveness.admit(now.mono, &core.meta.cs_infos());
+    }
+    let (mut serving, mut unheard, mut due) = (0, 0, Vec::new());
+    for (cs, state) in core.meta.servers() {
+        let server = &core.liveness.servers[&cs];
+        let (deadline, verdict) = match state {
+            CsState::Active | CsState::Draining => (core.liveness.deadline(server), CsState::Inactive),
+            CsState::Inactive => (server.heard + offline_after, CsState::Offline),
+            _ => continue,
+        };
+        serving += usize::from(state.serves());
+        unheard += usize::from(state.serves() && server.boot == 0 && !server.missed);
+        if now.mono > deadline && !core.liveness.verdicts.contains_key(&cs) {
+            due.push((cs, deadline, verdict));
+        }
+    }
+    core.liveness.is_gathering = unheard >= brake::MASS_MIN && 10 * unheard > serving;
+    if !due.is_empty() && !planted!("only_heartbeats_are_heard") {
+        let waiting = core.calls.waiting_servers();
+        due.retain(|(cs, ..)| !waiting.contains(cs));
+    }
+    let is_unreported = |(cs, _, verdict): &(CsId, Instant, CsState)| {
+        *verdict == CsState::Inactive && !core.liveness.servers[cs].is_reported()
+    };
+    let has_suspects = due.iter().any(is_unreported);
+    if brake::look(core, now, has_suspects, effects) {
+        due.retain(|(cs, _, verdict)| *verdict == CsState::Inactive && core.liveness.servers[cs].is_reported());
+    }
+    let mut is_waiting = false;
+    for (cs, deadline, state) in due {
+        // A verdict that stuck in the log would take effect however often its server was heard meanwhile.
+        if !core.admission.has_flowed_since(deadline) && !planted!("verdict_waits_in_the_log") {
+            is_waiting = true;
+            continue;
+        }
+        let (token, verdict) = (core.calls.next_token(), Command::CsSilent { cs, state, wall_ns: now.wall_ns });
+        if core.consensus.propose(token, verdict.encode()).is_ok() {
+            core.liveness.verdicts.insert(cs, token);
+        }
+    }
+    is_waiting
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn figures_that_go_back_to_what_was_logged_before_are_news() {
+        let mut liveness = Liveness::default();
+        let mut hear = |used: u64, lasting: bool, second: u64| {
+            let stats = CsStats { capacity: 1 << 30, used, ..CsStats::default() };
+            liveness.heard_server(CsId(1), 1, &stats, lasting, Instant(0) + Duration::from_secs(second))
+        };
+        assert!(hear(4096, false, 1), "the first");
+        assert!(hear(8192, true, 2), "what it says besides takes its figures along");
+        assert!(!hear(8192, false, 30));
+        assert!(hear(4096, false, 31), "the log says 8192");
+    }
+}

@@ -1,0 +1,108 @@
+//! Speaks for a server while one of its steps waits for a page of the image. It decides nothing: it repeats Raft's
+//! signs of life, and answers pings with the status that the server had last.
+
+use crate::base::Base;
+use crate::calls::{Asked, send_answer};
+use crate::core::MdsCore;
+use cairn_env_real::coroutine::Standby;
+use cairn_types::{Duration, Instant};
+use cairn_wire::mds::{Call, MdsReply, MdsRequest};
+use cairn_wire::{Effects, Event, FrameKind, LinkId, NetEvent, Now};
+use std::cell::RefCell;
+use std::rc::Rc;
+
+/// Time between two signs of life.
+const PERIOD: Duration = Duration::from_millis(200);
+/// A single read that takes longer has met a disk that hangs. The others then elect a server that can work.
+const WAIT_MAX: Duration = Duration::from_secs(2);
+/// A ping is no longer than this, so nothing longer is decoded.
+const PING_BYTES_MAX: usize = 48;
+
+#[derive(Default)]
+struct Known {
+    signs: Vec<(LinkId, Vec<u8>)>,
+    status: Option<MdsReply>,
+    /// When the server or its standby spoke last, and when the present wait began.
+    spoke: Instant,
+    waits_since: Instant,
+}
+
+#[derive(Clone, Default)]
+pub(crate) struct Pulse(Rc<RefCell<Known>>);
+
+impl Pulse {
+    /// Follows each timer of the core, and each step that has closed a link.
+    pub fn refresh<B: Base>(&self, now: Instant, core: &MdsCore<B>) {
+        let signs = core.consensus.signs_of_life().into_iter();
+        let signs = signs.filter_map(|(mds, bytes)| Some((core.group.link(mds)?, bytes))).collect();
+        self.0.replace(Known { signs, status: Some(core.own_status()), spoke: now, waits_since: now });
+    }
+}
+
+impl Known {
+    fn beat(&mut self, now: Instant, effects: &mut Effects) {
+        if now >= self.spoke + PERIOD {
+            self.spoke = now;
+            self.signs.iter().for_each(|(link, bytes)| effects.send(*link, FrameKind::Raft, 0, bytes.clone()));
+        }
+        effects.wake_at(self.spoke + PERIOD);
+    }
+}
+
+impl Standby for Pulse {
+    fn begin(&mut self, now: Now, effects: &mut Effects) {
+        let known = &mut *self.0.borrow_mut();
+        known.waits_since = now.mono;
+        known.beat(now.mono, effects);
+    }
+
+    fn see(&mut self, now: Now, event: &Event, effects: &mut Effects) {
+        let known = &mut *self.0.borrow_mut();
+        match event {
+            _ if now.mono > known.waits_since + WAIT_MAX => {}
+            Event::Timer => known.beat(now.mono, effects),
+            Event::Net(NetEvent::Frame { link, frame })
+                if frame.kind == FrameKind::MdsCall && frame.prefix.len() <= PING_BYTES_MAX =>
+            {
+                if let Ok(Call { request: MdsRequest::MdsStatus, .. }) = cairn_wire::decode("call", &frame.prefix)
+                    && let Some(status) = known.status.clone()
+                {
+                    send_answer(Asked { link: *link, id: frame.id }, &Ok(status), effects);
+                }
+            }
+            _ => {}
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use cairn_types::{ClientId, MdsId};
+    use cairn_wire::Frame;
+
+    #[test]
+    fn it_speaks_while_reads_end_and_falls_silent_when_one_hangs() {
+        let status = MdsReply::MdsStatus { mds: MdsId(1), term: 2, leader: None, last: 3, committed: 3, applied: 3 };
+        let known = Known { signs: vec![(LinkId(1), vec![7])], status: Some(status), ..Known::default() };
+        let mut pulse = Pulse(Rc::new(RefCell::new(known)));
+        let at = |ms| Now { mono: Instant(0) + Duration::from_millis(ms), wall_ns: 0 };
+        let sent = |pulse: &mut Pulse, ms, request: Option<MdsRequest>| {
+            let event = request.map_or(Event::Timer, |request| {
+                let call = Call { session: ClientId(0), sequence: 0, acknowledged: 0, wall_ns: u64::MAX, request };
+                let (kind, prefix) = (FrameKind::MdsCall, cairn_wire::encode(&call));
+                let frame = Frame { kind, id: 1, prefix, payload: Default::default() };
+                Event::Net(NetEvent::Frame { link: LinkId(9), frame })
+            });
+            let mut effects = Effects::default();
+            pulse.see(at(ms), &event, &mut effects);
+            effects.net.len()
+        };
+        pulse.begin(at(10), &mut Effects::default());
+        assert_eq!([100, 200, 300, 1900].map(|ms| sent(&mut pulse, ms, None)), [0, 1, 0, 1]);
+        assert_eq!([MdsRequest::MdsStatus, MdsRequest::Stat].map(|it| sent(&mut pulse, 1950, Some(it))), [1, 0]);
+        assert_eq!([None, Some(MdsRequest::MdsStatus)].map(|it| sent(&mut pulse, 2500, it)), [0, 0]);
+        pulse.begin(at(2600), &mut Effects::default());
+        assert_eq!(sent(&mut pulse, 2800, None), 1);
+    }
+}

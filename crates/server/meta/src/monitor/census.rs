@@ -1,0 +1,223 @@
+//! Counts the chunks by state at once when servers come or go, while the sweeps over their records take minutes.
+//!
+//! The state of a chunk follows from its redundancy and from the servers of its current replicas. Each metadata server
+//! keeps just that in memory, about two bytes for each replica after the second, and collects it in steps after it has
+//! opened a large state. The census is not replicated, so only `stat` may use it.
+
+use crate::damage::witness;
+use crate::redundancy::repair::state_of;
+use crate::state::{Meta, decode_record};
+use crate::storage::keys;
+use crate::storage::kv::Kv;
+use crate::storage::record::{Chunk, ChunkState, Standing};
+use cairn_stdx::limit;
+use cairn_types::{ChunkId, CsId, VolumeId};
+use cairn_wire::mds::ChunkCounts;
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+
+/// Records that are read in one step. With fewer chunks than that, sweeps end at once and no census is kept.
+fn step_records() -> usize {
+    limit!(8192, 3)
+}
+
+/// With more damaged replicas, which are looked at one by one, the records are waited for.
+const DAMAGED_MAX: usize = 4096;
+/// What a replica adds to the weight of its chunk, if its server answers or has just become silent.
+const ONLINE: u32 = 1;
+const SILENT: u32 = 1 << 16;
+
+/// Chunks by [`ChunkState`].
+type Tally = [u64; 7];
+
+/// What chunks have in common that are kept together.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Class {
+    /// The first two servers. Zero stands for none.
+    first: [u16; 2],
+    current: u8,
+    normal: u8,
+    minimum: u8,
+    has_stale: bool,
+}
+
+impl Class {
+    /// The class of a chunk and its other servers. None for ids that no cluster has.
+    fn of(chunk: &Chunk) -> Option<(Self, Vec<u16>)> {
+        let mut servers: Vec<u16> = chunk.currents().map(|cs| u16::try_from(cs.0).ok()).collect::<Option<_>>()?;
+        servers.sort_unstable();
+        let class = Self {
+            first: [0, 1].map(|at| servers.get(at).copied().unwrap_or(0)),
+            current: u8::try_from(servers.len()).ok()?,
+            normal: chunk.replicas_normal,
+            minimum: chunk.minimum,
+            has_stale: chunk.stale.iter().any(|stale| !stale.deleting),
+        };
+        Some((class, servers.into_iter().skip(2).collect()))
+    }
+
+    fn state(self, rest: &[u16], weights: &[u32]) -> ChunkState {
+        let weight: u32 = self.first.iter().chain(rest).filter_map(|cs| weights.get(usize::from(*cs))).sum();
+        let [online, silent] = [weight % SILENT, weight / SILENT].map(|count| count as usize);
+        let wanted = [self.normal, self.minimum].map(usize::from);
+        state_of([self.current.into(), online, silent], wanted, false, self.has_stale)
+    }
+}
+
+#[derive(Debug, Default)]
+struct Members {
+    count: u64,
+    /// The other servers of one chunk after the other.
+    rests: Vec<u16>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Progress {
+    /// The chunks before this place are counted.
+    Before(VolumeId, u64),
+    #[default]
+    NotBegun,
+    Complete,
+    GivenUp,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Census {
+    progress: Progress,
+    classes: BTreeMap<Class, Members>,
+    /// Chunks with one replica count as their records say, since a shard's state depends on its group.
+    singles: Tally,
+    singles_on: BTreeMap<CsId, u64>,
+    /// The weights of the servers at the last count, by id, and its result since.
+    counted: RefCell<Option<(Vec<u32>, Tally)>>,
+}
+
+impl Census {
+    /// The record of a chunk was replaced.
+    pub fn replaced(&mut self, place: (VolumeId, u64), old: Option<&Chunk>, new: Option<&Chunk>) {
+        let is_counted = match self.progress {
+            Progress::Before(volume, index) => place < (volume, index),
+            progress => progress == Progress::Complete,
+        };
+        if is_counted {
+            old.into_iter().for_each(|old| self.tally(old, -1));
+            new.into_iter().for_each(|new| self.tally(new, 1));
+        }
+    }
+
+    fn tally(&mut self, chunk: &Chunk, sign: i64) {
+        let add = |count: &mut u64| *count = count.saturating_add_signed(sign);
+        if chunk.replicas_normal == 1 {
+            add(&mut self.singles[chunk.state as usize]);
+            return chunk.servers().for_each(|cs| add(self.singles_on.entry(cs).or_default()));
+        }
+        let Some((class, rest)) = Class::of(chunk) else {
+            *self = Self { progress: Progress::GivenUp, ..Self::default() };
+            return;
+        };
+        if let Some((weights, tally)) = self.counted.get_mut() {
+            add(&mut tally[class.state(&rest, weights) as usize]);
+        }
+        let members = self.classes.entry(class).or_default();
+        add(&mut members.count);
+        if sign > 0 {
+            members.rests.extend(rest);
+        } else if members.count == 0 {
+            self.classes.remove(&class);
+        } else if !rest.is_empty()
+            && let Some(at) = members.rests.chunks_exact(rest.len()).rposition(|other| *other == rest)
+        {
+            let last = members.rests.len() - rest.len();
+            members.rests.copy_within(last.., at * rest.len());
+            members.rests.truncate(last);
+        }
+    }
+
+    /// The chunks with several replicas.
+    fn count(&self, weights: &[u32]) -> Tally {
+        let mut counted = self.counted.borrow_mut();
+        if let Some((_, tally)) = counted.as_ref().filter(|(known, _)| known == weights) {
+            return *tally;
+        }
+        let mut tally = Tally::default();
+        for (class, members) in &self.classes {
+            match usize::from(class.current).saturating_sub(2) {
+                0 => tally[class.state(&[], weights) as usize] += members.count,
+                width => {
+                    members.rests.chunks_exact(width).for_each(|rest| tally[class.state(rest, weights) as usize] += 1)
+                }
+            }
+        }
+        *counted = Some((weights.to_vec(), tally));
+        tally
+    }
+}
+
+impl<K: Kv> Meta<K> {
+    /// Reads the next chunks into the census. True while there are more.
+    pub fn collect_census(&mut self) -> bool {
+        let (volume, index) = match self.census.progress {
+            Progress::NotBegun if self.globals.counts.total > step_records() as u64 => (VolumeId(0), 0),
+            Progress::Before(volume, index) => (volume, index),
+            _ => return false,
+        };
+        let mut page = self.kv.scan(&keys::chunk(volume, index), &[keys::CHUNK + 1], step_records() + 1);
+        self.census.progress = match (page.len() > step_records()).then(|| page.pop()).flatten() {
+            Some((next, _)) => Progress::Before(VolumeId(keys::number(&next, 1)), keys::number(&next, 9)),
+            None => Progress::Complete,
+        };
+        page.iter().for_each(|(_, value)| self.census.tally(&decode_record(value), 1));
+        self.census.progress != Progress::Complete
+    }
+}
+
+/// The chunks by state, and whether that is exact. It is not while a sweep is needed to tell.
+pub(crate) fn counts<K: Kv>(meta: &Meta<K>) -> (ChunkCounts, bool) {
+    let (census, recorded) = (&meta.census, meta.globals.counts);
+    let sweeps = meta.kv.scan(&[keys::SWEEP], &[keys::SWEEP + 1], usize::MAX);
+    let can_tell = || census.progress == Progress::Complete && meta.damaged.len() <= DAMAGED_MAX;
+    if sweeps.is_empty() || !can_tell() || witness::is_any_unsure(meta) {
+        return (recorded, sweeps.is_empty());
+    }
+    let weights = weights(meta);
+    let mut tally = census.count(&weights);
+    let mut last = ChunkId(0);
+    for (id, cs) in meta.damaged.iter().copied().filter(|(id, _)| std::mem::replace(&mut last, *id) != *id) {
+        let chunk = meta.place(cs, id).and_then(|(volume, index)| meta.chunk(volume, index));
+        if let Some((chunk, (class, rest))) =
+            chunk.as_ref().filter(|chunk| chunk.replicas_normal > 1).and_then(|chunk| Some((chunk, Class::of(chunk)?)))
+        {
+            let counted = &mut tally[class.state(&rest, &weights) as usize];
+            *counted = counted.saturating_sub(1);
+            tally[meta.evaluate(chunk).0 as usize] += 1;
+        }
+    }
+    let of = |state: ChunkState| tally[state as usize] + census.singles[state as usize];
+    let counts = ChunkCounts {
+        offline: of(ChunkState::Offline),
+        blocked: of(ChunkState::Blocked),
+        urgent: of(ChunkState::Urgent),
+        degraded: of(ChunkState::Degraded),
+        standby: of(ChunkState::Standby),
+        overcommitted: of(ChunkState::Overcommitted),
+        healthy: of(ChunkState::Healthy),
+        pending: recorded.pending.min(of(ChunkState::Blocked)),
+        ..recorded
+    };
+    let swept = sweeps.iter().map(|(key, _)| CsId(u32::from_be_bytes(key[1..5].try_into().expect("four bytes"))));
+    let singles: u64 = swept.filter_map(|cs| census.singles_on.get(&cs)).sum();
+    (counts, singles == 0)
+}
+
+fn weights<K: Kv>(meta: &Meta<K>) -> Vec<u32> {
+    let mut weights = Vec::new();
+    for (cs, server) in meta.servers.range(..=CsId(u16::MAX.into())) {
+        weights.resize(cs.0 as usize, 0);
+        weights.push(match server.standing() {
+            Standing::Good | Standing::Leaving => ONLINE,
+            Standing::Silent | Standing::SilentLeaving => SILENT,
+            Standing::Gone => 0,
+        });
+    }
+    weights
+}
