@@ -1,7 +1,6 @@
 //! What an overloaded leader refuses. Its measure of load is the age of its oldest proposal that is not applied.
 
 use cairn_types::{Duration, Instant};
-use cairn_wire::mds::services::ServiceRequest;
 use cairn_wire::mds::small_files::SmallFileRequest;
 use cairn_wire::mds::{MdsError, MdsRequest};
 use std::collections::VecDeque;
@@ -12,7 +11,6 @@ const RETRY_MAX: Duration = Duration::from_secs(1);
 /// The backlog from which a request is refused. None for what keeps sessions, servers and writes alive.
 fn refused_from(request: &MdsRequest) -> Option<Duration> {
     use MdsRequest::*;
-    use ServiceRequest::{Changes, Report, Reports, Watch};
     let seconds = match request {
         Replicas(_) | CsReport { .. } | CsHot { .. } | ChunksFollow { .. } => 1,
         CsHeartbeat { done, damaged, failed: None, .. } if !done.is_empty() && damaged.is_empty() => 2,
@@ -21,7 +19,8 @@ fn refused_from(request: &MdsRequest) -> Option<Duration> {
             return None;
         }
         ReplicaFailed { .. } | ReplicaFull { .. } | ConfigSet { .. } | MdsRemove { .. } | Damage(_) => return None,
-        Service(Changes { .. } | Watch { .. } | Report { .. } | Reports { .. }) => return None,
+        // The leases of HA nodes are among these.
+        Service(_) => return None,
         SmallFile(SmallFileRequest::Release { .. } | SmallFileRequest::ReleaseLingering { .. }) => return None,
         request if request.is_read() => return None,
         _ => 3,

@@ -286,7 +286,7 @@ pub static RULES: &[Rule] = &[
     rule("channel-failing", &[Warning], 5 * MINUTE, Check::State(upkeep::channels),
         "Messages to a channel, or to one of its recipients, cannot be delivered."),
     rule("health-unknown", &[Unknown], 30, Check::State(servers::health_unknown),
-        "The metadata leader has not heard from every chunk server since its election."),
+        "The metadata leader has not heard from every chunk server since its election, or many have fallen silent."),
     rule("metrics-missing", &[Unknown], 2 * MINUTE, Check::Figures(performance::missing),
         "A chunk server is in service, but reports no metrics while others do."),
 ];
