@@ -65,9 +65,13 @@ impl From<MdsError> for Error {
             Refused(_) | Posix(_) | Held { .. } | Packed(_) => Code::FailedPrecondition,
             StaleEpoch { .. } => Code::Aborted,
             NoSpace(_) => Code::ResourceExhausted,
-            NotLeader { .. } | Unavailable(_) | Unknown | SessionEnded(_) | SessionRevoked(_) | NotSent(_) => {
-                Code::Unavailable
-            }
+            NotLeader { .. }
+            | Unavailable(_)
+            | Unknown
+            | SessionEnded(_)
+            | SessionRevoked(_)
+            | NotSent(_)
+            | Busy { .. } => Code::Unavailable,
         };
         Self::new(code, error.to_string())
     }

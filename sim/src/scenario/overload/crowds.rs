@@ -38,7 +38,11 @@ impl Run {
     }
 
     fn wait_until_whole(&mut self) -> Verdict {
-        self.wait("every chunk has its replicas", END_WITHIN, |run| run.scenario.is_converged())
+        self.wait("every chunk has its replicas", END_WITHIN, |run| {
+            let leader = run.watch.leader();
+            let counts = run.world().inspect(leader, |core: &mut SimMds| core.meta().chunk_counts());
+            counts.is_some_and(|counts| counts.healthy == counts.total && counts.replicating == 0)
+        })
     }
 }
 

@@ -143,19 +143,19 @@ impl Lone {
     /// Time passes, in which these servers and this session show that they run.
     fn run_with(&mut self, seconds: u64, servers: &[CsId], session: ClientId) {
         for _ in 0..seconds {
-            servers.iter().for_each(|cs| drop(self.beat_as_new(*cs)));
+            servers.iter().for_each(|cs| self.beat_as_new(*cs));
             self.call(HOLDER, session, MdsRequest::SessionRenew).unwrap();
             self.run(1_000);
         }
     }
 
-    fn beat_as_new(&mut self, cs: CsId) -> u64 {
+    fn beat_as_new(&mut self, cs: CsId) {
         let (stats, done) = (CsStats { capacity: 1 << 50, ..CsStats::default() }, Vec::new());
         self.ask(
             SERVER,
             ClientId(0),
             MdsRequest::CsHeartbeat { cs, boot: BOOT, stats, done, damaged: vec![], failed: None },
-        )
+        );
     }
 
     /// Six servers with a volume of so many chunks, and its holder.
@@ -187,15 +187,15 @@ impl Lone {
 #[test]
 fn stat_is_right_before_the_chunks_of_servers_that_went_are_rewritten() {
     let (mut lone, servers, holder) = Lone::with_chunks(12_000);
-    lone.run_with(2, &servers[2..], holder);
+    lone.run_with(2, &servers[..4], holder);
     while lone.core.meta().servers().filter(|(_, state)| !state.serves()).count() < 2 {
-        servers[2..].iter().for_each(|cs| drop(lone.beat_as_new(*cs)));
+        servers[..4].iter().for_each(|cs| lone.beat_as_new(*cs));
         lone.run(50);
     }
     let (shown, recorded) = (lone.stat(), lone.core.meta().chunk_counts());
     assert!(!shown.counting && shown.chunks.standby > 2 * recorded.standby, "{:?} {recorded:?}", shown.chunks);
     lone.core.meta().check();
-    lone.run_with(5, &servers[2..], holder);
+    lone.run_with(12, &servers[..4], holder);
     assert_eq!(lone.core.meta().chunk_counts(), shown.chunks);
     assert!(shown.chunks.blocked > 0 && shown.chunks.healthy > 0);
 }
