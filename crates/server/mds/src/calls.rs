@@ -406,7 +406,7 @@ impl<B: Base> MdsCore<B> {
     }
 
     /// A majority has confirmed who leads. A renewal need not wait until `index` is applied, if this leader has applied
-    /// all of the earlier terms: whatever ends a session in its own term passes the leases on only after that is applied.
+    /// all of the earlier terms: in its own, leases pass on only after the end of their session is applied.
     pub(crate) fn read_ready(&mut self, now: Now, token: u64, index: u64, effects: &mut Effects) {
         let is_renewal = |(_, call): &(Asked, Call)| {
             call.request == MdsRequest::SessionRenew

@@ -176,8 +176,8 @@ impl Liveness {
         self.is_gathering || self.brake.is_on()
     }
 
-    /// True when it is not known whether a server lives: verdicts are withheld, or it has said nothing since this leader
-    /// began. One that was inactive may have come back with this leader, as all do in a recovered cluster.
+    /// True when it is not known whether a server lives: verdicts are withheld, or this leader has not heard it
+    /// yet. One that was inactive may have come back with this leader, as all do in a recovered cluster.
     pub fn is_in_doubt(&self, servers: &[CsInfo], now: Instant) -> bool {
         let is_awaited = |info: &CsInfo| {
             let Some(server) = self.servers.get(&info.cs).filter(|server| server.boot == 0) else { return false };
@@ -205,6 +205,7 @@ pub(crate) fn look<B: Base>(core: &mut MdsCore<B>, now: Now, effects: &mut Effec
         core.liveness.admit(now.mono, &core.meta.cs_infos());
     }
     let (mut serving, mut unheard, mut due) = (0, 0, Vec::new());
+    let mut next_offline = Instant(u64::MAX);
     for (cs, state) in core.meta.servers() {
         let server = &core.liveness.servers[&cs];
         let (deadline, verdict) = match state {
@@ -212,12 +213,17 @@ pub(crate) fn look<B: Base>(core: &mut MdsCore<B>, now: Now, effects: &mut Effec
             CsState::Inactive => (server.heard + offline_after, CsState::Offline),
             _ => continue,
         };
+        if verdict == CsState::Offline && now.mono <= deadline {
+            next_offline = next_offline.min(deadline);
+        }
         serving += usize::from(state.serves());
         unheard += usize::from(state.serves() && server.boot == 0 && !server.missed);
         if now.mono > deadline && !core.liveness.verdicts.contains_key(&cs) {
             due.push((cs, deadline, verdict));
         }
     }
+    // The disks of a host go offline together. Some of them alone would look like too many single failures.
+    due.retain(|(_, deadline, verdict)| *verdict != CsState::Offline || next_offline > *deadline + QUIET);
     core.liveness.is_gathering = unheard >= brake::MASS_MIN && 10 * unheard > serving;
     if !due.is_empty() && !planted!("only_heartbeats_are_heard") {
         let waiting = core.calls.waiting_servers();

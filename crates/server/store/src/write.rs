@@ -224,8 +224,8 @@ impl Engine {
     /// Decides whether the group being formed may take in `mutation` and so grow to `slots` slots, `new_slots` more
     /// occupied ones and `leaves` more dirty leaves.
     ///
-    /// Two limits. Occupied slots stay below the capacity and a write's share of the reserve. And at every moment enough
-    /// slots are free for a checkpoint of everything dirty: when they run short, writes wait for the checkpoint
+    /// Two limits. Occupied slots stay below the capacity and a write's share of the reserve. And always there are
+    /// enough free slots for a checkpoint of everything dirty: when they run short, writes wait for the checkpoint
     /// that brings back quarantined slots. Not all may use the last free slots, see [`Self::left_free`].
     ///
     /// `begun`: the group holds changes already. What they replace comes back with a checkpoint too, so a change that

@@ -1,7 +1,7 @@
 //! Moves replicas off full chunk servers, and logs events about space usage.
 //!
 //! New chunks are placed only on servers below `mds.alloc.fill_margin`. But chunks are thinly provisioned, so they can
-//! grow until their server is full. The lease holder then asks for another location. Without one, the chunk goes on with
+//! grow until their server is full. The lease holder then asks for another place. Without one, the chunk goes on with
 //! fewer replicas if their servers have space. Deletions, reads and overwrites of mapped blocks need none.
 
 use crate::command::Answer;

@@ -95,8 +95,8 @@ pub(crate) fn explain<K: Kv>(meta: &Meta<K>, request: &PlacementRequest<'_>, nee
     )
 }
 
-/// True when the chunk keeps its minimum without the replica on `full`, on servers that take new data. A job can wait, so
-/// it costs no replica.
+/// True when the chunk keeps its minimum without the replica on `full`, on servers that take new data. A job can wait,
+/// so it costs no replica.
 pub(crate) fn may_leave_behind<K: Kv>(meta: &Meta<K>, volume: VolumeId, chunk: &Chunk, full: CsId) -> bool {
     let has_space = |cs: &CsId| *cs != full && meta.slots().iter().any(|slot| slot.cs == *cs && slot.weight > 0);
     let is_sound = |cs: &CsId| !meta.is_marked(chunk, *cs);

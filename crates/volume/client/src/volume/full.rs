@@ -100,7 +100,7 @@ impl Volume {
         entry.and_then(|entry| entry.rep(slot)).is_some_and(|rep| rep.current)
     }
 
-    /// No server takes a new chunk. Asks again if a write that may use the reserve waits for it, and says whether it did.
+    /// No server takes a new chunk. Asks again if a write that may use the reserve waits for it. True if it did.
     pub(super) fn ask_for_reserve(&mut self, ctx: &mut Ctx<'_>, index: u64) -> bool {
         let may_use = |part: &Part| matches!(&part.body, Body::Write(write) if write.reserve > Reserve::None);
         let waiting = self.chunks.get(&index).map_or(&[][..], |chunk| &chunk.waiting);

@@ -121,8 +121,8 @@ impl FreeSpace {
         self.holds(demand, free_below(upkeep_fill_percent(self.fill_margin)))
     }
 
-    /// Refuses a copy that would make the writes of users fail. One that frees more than it takes, `freed` bytes on chunk
-    /// servers, may use all space while they still succeed, and the reserve once they fail in any case.
+    /// Refuses a copy that would make the writes of users fail. One that frees more than it takes, `freed` bytes on
+    /// chunk servers, may use all space while they still succeed, and the reserve once they fail in any case.
     pub(super) fn require(&self, demand: Demand, freed: u64) -> Result<(), Error> {
         let for_users = free_below(100 - self.fill_margin.min(100));
         let is_full = !self.holds(Demand { raw_size: demand.width << 20, ..demand }, &for_users);
