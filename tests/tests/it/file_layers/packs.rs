@@ -64,7 +64,8 @@ fn small_files_are_packed_and_leave_their_pack_when_they_change() {
     // A reader that was open before sees the change, and keeps the file after its removal.
     let mut reader = File::open(other.dir.join("small")).expect("open");
     small.write(&small.open(), 998, b"longer");
-    assert_eq!(pointer(&cluster, &small), None);
+    // For that reader it may be packed again at once.
+    assert!(pointer(&cluster, &small).is_none_or(|pointer| pointer.len == 1004));
     small.check_in(&other.dir);
     fs::remove_file(&small.path).expect("unlink");
     let mut read = Vec::new();

@@ -388,6 +388,7 @@ fn in_a_stream_of_proposals_a_commit_costs_no_message_and_the_heartbeat_tells_th
     };
     let announcements: Vec<usize> = (0..10).map(&mut commit).collect();
     assert_eq!((announcements[0], announcements[9]), (2, 0));
-    let told: Vec<u64> = messages(&[leader.tick(), leader.tick()].concat()).iter().map(|it| it.commit).collect();
+    let sent: Vec<_> = (0..config().heartbeat_ticks).flat_map(|_| leader.tick()).collect();
+    let told: Vec<u64> = messages(&sent).iter().map(|it| it.commit).collect();
     assert_eq!(told, [leader.core.status().last; 2]);
 }

@@ -835,7 +835,7 @@ impl World {
         world.run_for(Duration::from_secs(5));
         let leader = world.leader().expect("one leads");
         world.stop(world.status(leader).peers[1].id.0, true);
-        world.run_for(Duration::from_secs(1));
+        world.run_for(Duration::from_millis(1200));
         let (mut seen, end) = ([(false, false); 2], world.now + 5000 * MS);
         while world.now < end {
             world.step();

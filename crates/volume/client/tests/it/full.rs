@@ -203,8 +203,7 @@ fn a_volume_opens_while_servers_are_full() {
     volumes_open_while_servers_are_full();
 }
 
-/// More than the reserve of a store holds, which a take-over may use.
-const WRITTEN_PIECES: u64 = 24;
+const WRITTEN_PIECES: u64 = 5;
 
 /// The first server had acknowledged writes and lost them with its power, the writer died, and somebody else took the
 /// room. Answers who opens the volume, the token of that, and who has the room, with its handle.
@@ -225,7 +224,12 @@ fn opening_after_loss(seed: u64, disks: &[u64], copies: &str) -> (World, usize, 
     world.start_cs(1);
     let mut offset = fill(&mut world, other, filler) * PIECE;
     let block = |offset| BlockOp::Write { offset, data: Buf::copy_from(&[7; 4096]), fua: false };
-    while world.run(other, filler, block(offset)).is_ok() {
+    // A take-over may use the reserve, so that is filled too.
+    let mut fits = |offset| {
+        let token = world.submit_reserved(other, filler, (block(offset), cairn_types::Reserve::Erase));
+        world.finish(token, 30 * SECOND).is_ok()
+    };
+    while fits(offset) {
         offset += 4096;
     }
     let reader = world.add_client();

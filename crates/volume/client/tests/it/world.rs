@@ -759,10 +759,14 @@ impl World {
     }
 
     pub fn submit(&mut self, client: usize, handle: VolumeHandle, op: BlockOp) -> u64 {
+        self.submit_reserved(client, handle, (op, cairn_types::Reserve::None))
+    }
+
+    pub fn submit_reserved(&mut self, client: usize, handle: VolumeHandle, op: (BlockOp, cairn_types::Reserve)) -> u64 {
         let token = self.token();
         let outcomes = Rc::clone(&self.outcomes);
         let done = Box::new(move |result| drop(outcomes.borrow_mut().blocks.insert(token, result)));
-        self.with(client, |core, now, out| core.submit(now, handle, op, done, out));
+        self.with(client, |core, now, out| core.submit_reserved(now, handle, op, done, out));
         token
     }
 

@@ -47,7 +47,7 @@ fn troubled() -> View {
         repair_warning: Some("why".into()),
         stat,
         timeline: Timeline { events, ..Timeline::default() },
-        jobs: vec![job(1, JobState::Failed), job(2, JobState::Queued)],
+        jobs: vec![job(1, JobState::Failed), JobInfo { error: Some("why".into()), ..job(2, JobState::Queued) }],
         level: Level::OLDEST_PEER,
         leader_level: Level::CURRENT,
         recovery_hold: true,
