@@ -52,8 +52,12 @@ impl Hang {
 
     /// True when the disk is no reason against leading.
     pub fn may_stand(&self, config: &Config, ticks: u64) -> bool {
-        let needed = ticks - self.leader_seen >= NEEDED_AFTER * u64::from(config.election_ticks);
-        !self.hangs && (ticks >= self.trusted_from || needed)
+        !self.hangs && (ticks >= self.trusted_from || self.is_needed(config, ticks))
+    }
+
+    /// True when nobody has led for so long that a poor leader is better than none.
+    pub fn is_needed(&self, config: &Config, ticks: u64) -> bool {
+        ticks - self.leader_seen >= NEEDED_AFTER * u64::from(config.election_ticks)
     }
 }
 

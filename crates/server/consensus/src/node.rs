@@ -24,6 +24,9 @@ use raft::eraftpb::{Entry, Message, MessageType};
 use raft::{INVALID_ID, RawNode, StateRole};
 use std::collections::{BTreeMap, VecDeque};
 
+/// A node with more entries to apply leaves the election to the others, since it could serve nobody yet.
+const UNAPPLIED_MAX: u64 = 64;
+
 /// Everything of an open node.
 pub(crate) struct Node {
     pub identity: Identity,
@@ -114,6 +117,7 @@ impl Node {
             && !self.impostor()
             && self.inquiry.is_sound()
             && self.hang.may_stand(config, self.ticks)
+            && (self.emitted <= self.applied_goal + UNAPPLIED_MAX || self.hang.is_needed(config, self.ticks))
             && (!self.state_lost || planted!("raft_campaign_without_state"))
     }
 

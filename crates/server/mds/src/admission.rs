@@ -12,7 +12,7 @@ const RETRY_MAX: Duration = Duration::from_secs(1);
 fn refused_from(request: &MdsRequest) -> Option<Duration> {
     use MdsRequest::*;
     let seconds = match request {
-        Replicas(_) | CsReport { .. } | CsHot { .. } | ChunksFollow { .. } => 1,
+        Replicas(_) | CsReport { .. } | CsHot { .. } => 1,
         CsHeartbeat { done, damaged, failed: None, .. } if !done.is_empty() && damaged.is_empty() => 2,
         SessionOpen { .. } | SessionRenew | SessionClose | SessionRevoke { .. } | LeaseRelease { .. } => return None,
         CsJoin { .. } | CsHeartbeat { .. } | CsMark { .. } | CsDurable { .. } | CsHeard { .. } | CsBusy { .. } => {

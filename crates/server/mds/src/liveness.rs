@@ -85,19 +85,22 @@ impl Liveness {
 
     /// Silence is counted in the judge's own time: the `lost` time before this look does not count.
     pub fn excuse(&mut self, now: Instant, lost: Duration) {
-        self.stall = if lost.is_zero() { lost } else { self.stall + lost };
+        let before = self.stall;
+        self.stall = if lost.is_zero() { lost } else { before + lost };
         if lost.is_zero() {
             return;
         }
         let later = |time: Instant| now.min(time + lost);
         (self.begun, self.last_arrival) = (later(self.begun), later(self.last_arrival));
-        let is_long = self.stall >= LONG_STALL;
+        let is_long = lost >= LONG_STALL || (before < LONG_STALL && self.stall >= LONG_STALL);
         if is_long {
             self.links_excused_until = now + SERVER_SILENT;
         }
         for server in self.servers.values_mut() {
-            (server.heard, server.link_lost) =
-                if is_long { (now, None) } else { (later(server.heard), server.link_lost.map(later)) };
+            (server.heard, server.link_lost) = (later(server.heard), server.link_lost.map(later));
+            if is_long && now <= server.heard + SERVER_SILENT {
+                (server.heard, server.link_lost) = (now, None);
+            }
         }
     }
 

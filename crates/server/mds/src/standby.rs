@@ -15,6 +15,8 @@ use std::rc::Rc;
 const PERIOD: Duration = Duration::from_millis(200);
 /// A single read that takes longer has met a disk that hangs. The others then elect a server that can work.
 const WAIT_MAX: Duration = Duration::from_secs(2);
+/// The same for a step of many reads.
+const STEP_MAX: Duration = Duration::from_secs(4);
 /// A ping is no longer than this, so nothing longer is decoded.
 const PING_BYTES_MAX: usize = 48;
 
@@ -25,6 +27,7 @@ struct Known {
     /// When the server or its standby spoke last, and when the present wait began.
     spoke: Instant,
     waits_since: Instant,
+    refreshed: Instant,
 }
 
 #[derive(Clone, Default)]
@@ -35,11 +38,15 @@ impl Pulse {
     pub fn refresh<B: Base>(&self, now: Instant, core: &MdsCore<B>) {
         let signs = core.consensus.signs_of_life().into_iter();
         let signs = signs.filter_map(|(mds, bytes)| Some((core.group.link(mds)?, bytes))).collect();
-        self.0.replace(Known { signs, status: Some(core.own_status()), spoke: now, waits_since: now });
+        self.0.replace(Known { signs, status: Some(core.own_status()), spoke: now, waits_since: now, refreshed: now });
     }
 }
 
 impl Known {
+    fn is_hanging(&self, now: Instant) -> bool {
+        now > self.waits_since + WAIT_MAX || now > self.refreshed + STEP_MAX
+    }
+
     fn beat(&mut self, now: Instant, effects: &mut Effects) {
         if now >= self.spoke + PERIOD {
             self.spoke = now;
@@ -53,13 +60,15 @@ impl Standby for Pulse {
     fn begin(&mut self, now: Now, effects: &mut Effects) {
         let known = &mut *self.0.borrow_mut();
         known.waits_since = now.mono;
-        known.beat(now.mono, effects);
+        if !known.is_hanging(now.mono) {
+            known.beat(now.mono, effects);
+        }
     }
 
     fn see(&mut self, now: Now, event: &Event, effects: &mut Effects) {
         let known = &mut *self.0.borrow_mut();
         match event {
-            _ if now.mono > known.waits_since + WAIT_MAX => {}
+            _ if known.is_hanging(now.mono) => {}
             Event::Timer => known.beat(now.mono, effects),
             Event::Net(NetEvent::Frame { link, frame })
                 if frame.kind == FrameKind::MdsCall && frame.prefix.len() <= PING_BYTES_MAX =>
@@ -103,6 +112,6 @@ mod tests {
         assert_eq!([MdsRequest::MdsStatus, MdsRequest::Stat].map(|it| sent(&mut pulse, 1950, Some(it))), [1, 0]);
         assert_eq!([None, Some(MdsRequest::MdsStatus)].map(|it| sent(&mut pulse, 2500, it)), [0, 0]);
         pulse.begin(at(2600), &mut Effects::default());
-        assert_eq!(sent(&mut pulse, 2800, None), 1);
+        assert_eq!([2800, 4100].map(|ms| sent(&mut pulse, ms, None)), [1, 0], "the step has a limit too");
     }
 }

@@ -394,12 +394,14 @@ impl Session {
     fn may_send(&self, call: &Pending, now: Instant) -> bool {
         match call.request {
             MdsRequest::SessionOpen { .. } => true,
+            // It has no number, so calls that are put off do not hold it up.
+            MdsRequest::SessionRenew => self.client.is_some(),
             _ if call.request.is_read() => true,
             _ => {
                 let span = self.unanswered.first().map_or(0, |oldest| self.next_sequence - oldest);
                 // In a session that may have run out only the renewal is sent: a call that was never sent goes on in
                 // the next session, one that was sent would have an unknown outcome.
-                let stands = matches!(call.request, MdsRequest::SessionRenew) || self.is_within(self.term, now);
+                let stands = self.is_within(self.term, now);
                 self.client.is_some() && (call.sequence != 0 || (span < CALL_WINDOW && stands))
             }
         }

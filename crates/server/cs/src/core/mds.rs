@@ -173,6 +173,8 @@ pub(super) struct MdsLink {
     pinged: Instant,
     /// Calls in a row that could not be served for now, and when the next may be sent.
     put_off: u32,
+    /// The leader is too busy for finished orders. One heartbeat goes without them, and fetches the new ones.
+    withholds_done: bool,
     ask_at: Instant,
     /// Where the link goes.
     addr: Option<SocketAddr>,
@@ -227,6 +229,7 @@ impl MdsLink {
             heard: Instant(0),
             pinged: Instant(0),
             put_off: 0,
+            withholds_done: false,
             ask_at: Instant(0),
             addr: None,
             heartbeat_at: Instant(0),
@@ -551,8 +554,9 @@ impl CsCore {
         }
     }
 
-    fn heartbeat(&self, cs: CsId) -> (Asked, MdsRequest) {
-        let done: Vec<OrderDone> = self.mds.done.iter().take(HEARTBEAT_LIST_MAX).cloned().collect();
+    fn heartbeat(&mut self, cs: CsId) -> (Asked, MdsRequest) {
+        let done_max = if std::mem::take(&mut self.mds.withholds_done) { 0 } else { HEARTBEAT_LIST_MAX };
+        let done: Vec<OrderDone> = self.mds.done.iter().take(done_max).cloned().collect();
         let damaged: Vec<(ChunkId, u32)> = self.mds.damaged.iter().take(HEARTBEAT_LIST_MAX).copied().collect();
         let asked = Asked::Heartbeat { done: done.len(), damaged: damaged.len() };
         let failed = self.failed.clone();
@@ -892,6 +896,7 @@ impl CsCore {
             }
             (_, Err(MdsError::NotLeader { leader })) => self.mds_follow(now, leader, out),
             (asked, Err(MdsError::Busy { retry_after_ms })) => {
+                self.mds.withholds_done = matches!(asked, Asked::Heartbeat { .. });
                 let pause = Duration::from_millis(retry_after_ms.into()).clamp(BACKOFF[0], PING_EVERY);
                 self.mds_ask_later(now, &asked, pause, put_off.max(1));
             }
