@@ -31,7 +31,7 @@ fn fill(s3: &S3, round: &str, size: usize) -> Vec<String> {
 #[test]
 #[ignore = "soak"]
 fn a_cluster_that_objects_have_filled_is_emptied_by_deleting_them() {
-    let mut cluster = Cluster::start_sized(HANGS, "256M");
+    let mut cluster = Cluster::start_sized(HANGS, "512M");
     let s3 = S3::first(&mut cluster);
     s3.put("/full", "").ok();
     for round in ["first", "second"] {
