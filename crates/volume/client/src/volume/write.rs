@@ -760,10 +760,12 @@ impl Volume {
             writes.sort_unstable();
         }
         self.tracker.retarget(index, |slot| entry.rep(slot).is_some());
-        for (sequence, id) in writes {
+        for (_, id) in writes {
             let Some(part) = self.parts.get_mut(id) else { continue };
             let Body::Write(write) = &mut part.body else { continue };
-            if write.undoing {
+            // The end of an earlier write in this loop may have given a parked one a new number.
+            let sequence = write.sequence;
+            if write.undoing || sequence == 0 {
                 continue;
             }
             write.ask_again();
