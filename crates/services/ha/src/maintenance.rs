@@ -173,7 +173,8 @@ pub(crate) async fn apply_hold(local: &Local) -> Result<()> {
     }
 }
 
-async fn end_hold(local: &Local, name: &str) -> Result<()> {
+/// Stops holding rebuilds back for a node or a host, which need not exist any more.
+pub async fn end_hold(local: &Local, name: &str) -> Result<()> {
     update(&store(local), |_, change| {
         change.state.cluster.hold.iter_mut().for_each(|hold| hold.until.retain(|other, _| other != name));
         Ok(())
@@ -227,7 +228,8 @@ pub async fn evacuation(store: &Store, node: &str) -> Result<Vec<String>> {
 pub async fn resume(local: &Local, node: &str) -> Result<()> {
     let stat = cluster::stat(&local.client).await?;
     update(&store(local), |snapshot, change| {
-        if servers_of(snapshot, &stat, node).is_empty() {
+        let is_held = |hold: &Hold| node != WHOLE_CLUSTER && hold.until.contains_key(node);
+        if servers_of(snapshot, &stat, node).is_empty() && !snapshot.state.cluster.hold.as_ref().is_some_and(is_held) {
             crate::operations::member(&snapshot.state, node)?;
         }
         change.state.members.get_mut(node).into_iter().for_each(|member| member.draining = false);
@@ -271,7 +273,7 @@ pub async fn pending(local: &Local, stage: Stage) -> Result<Vec<String>> {
     if stage == Stage::StopClients {
         let stat = cluster::stat(&local.client).await?;
         let busy = stat.clients.iter().filter(|it| it.leases > 0 && it.purpose != cairn_wire::mds::jobs::AGENT_PURPOSE);
-        pending.extend(busy.map(|it| format!("the client {} ({} on {})", it.client, it.purpose, it.host_name)));
+        pending.extend(busy.map(|it| format!("the busy client {} ({} on {})", it.client, it.purpose, it.host_name)));
     }
     Ok(pending)
 }

@@ -2,7 +2,7 @@
 
 use crate::cores::change::{CONFIGURED, Change};
 use crate::cores::scheduler::Scheduler;
-use crate::model::{Group, Kind, Member, Protocol, Resource, Snapshot, State, check_interface, check_name};
+use crate::model::{Group, Kind, Member, Protocol, Resource, Snapshot, State, check_interface, check_name, check_unit};
 use crate::records::update;
 use crate::{Error, Result};
 use cairn_service::Store;
@@ -62,6 +62,7 @@ fn find(state: &State, name: &str) -> Result<(String, Group)> {
 pub async fn join(store: &Store, node: &str, new: &Member) -> Result<()> {
     check_name("node", node).map_err(Error::Invalid)?;
     new.interfaces.iter().try_for_each(|name| check_interface(name)).map_err(Error::Invalid)?;
+    new.units.iter().try_for_each(|name| check_unit(name)).map_err(Error::Invalid)?;
     new.migration_uri.iter().try_for_each(|uri| crate::host::check_migration_uri(uri)).map_err(Error::Invalid)?;
     update(store, |_, change| {
         let members = &mut change.state.members;
@@ -96,6 +97,7 @@ pub async fn leave(store: &Store, node: &str) -> Result<()> {
         }
         for group in change.state.groups.values_mut() {
             group.target.take_if(|target| target == node);
+            group.failed_on.retain(|other| other != node);
             if group.owner.as_deref() == Some(node) {
                 group.hand_over(None);
             }
@@ -132,11 +134,21 @@ pub(crate) fn check_unique(state: &State, group: &str, new: &Resource) -> Result
         if let Some(ip) = ip(new).filter(|it| ip(other) == Some(*it)) {
             return Err(Error::Exists(format!("{ip} is already in use by the resource {}", other.name)));
         }
-        if matches!(new.kind, Kind::Domain { .. }) && new.kind == other.kind {
+        if new.kind.is_exclusive() && new.kind == other.kind {
             return Err(Error::Exists(format!("the {} is already the resource {}", new.kind, other.name)));
         }
     }
     Ok(())
+}
+
+/// A node can allow a unit only once the upgrade is finalized, so this also keeps units from older agents.
+pub(crate) fn check_allowed(state: &State, new: &Resource) -> Result<()> {
+    match &new.kind {
+        Kind::Unit { unit } if !state.members.values().any(|member| member.units.contains(unit)) => {
+            Err(Error::Refused(format!("no node allows {unit}; add `--unit {unit}` to `cairn ha join` on each")))
+        }
+        _ => Ok(()),
+    }
 }
 
 /// True when `group` is `other` or starts after it, directly or not.
@@ -157,6 +169,7 @@ pub(crate) fn add_to(snapshot: &Snapshot, change: &mut Change, new: &NewResource
         Resource { name: new.name.clone(), kind: new.kind.clone(), memory_bytes: new.memory_bytes, timeout_seconds };
     resource.check().and_then(|()| check_name("group", &name)).map_err(Error::Invalid)?;
     check_unique(state, &name, &resource)?;
+    check_allowed(state, &resource)?;
     let mut group = match state.groups.get(&name) {
         Some(_) if new.group.is_none() => return Err(Error::Exists(format!("the name {name} is in use"))),
         Some(old) if new.node.is_some() && new.node != old.owner => {

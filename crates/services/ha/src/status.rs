@@ -1,6 +1,6 @@
 //! The state of high availability as the command line, `top`, the alerts and the API show it.
 
-use crate::model::{Group, Kind, LeaseState, Member, Phase, Snapshot, Stage};
+use crate::model::{Group, Kind, LeaseState, Member, Phase, Snapshot, Stage, Stray};
 use cairn_service::{Error, Store};
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -38,6 +38,12 @@ pub struct NodeStatus {
     pub watchdog: String,
     /// The interfaces on which it takes addresses.
     pub interfaces: Vec<String>,
+    /// Those of them that have no link.
+    #[schema(required = false)]
+    pub dead_links: Vec<String>,
+    /// The systemd units that it takes.
+    #[schema(required = false)]
+    pub units: Vec<String>,
     /// It takes domains.
     pub libvirt: bool,
     /// Its available memory, while its agent runs.
@@ -72,6 +78,40 @@ pub struct GroupStatus {
     /// The peers that have its volumes too, while they are writable in this cluster.
     #[schema(required = false)]
     pub recovery_sites: Vec<RecoverySite>,
+    /// Its resources that were found where they should not run.
+    #[schema(required = false)]
+    pub strays: Vec<StrayStatus>,
+    /// An interface of its node that has no link, and on which it has an address.
+    pub dead_link: Option<String>,
+}
+
+/// A resource on a node that is not to run it.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+#[schema(as = HaStray)]
+pub struct StrayStatus {
+    /// The name of the resource.
+    pub resource: String,
+    /// The node.
+    pub node: String,
+    /// `running`, or `enabled` for a unit that does not run, but would after a boot.
+    pub state: &'static str,
+    /// Why the agent could not stop it.
+    pub error: Option<String>,
+    /// The same in words.
+    pub description: String,
+}
+
+impl StrayStatus {
+    /// What a node has reported about a resource.
+    pub fn new(resource: &str, node: &str, stray: &Stray) -> Self {
+        let description = match (stray.runs, &stray.error) {
+            (false, _) => format!("{resource} is enabled on {node}, so it starts there at boot"),
+            (true, None) => format!("{resource} runs on {node}, where it should not"),
+            (true, Some(error)) => format!("{resource} runs on {node}, and cannot be stopped there: {error}"),
+        };
+        let state = if stray.runs { "running" } else { "enabled" };
+        Self { resource: resource.to_owned(), node: node.to_owned(), state, error: stray.error.clone(), description }
+    }
 }
 
 /// A peer to which a group is offered.
@@ -104,6 +144,8 @@ pub struct ResourceStatus {
 
 /// Every state of a node.
 pub const NODE_STATES: [&str; 6] = ["up", "draining", "drained", "stopped", "unreachable", "fenced"];
+/// Every state of a stray.
+pub const STRAY_STATES: [&str; 2] = ["running", "enabled"];
 /// Every state of a group.
 pub const GROUP_STATES: [&str; 11] = [
     "running",
@@ -123,6 +165,21 @@ impl GroupStatus {
     /// True when it needs an operator.
     pub fn is_troubled(&self) -> bool {
         matches!(self.state, "unplaced" | "failed" | "blocked" | "unknown")
+    }
+
+    /// What the resource of this name is.
+    pub fn kind_of(&self, resource: &str) -> Option<&Kind> {
+        self.resources.iter().find(|it| it.name == resource).map(|it| &it.kind)
+    }
+
+    /// A stray that keeps the group from starting until an operator acts.
+    pub fn obstacle(&self) -> Option<&StrayStatus> {
+        let lasts = |stray: &&StrayStatus| {
+            stray.error.is_some() || matches!(self.kind_of(&stray.resource), Some(Kind::Domain { .. }))
+        };
+        let is_elsewhere = |stray: &&StrayStatus| self.node.as_ref().is_some_and(|owner| *owner != stray.node);
+        let is_waiting = matches!(self.state, "waiting" | "starting");
+        self.strays.iter().filter(|it| is_waiting && it.state == "running").filter(is_elsewhere).find(lasts)
     }
 }
 
@@ -148,10 +205,21 @@ fn node(snapshot: &Snapshot, name: &str, member: &Member, now: u64) -> NodeStatu
         spare: member.spare,
         watchdog: member.watchdog.clone(),
         interfaces: member.interfaces.clone(),
+        dead_links: snapshot.held(name).into_iter().flat_map(|lease| lease.facts.dead_links.clone()).collect(),
+        units: member.units.clone(),
         libvirt: member.migration_uri.is_some(),
         memory_available_bytes: snapshot.held(name).map(|lease| lease.facts.memory_available_bytes),
         group_count,
     }
+}
+
+fn strays(snapshot: &Snapshot, group: &Group) -> Vec<StrayStatus> {
+    let mut all = Vec::new();
+    for (node, lease) in snapshot.leases.keys().filter_map(|node| Some((node, snapshot.held(node)?))) {
+        let found = group.wanted().filter_map(|it| lease.facts.strays.get_key_value(&it.name));
+        all.extend(found.map(|(resource, stray)| StrayStatus::new(resource, node, stray)));
+    }
+    all
 }
 
 fn group(snapshot: &Snapshot, name: &str, group: &Group, now: u64) -> GroupStatus {
@@ -197,6 +265,8 @@ fn group(snapshot: &Snapshot, name: &str, group: &Group, now: u64) -> GroupStatu
             .into_iter()
             .map(|(peer, obstacle)| RecoverySite { peer, obstacle })
             .collect(),
+        strays: strays(snapshot, group),
+        dead_link: owner.filter(|_| is_wanted).and_then(|node| snapshot.dead_link(node, group)).map(str::to_owned),
         error: no_agent.or(group.unplaced.clone()).or(group.error.clone()),
     }
 }

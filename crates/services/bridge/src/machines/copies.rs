@@ -105,7 +105,7 @@ impl Receiver<'_> {
                 definitions.insert(domain.clone(), Definition { xml: it.xml.clone(), volumes, is_test: false });
             }
         }
-        (group.resources, group.recovery.volumes) = (offer.resources.clone(), volumes);
+        (group.resources, group.recovery.volumes) = (offer.resources(), volumes);
         group.recovery.standby = Some(Standby { starts: offer.starts, is_abrupt: true });
         // The peer runs it, so it gives way to a forced failover there even if no offer gets back before that.
         group.recovery.was_accepted = true;

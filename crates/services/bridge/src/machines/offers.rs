@@ -32,7 +32,11 @@ pub(super) struct Offers {
 /// A group. Volumes are named by their global ids.
 #[derive(PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Offer {
-    pub resources: Vec<Resource>,
+    /// A unit is listed as a script, because a peer before release 0.4 could not read the offers otherwise.
+    resources: Vec<Resource>,
+    /// The names of the resources that are units, with their units.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    units: BTreeMap<String, String>,
     pub after: Vec<String>,
     pub starts: bool,
     pub volumes: BTreeSet<String>,
@@ -41,6 +45,28 @@ pub(super) struct Offer {
     /// group from being accepted: only then does that give way to a forced failover.
     #[serde(default)]
     pub checks_keys: bool,
+}
+
+impl Offer {
+    pub(super) fn resources(&self) -> Vec<Resource> {
+        let restore = |resource: &Resource| match self.units.get(&resource.name) {
+            Some(unit) => Resource { kind: cairn_ha::model::Kind::Unit { unit: unit.clone() }, ..resource.clone() },
+            None => resource.clone(),
+        };
+        self.resources.iter().map(restore).collect()
+    }
+}
+
+/// Replaces each unit by the script `unit`, and returns the units by the names of their resources.
+fn take_units(resources: &mut [Resource]) -> BTreeMap<String, String> {
+    let mut units = BTreeMap::new();
+    for resource in resources {
+        if let cairn_ha::model::Kind::Unit { unit } = resource.kind.clone() {
+            resource.kind = cairn_ha::model::Kind::Script { script: "unit".to_owned(), args: vec![unit.clone()] };
+            units.insert(resource.name.clone(), unit);
+        }
+    }
+    units
 }
 
 #[derive(PartialEq, Eq, Serialize, Deserialize)]
@@ -64,8 +90,10 @@ impl Offers {
                     let volumes = it.volumes.into_iter().filter_map(|(disk, id)| Some((disk, global_id(&id)?)));
                     domains.insert(domain, OfferedDomain { xml: it.xml, volumes: volumes.collect() });
                 }
+                let mut resources: Vec<Resource> = group.wanted().cloned().collect();
                 let offer = Offer {
-                    resources: group.wanted().cloned().collect(),
+                    units: take_units(&mut resources),
+                    resources,
                     after: group.after.clone(),
                     starts: group.recovery.standby.map_or(group.enabled, |it| it.starts),
                     volumes: volumes.iter().filter_map(global_id).collect(),

@@ -7,13 +7,16 @@
 //! stopped, or in one that is conditional on the owner's lease not being held.
 
 use super::change::{Change, FENCED};
+use super::links::Links;
 use super::liveness::Liveness;
 use super::owner::Owner;
+use super::prober::{Probe, Prober, Sighting};
 use super::scheduler::Scheduler;
 use super::{Orders, Policy, Report};
 use crate::model::{Facts, Lease, LeaseState, Snapshot, Stage, Timing};
 use crate::{Millis, planted};
 use cairn_wire::mds::Severity;
+use std::collections::BTreeMap;
 
 /// Rounds that an agent watches the others before it places anything.
 const ROUNDS_BEFORE_SCHEDULING: u64 = 2;
@@ -34,6 +37,7 @@ pub struct Renewal {
 pub struct Decision {
     pub orders: Option<Orders>,
     pub change: Option<Change>,
+    pub probes: Vec<Probe>,
 }
 
 pub struct Agent {
@@ -41,6 +45,8 @@ pub struct Agent {
     instance: String,
     liveness: Liveness,
     owner: Owner,
+    prober: Prober,
+    links: Links,
     timing: Timing,
     /// The revision of the node's lease, if this agent may write it.
     expected: Option<u64>,
@@ -63,6 +69,8 @@ impl Agent {
             instance: instance.to_owned(),
             liveness: Liveness::default(),
             owner: Owner::new(node),
+            prober: Prober::new(node),
+            links: Links::default(),
             timing: crate::model::Config::default().timing(),
             expected: None,
             renewed: None,
@@ -94,6 +102,16 @@ impl Agent {
     /// Takes the latest report, or `None` when the supervisor has died.
     pub fn reported(&mut self, report: Option<Report>) {
         self.report = report;
+    }
+
+    /// Takes the outcome of a probe. Returns true when the next round should begin early, to tell the other nodes.
+    pub fn probed(&mut self, now: Millis, probe: &Probe, outcome: Result<Sighting, String>) -> bool {
+        self.prober.done(now, probe, outcome)
+    }
+
+    /// Takes, for each interface of the node, whether it had a carrier at `now`.
+    pub fn saw_links(&mut self, now: Millis, carriers: &BTreeMap<String, bool>) {
+        self.links.observe(now, carriers);
     }
 
     /// Begins to stop all groups, and then to release the lease.
@@ -130,7 +148,12 @@ impl Agent {
             instance: self.instance.clone(),
             term_ms: until - now,
             stopping: self.is_stopping,
-            facts,
+            facts: Facts {
+                probed: Some(self.prober.probed()),
+                strays: self.prober.strays(),
+                dead_links: self.links.dead(),
+                ..facts
+            },
         };
         Some(Renewal { expected, lease, sent_at: now, timing: self.timing })
     }
@@ -156,7 +179,8 @@ impl Agent {
         if now >= self.stop_at() {
             self.liveness.steady_since = now;
         }
-        let groups = self.owner.orders(&snapshot.state, self.is_stopping);
+        let mut groups = self.owner.orders(&snapshot.state, self.is_stopping);
+        self.prober.hold_back(now, snapshot, &mut groups);
         self.orders = Orders {
             serial: self.orders.serial + u64::from(groups != self.orders.groups),
             renewed_at: renewal.sent_at,
@@ -171,14 +195,19 @@ impl Agent {
         let mut usable = self.liveness.usable(now, snapshot, self.timing, 0);
         usable.retain(|node| !change.leases.contains_key(node));
         let scheduler = Scheduler { snapshot, usable };
+        let mut probes = Vec::new();
         if let Some(report) = self.current_report().cloned() {
             self.owner.record(now, &self.orders, &report, &scheduler, &mut change);
+            if !self.is_stopping {
+                probes = self.prober.launch(now, snapshot, &report);
+            }
         }
         if now - self.liveness.steady_since >= ROUNDS_BEFORE_SCHEDULING * self.period_ms() {
             scheduler.schedule(&mut change);
             scheduler.rebalance(&self.liveness.usable(now, snapshot, self.timing, self.timing.lock_ms), &mut change);
         }
-        Decision { orders: Some(self.orders.clone()), change: Some(change).filter(|it| !it.is_empty(snapshot)) }
+        let change = Some(change).filter(|it| !it.is_empty(snapshot));
+        Decision { orders: Some(self.orders.clone()), change, probes }
     }
 
     fn writable_revision(&mut self, now: Millis, snapshot: &Snapshot) -> Option<u64> {

@@ -15,6 +15,8 @@ pub const RECOVERY: &str = "HAM-1004";
 pub const FENCED: &str = "HAM-2001";
 pub const FAILED: &str = "HAM-2002";
 pub const ABANDONED: &str = "HAM-2003";
+pub const STRAY_STOPPED: &str = "HAM-2005";
+pub const LINK_LOST: &str = "HAM-2006";
 
 /// It takes effect only if the state still has the version from which it was made.
 #[derive(Clone, Debug)]

@@ -5,8 +5,10 @@
 
 pub mod agent;
 pub mod change;
+mod links;
 mod liveness;
 mod owner;
+pub mod prober;
 pub mod scheduler;
 pub mod supervisor;
 mod unit;

@@ -77,6 +77,8 @@ impl Owner {
                 Progress::Migrating => group.phase = Phase::Migrating,
                 Progress::Stopping if planted("handover_before_the_stop") => self.stopped(change, name, group),
                 Progress::Stopping => group.phase = Phase::Stopping,
+                // The rest of the group is held back.
+                Progress::Running if order.resources.len() < group.wanted().count() => group.phase = Phase::Starting,
                 Progress::Running => self.running(now, name, group),
                 Progress::Failed(error) => self.failed(scheduler, change, name, group, error),
                 // Under this order the supervisor may start it at any moment.

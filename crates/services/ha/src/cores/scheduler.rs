@@ -1,8 +1,8 @@
 //! Chooses nodes for groups: after a failure, for a drain, and to spread portals.
 
-use super::change::{Change, PLACED};
+use super::change::{Change, LINK_LOST, PLACED};
 use super::owner::purge;
-use crate::model::{Group, Mode, Phase, Snapshot, State};
+use crate::model::{Group, Kind, Mode, Phase, Snapshot, State};
 use crate::planted;
 use cairn_types::format_size;
 use cairn_wire::mds::Severity;
@@ -63,6 +63,10 @@ impl<'a> Scheduler<'a> {
         let member = &state.members[node];
         let lacks = |interface: Option<&str>| !member.interfaces.iter().any(|it| interface.is_none_or(|i| i == it));
         let lacking = group.wanted().filter_map(|it| it.kind.address()).find(|(_, interface)| lacks(*interface));
+        let lacking_unit = group.wanted().find_map(|it| match &it.kind {
+            Kind::Unit { unit } if !member.units.contains(unit) => Some(unit),
+            _ => None,
+        });
         Some(if !group.nodes.is_empty() && !group.nodes.iter().any(|it| it == node) {
             "is not among its allowed nodes".to_owned()
         } else if !self.usable.contains(node) {
@@ -75,8 +79,12 @@ impl<'a> Scheduler<'a> {
             format!("joined without --interface{}", interface.map(|it| format!(" {it}")).unwrap_or_default())
         } else if group.has_domain() && member.migration_uri.is_none() {
             "joined without --libvirt".to_owned()
+        } else if let Some(unit) = lacking_unit {
+            format!("joined without --unit {unit}")
         } else if self.free_bytes(node, load) < group.memory_bytes() {
             format!("has less than {} of free memory", format_size(group.memory_bytes()))
+        } else if let Some(interface) = self.snapshot.dead_link(node, group) {
+            format!("has no link on {interface}")
         } else {
             return None;
         })
@@ -120,7 +128,8 @@ impl<'a> Scheduler<'a> {
         Err(if reasons.is_empty() { "no other node has joined".to_owned() } else { reasons.join("; ") })
     }
 
-    /// Takes groups from nodes that are down, places those without an owner, and moves those of drained nodes.
+    /// Takes groups from nodes that are down, places those without an owner, and moves those of drained nodes and
+    /// of dead links.
     pub fn schedule(&self, change: &mut Change) {
         let is_stopped = change.state.cluster.stage.is_some();
         change.edit_groups(|change, name, group| {
@@ -150,8 +159,20 @@ impl<'a> Scheduler<'a> {
             group.unplaced = None;
             if is_wanted && (group.owner.is_none() || must_move) {
                 self.place(change, name, group);
+            } else if is_wanted && group.target.is_none() && !group.evicted {
+                self.leave_dead_link(change, name, group);
             }
         });
+    }
+
+    /// A group that fits nowhere else keeps running, because the link may return.
+    fn leave_dead_link(&self, change: &mut Change, name: &str, group: &mut Group) {
+        let Some(owner) = group.owner.clone() else { return };
+        let Some(interface) = self.snapshot.dead_link(&owner, group).map(str::to_owned) else { return };
+        if let Ok(node) = self.choose(&change.state, name, group) {
+            change.event(Severity::Warning, LINK_LOST, format!("{name} leaves {owner}, whose {interface} has no link"));
+            (group.target, group.pinned) = (Some(node), false);
+        }
     }
 
     fn place(&self, change: &mut Change, name: &str, group: &mut Group) {

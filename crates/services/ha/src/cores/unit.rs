@@ -2,7 +2,7 @@
 
 use super::supervisor::{Action, Effect};
 use super::{Order, Progress, Want};
-use crate::model::{Kind, Resource, Timing};
+use crate::model::{Resource, Timing};
 use crate::{Millis, planted};
 
 const MONITOR_PERIOD_MS: u64 = 5000;
@@ -202,7 +202,7 @@ impl Unit {
             format!("{} of {}: {why}", verb(&action), slot.resource.name)
         });
         // Monitoring an address also extends its lifetime in the kernel.
-        let has_address = !matches!(slot.resource.kind, Kind::Script { .. } | Kind::Domain { .. });
+        let has_address = slot.resource.kind.address().is_some();
         slot.due = now + if has_address { (timing.stop_ms / 5).min(MONITOR_PERIOD_MS) } else { MONITOR_PERIOD_MS };
         match (action, outcome) {
             (Action::Check, Ok(())) => slot.step = Step::Checked,

@@ -3,9 +3,10 @@
 
 use super::announce::{Arp, Mac, advertise};
 use super::drivers::Job;
-use super::process;
+use super::process::{self, Runner};
 use crate::model::Address;
 use serde::Deserialize;
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 const PROBES: u32 = 3;
@@ -15,6 +16,8 @@ const PROBE_PERIOD_MS: u64 = 100;
 struct Link {
     ifindex: u32,
     ifname: String,
+    #[serde(default)]
+    flags: Vec<String>,
     #[serde(default)]
     address: String,
     #[serde(default)]
@@ -35,6 +38,23 @@ impl Link {
         let bytes: Option<Vec<u8>> = self.address.split(':').map(|it| u8::from_str_radix(it, 16).ok()).collect();
         bytes?.try_into().ok()
     }
+
+    fn has_carrier(&self) -> bool {
+        self.flags.iter().any(|flag| flag == "UP") && !self.flags.iter().any(|flag| flag == "NO-CARRIER")
+    }
+}
+
+/// `object` is `link`, or `address` for the links with their addresses.
+async fn links(runner: &Runner, object: &str) -> Result<Vec<Link>, String> {
+    let json = runner.output(process::command("ip").args(["-json", object, "show"])).await?;
+    serde_json::from_str(&json).map_err(|error| format!("read the output of ip: {error}"))
+}
+
+/// For each of these interfaces, whether it exists, is up and has a carrier.
+pub async fn carriers(runner: &Runner, interfaces: &[String]) -> Result<BTreeMap<String, bool>, String> {
+    let links = if interfaces.is_empty() { Vec::new() } else { links(runner, "link").await? };
+    let has_carrier = |name: &String| links.iter().any(|link| link.ifname == *name && link.has_carrier());
+    Ok(interfaces.iter().map(|name| (name.clone(), has_carrier(name))).collect())
 }
 
 pub struct Floating<'a> {
@@ -45,8 +65,7 @@ pub struct Floating<'a> {
 
 impl Floating<'_> {
     async fn links(&self) -> Result<Vec<Link>, String> {
-        let json = self.job.runner.output(process::command("ip").args(["-json", "address", "show"])).await?;
-        serde_json::from_str(&json).map_err(|error| format!("read the output of ip: {error}"))
+        links(&self.job.runner, "address").await
     }
 
     /// Where this host has the address.
@@ -55,6 +74,10 @@ impl Floating<'_> {
             let assigned = link.addr_info.iter().find(|it| it.local == Some(self.address.ip))?.clone();
             Some((link, assigned))
         }))
+    }
+
+    pub async fn is_here(&self) -> Result<bool, String> {
+        Ok(self.find().await?.is_some())
     }
 
     async fn owning_link(&self) -> Result<Link, String> {

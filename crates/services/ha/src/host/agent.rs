@@ -1,9 +1,10 @@
 //! The agent's loop: rounds against the cluster, and the link to the supervisor process.
 
 use super::guests::Guests;
-use super::process::now;
+use super::probes::Probes;
+use super::process::{Runner, now};
 use super::stages::{self, Completed};
-use super::{Host, boot_id};
+use super::{Host, address, boot_id};
 use crate::cores::agent::Agent;
 use crate::cores::change::Change;
 use crate::cores::{Orders, Progress, Report};
@@ -28,6 +29,11 @@ const BACKOFF: Backoff = Backoff::fixed(SECOND);
 const UPKEEP_PERIOD: Duration = Duration::from_secs(60);
 /// The least time between two rounds.
 const ROUND_GAP: Duration = Duration::from_millis(20);
+const STOP_LOOK_PERIOD: Duration = Duration::from_millis(250);
+const LINK_PERIOD: Duration = Duration::from_secs(2);
+const LINK_QUERY_TIME_MAX: Duration = Duration::from_secs(10);
+/// The servers of the guests' disks get 10 s to end.
+const GUESTS_END_TIME_MAX: Duration = Duration::from_secs(15);
 
 /// What the tasks of a joined agent share.
 struct Node<'a> {
@@ -46,6 +52,9 @@ struct Node<'a> {
     completed: watch::Sender<Completed>,
     ports: RefCell<Vec<u16>>,
     guests: RefCell<Guests>,
+    probes: RefCell<Probes>,
+    /// Whether each interface had a carrier, and when, until the next round takes it.
+    carriers: Cell<Option<(Millis, BTreeMap<String, bool>)>>,
 }
 
 impl Host {
@@ -119,14 +128,21 @@ impl Host {
             completed: watch::Sender::new((None, None)),
             ports: RefCell::default(),
             guests: RefCell::default(),
+            probes: RefCell::new(Probes::new()),
+            carriers: Cell::new(None),
         };
         let stages = stages::follow(self, node.stage.subscribe(), &node.completed);
-        let helpers = async { tokio::join!(node.keep_supervisor(), node.follow_feed(), node.follow_ports(), stages) };
+        let helpers = async {
+            tokio::join!(node.keep_supervisor(), node.follow_feed(), node.follow_ports(), node.follow_links(), stages)
+        };
         tokio::select! {
             () = node.rounds(agent) => {}
             _ = helpers => {}
         }
-        node.guests.take().end().await;
+        let guests = node.guests.take();
+        if tokio::time::timeout(GUESTS_END_TIME_MAX, guests.end()).await.is_err() {
+            tracing::warn!("the servers of the domains' disks have not ended in time, and are killed");
+        }
         Ok(())
     }
 }
@@ -158,7 +174,13 @@ impl Node<'_> {
             if self.host.settings().is_ok_and(|settings| settings.is_none_or(|it| it.node != self.name)) {
                 return;
             }
-            match duty.step(self.round(&store, &mut agent, &mut snapshot)).await {
+            let outcome = tokio::select! {
+                biased;
+                outcome = duty.step(self.round(&store, &mut agent, &mut snapshot)) => outcome,
+                // Without a quorum, a round waits for ever.
+                () = self.stopped_without_lease() => return,
+            };
+            match outcome {
                 Ok(()) if agent.is_released() => return,
                 Ok(()) => {
                     let (stage, is_first) = (snapshot.state.cluster.stage, !std::mem::replace(&mut has_read, true));
@@ -171,6 +193,17 @@ impl Node<'_> {
             let next = (begun + agent.period_ms()).min(agent.next_expiry().unwrap_or(Millis::MAX));
             let rest = Duration::from_millis(next.saturating_sub(now()));
             let _ = tokio::time::timeout(rest, self.wake.notified()).await;
+        }
+    }
+
+    /// Ends when the agent is to stop and its lease has run out, so that the supervisor needs no further orders.
+    async fn stopped_without_lease(&self) {
+        loop {
+            sleep(STOP_LOOK_PERIOD).await;
+            let stop_at = self.orders.borrow().as_ref().map_or(0, |it| it.renewed_at + it.policy.timing.stop_ms);
+            if self.is_stopping.get() && now() >= stop_at {
+                return;
+            }
         }
     }
 
@@ -191,11 +224,15 @@ impl Node<'_> {
             memory_available_bytes: memory_bytes(&meminfo, "MemAvailable:"),
             stage,
             stage_error,
+            ..Facts::default()
         }
     }
 
     async fn round(&self, store: &Store, agent: &mut Agent, snapshot: &mut Snapshot) -> Result<(), Error> {
         agent.reported(self.report.borrow().clone());
+        if let Some((at, carriers)) = self.carriers.take() {
+            agent.saw_links(at, &carriers);
+        }
         if let Some(renewal) = agent.renewal(now(), self.facts()) {
             let key = records::lease_key(&self.name);
             match store.commit(Batch::new().expect(&key, renewal.expected).put(&key, &renewal.lease)).await {
@@ -208,7 +245,16 @@ impl Node<'_> {
         for (node, (revision, at)) in self.heard.take() {
             agent.heard(at, &node, revision);
         }
+        let ended = self.probes.borrow_mut().take_ended(&self.name, &snapshot.state);
+        for (probe, outcome) in ended {
+            if agent.probed(now(), &probe, outcome) {
+                self.wake.notify_one();
+            }
+        }
         let decision = agent.decide(now(), snapshot);
+        for probe in decision.probes {
+            self.probes.borrow_mut().begin(self.host, store, probe);
+        }
         if let Some(mut orders) = decision.orders {
             self.guests.borrow_mut().follow(self.host, store, &self.name, &snapshot.state);
             orders.policy.ports.clone_from(&self.ports.borrow());
@@ -295,6 +341,19 @@ impl Node<'_> {
             Ok::<_, cairn_admin::Error>(())
         };
         match duty.run(read).await {}
+    }
+
+    async fn follow_links(&self) {
+        let duty = Duty::new("ha-links", "could not read the state of the interfaces", BACKOFF);
+        loop {
+            if let Ok(Some(settings)) = self.host.settings() {
+                let read = async |runner: Runner| address::carriers(&runner, &settings.interfaces).await;
+                let outcome = Runner::within(LINK_QUERY_TIME_MAX, read).await;
+                duty.note("", &outcome);
+                self.carriers.set(outcome.ok().map(|carriers| (now(), carriers)));
+            }
+            sleep(LINK_PERIOD).await;
+        }
     }
 
     async fn keep_supervisor(&self) {

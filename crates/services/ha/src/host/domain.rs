@@ -62,6 +62,11 @@ impl Domain<'_> {
         Ok(matches!(&self.state().await?[..], "shut off" | "undefined"))
     }
 
+    /// A paused domain writes nothing, and is what an incoming migration looks like.
+    pub async fn is_running(&self) -> Result<bool, String> {
+        Ok(matches!(&self.state().await?[..], "running" | "idle" | "in shutdown"))
+    }
+
     /// Discards a managed save, because the domain may have run on another host since.
     async fn boot(&self) -> Result<(), String> {
         self.virsh("start", &["--force-boot"]).await.map(drop)

@@ -1,11 +1,13 @@
-//! Carries out one action on one resource. Scripts and portals are here; addresses and domains have their own files.
+//! Carries out one action on one resource. Scripts and portals are here; the other kinds have their own files.
 
 use super::address::Floating;
 use super::domain::Domain;
 use super::guests::Readiness;
 use super::process::{self, Runner};
+use super::systemd::Service;
 use super::{Host, Settings};
 use crate::Millis;
+use crate::cores::prober::{Remedy, Sighting};
 use crate::cores::supervisor::Action;
 use crate::model::{Kind, Protocol, Resource};
 use std::cell::{Cell, RefCell};
@@ -52,6 +54,7 @@ impl Job {
         match &self.resource.kind {
             Kind::Script { script, args } => self.script(script, args, action).await,
             Kind::Domain { domain } => self.domain(domain, action).await,
+            Kind::Unit { unit } => self.service(unit).run(action).await,
             Kind::Address { address, interface } => {
                 self.address(&Floating { job: self, address: *address, interface: interface.as_deref() }, action).await
             }
@@ -61,6 +64,42 @@ impl Job {
                 self.portal(&floating, (*protocol, listen, &args[..]), action).await
             }
         }
+    }
+
+    /// Finds out whether the resource runs here. What this host has not allowed is none of the cluster's business.
+    pub async fn probe(&self, remedy: Remedy) -> Result<Sighting, String> {
+        let runs = match &self.resource.kind {
+            Kind::Unit { unit } if self.service(unit).is_allowed() => {
+                let service = self.service(unit);
+                match remedy {
+                    Remedy::None => {}
+                    Remedy::Stop => service.run(&Action::Stop).await?,
+                    Remedy::Kill => service.run(&Action::Kill).await?,
+                }
+                return service.look().await;
+            }
+            Kind::Domain { domain } if self.settings.libvirt_uri.is_some() => {
+                Domain { runner: &self.runner, settings: &self.settings, name: domain }.is_running().await?
+            }
+            Kind::Address { address, .. } | Kind::Portal { address, .. } if !self.settings.interfaces.is_empty() => {
+                Floating { job: self, address: *address, interface: None }.is_here().await?
+            }
+            Kind::Script { script, args } => self.probe_script(script, args).await?,
+            _ => false,
+        };
+        Ok(if runs { Sighting::Running } else { Sighting::Absent })
+    }
+
+    async fn probe_script(&self, script: &str, args: &[String]) -> Result<bool, String> {
+        let Ok(program) = self.host.script(script) else { return Ok(false) };
+        let mut command = self.command(program);
+        command.arg("monitor").args(args).env("CAIRN_HA_PROBE", "1");
+        let runs = self.runner.run(&mut command, &self.log("probe")).await.is_ok();
+        self.runner.or_cancelled(async { runs }).await
+    }
+
+    fn service<'a>(&'a self, name: &'a str) -> Service<'a> {
+        Service { runner: &self.runner, settings: &self.settings, name }
     }
 
     async fn domain(&self, name: &str, action: &Action) -> Result<(), String> {

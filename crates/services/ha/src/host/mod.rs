@@ -9,9 +9,11 @@ mod device;
 mod domain;
 mod drivers;
 mod guests;
+mod probes;
 mod process;
 mod stages;
 mod supervisor;
+mod systemd;
 mod watchdog;
 
 pub use agent::end_holds;
@@ -32,6 +34,9 @@ pub struct Settings {
     pub node: String,
     /// The interfaces that may get floating addresses.
     pub interfaces: Vec<String>,
+    /// The systemd units that may be started and stopped.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub units: Vec<String>,
     /// The connection to the local libvirt. Without it, no domain is touched.
     pub libvirt_uri: Option<String>,
     /// The watchdog actions may be applied to this host.

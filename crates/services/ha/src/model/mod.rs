@@ -3,12 +3,12 @@
 mod config;
 
 pub use cairn_records::ha::{
-    Address, Group, Kind, Phase, Protocol, Recovery, Resource, Standby, check_interface, check_name,
+    Address, Group, Kind, Phase, Protocol, Recovery, Resource, Standby, check_interface, check_name, check_unit,
 };
 pub use config::{Config, Mode, Timing, WatchdogAction};
 
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use utoipa::ToSchema;
 
 /// A host that has joined.
@@ -23,6 +23,9 @@ pub struct Member {
     pub address: Option<std::net::IpAddr>,
     /// The interfaces on which it takes floating addresses.
     pub interfaces: Vec<String>,
+    /// The systemd units that it lets the cluster start and stop.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub units: Vec<String>,
     /// Where other hosts reach its libvirt. Without it, the host takes no domains.
     pub migration_uri: Option<String>,
     /// It is kept empty for the mode `spare`.
@@ -74,6 +77,25 @@ pub struct Facts {
     pub stage: Option<Stage>,
     /// Why its hook failed in that stage.
     pub stage_error: Option<String>,
+    /// It has probed every domain and unit of the state with this version. Agents before release 0.4 do not probe.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub probed: Option<u64>,
+    /// What its probes have found, by resource.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub strays: BTreeMap<String, Stray>,
+    /// Its interfaces for floating addresses that have no link.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub dead_links: BTreeSet<String>,
+}
+
+/// A resource that a probe has found on a node whose supervisor does not run it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Stray {
+    /// False for a unit that does not run, but is enabled.
+    pub runs: bool,
+    /// Why the agent could not stop it.
+    pub error: Option<String>,
 }
 
 /// A stage of `cluster stop` or `cluster start`. No resource runs in any of them.
@@ -147,6 +169,13 @@ impl Snapshot {
     /// The lease of a node, if it is held.
     pub fn held(&self, node: &str) -> Option<&Lease> {
         self.leases.get(node).map(|(_, lease)| lease).filter(|lease| lease.state == LeaseState::Held)
+    }
+
+    /// An interface of a node that has no link, and on which the group has or would have an address.
+    pub fn dead_link<'a>(&'a self, node: &str, group: &'a Group) -> Option<&'a str> {
+        let dead = &self.held(node)?.facts.dead_links;
+        let first = self.state.members.get(node)?.interfaces.first().map(String::as_str);
+        group.wanted().filter_map(|it| it.kind.address()?.1.or(first)).find(|name| dead.contains(*name))
     }
 
     /// The revision of a node's lease; zero without one.

@@ -8,7 +8,7 @@ pub use definition::{Definition, Disk, Origin};
 use crate::cores::change::{Change, RECOVERY};
 use crate::cores::scheduler::Scheduler;
 use crate::model::{Group, Kind, Protocol, Snapshot, check_name};
-use crate::operations::{GROUP_SIZE_MAX, GROUPS_MAX, check_unique, depends_on};
+use crate::operations::{GROUP_SIZE_MAX, GROUPS_MAX, check_allowed, check_unique, depends_on};
 use crate::{Error, Result, records};
 use cairn_service::{Batch, Store};
 use cairn_wire::mds::Severity;
@@ -136,6 +136,7 @@ fn check(snapshot: &Snapshot, name: &str, group: &Group) -> Result<()> {
     for resource in &group.resources {
         resource.check().map_err(Error::Invalid)?;
         check_unique(&state, name, resource)?;
+        check_allowed(&state, resource)?;
         state.groups.entry(name.to_owned()).or_default().resources.push(resource.clone());
     }
     Ok(())

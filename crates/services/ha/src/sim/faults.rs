@@ -55,7 +55,11 @@ fn kinds(world: &mut World, count: u64) -> Vec<u64> {
 
 /// Returns the world after the last fault has begun, or the first violation.
 pub fn chaos(seed: u64) -> Result<World, String> {
-    let mut world = World::new(seed);
+    chaos_in(World::new(seed), |_| {})
+}
+
+/// The same in a given world, with further faults that `more` injects each second.
+pub fn chaos_in(mut world: World, more: impl Fn(&mut World)) -> Result<World, String> {
     world.store.state.cluster.config.outage_grace = world.rng.below(2) * 30;
     if world.rng.chance(1, 8) {
         world.machines.push(Machine::new(NODES[0], "clone".to_owned(), Guard::Device, 1000));
@@ -74,6 +78,7 @@ pub fn chaos(seed: u64) -> Result<World, String> {
             let kind = *world.rng.choose(&commands).unwrap();
             command(&mut world, kind);
         }
+        more(&mut world);
         world.run(1000)?;
     }
     Ok(world)
@@ -81,15 +86,19 @@ pub fn chaos(seed: u64) -> Result<World, String> {
 
 /// As [`chaos`], and then everything must run again.
 pub fn run(seed: u64) -> Result<World, String> {
-    let mut world = chaos(seed)?;
+    calm(chaos(seed)?)
+}
+
+/// Lets the faults end, after which everything must run again.
+pub fn calm(mut world: World) -> Result<World, String> {
     world.run(CALM_MS / 2)?;
     world.administer(|_, change| {
         change.state.cluster.stage = None;
         change.state.members.values_mut().for_each(|member| member.draining = false);
         Ok(())
     });
-    for group in GROUPS {
-        world.administer(|store, change| enable_in(store, change, group, true));
+    for group in Vec::from_iter(world.store.state.groups.keys().cloned()) {
+        world.administer(|store, change| enable_in(store, change, &group, true));
     }
     world.run(CALM_MS / 2)?;
     world.placement()?;

@@ -2,6 +2,7 @@
 
 use super::world::Process;
 use crate::Millis;
+use crate::cores::prober::{Probe, Remedy, Sighting};
 use crate::cores::supervisor::{Action, Device, Effect, Journal, Supervisor};
 use crate::cores::{Orders, Report};
 use cairn_stdx::Rng;
@@ -48,6 +49,9 @@ pub struct Machine {
     /// The speed of its clock, in thousandths.
     pub rate: u64,
     pub running: BTreeSet<String>,
+    /// The resources that somebody has started behind the supervisor's back.
+    pub strays: BTreeSet<String>,
+    pub has_carrier: bool,
     pub is_isolated: bool,
     pub agent: Option<Process>,
     pub supervisor: Option<Supervisor>,
@@ -78,6 +82,8 @@ impl Machine {
             guard,
             rate,
             running: BTreeSet::new(),
+            strays: BTreeSet::new(),
+            has_carrier: true,
             is_isolated: false,
             agent: None,
             supervisor: None,
@@ -175,6 +181,18 @@ impl Machine {
         self.supervisor = Some(core).filter(|core| self.is_attached || !core.is_idle());
     }
 
+    /// Ends a probe of the agent.
+    pub fn probe(&mut self, probe: &Probe, outside: &mut Outside) -> Sighting {
+        let name = &probe.resource.name;
+        if probe.remedy != Remedy::None {
+            self.strays.remove(name);
+            if self.running.remove(name) {
+                outside.violation = Some(format!("lost owner: a probe stopped {name} on {}", self.node));
+            }
+        }
+        if self.running.contains(name) || self.strays.contains(name) { Sighting::Running } else { Sighting::Absent }
+    }
+
     fn begin(&mut self, time: Millis, id: u64, resource: String, action: Action, rng: &mut Rng) {
         let is_flaky = time < self.flaky_until && action != Action::Kill && rng.chance(1, 3);
         let is_stuck = time < self.stuck_until && matches!(action, Action::Stop | Action::Kill);
@@ -205,6 +223,7 @@ impl Machine {
                 }
                 *starts += 1;
                 succeeds &= !outside.broken.contains(&resource);
+                self.strays.remove(&resource);
                 self.running.insert(resource);
             }
             Action::Monitor => succeeds &= self.running.contains(&resource),

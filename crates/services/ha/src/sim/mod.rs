@@ -6,6 +6,7 @@ mod faults;
 mod machine;
 mod races;
 mod tests;
+mod watching;
 mod world;
 
 use std::cell::Cell;

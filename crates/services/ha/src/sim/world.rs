@@ -5,6 +5,7 @@ use crate::Millis;
 use crate::cores::Orders;
 use crate::cores::agent::{Agent, Renewal};
 use crate::cores::change::Change;
+use crate::cores::prober::Probe;
 use crate::model::{Facts, Kind, Lease, Member, Snapshot};
 use crate::operations::{NewResource, add_to};
 use cairn_stdx::Rng;
@@ -13,6 +14,8 @@ use std::collections::BTreeMap;
 pub const STEP_MS: u64 = 100;
 pub const NODES: [&str; 3] = ["a", "b", "c"];
 pub const GROUPS: [&str; 4] = ["db", "vm", "web", "work"];
+const UNIT: &str = "nginx.service";
+const INTERFACE: &str = "eth1";
 
 enum Request {
     Renew(String, u64, Lease),
@@ -31,6 +34,8 @@ pub struct Process {
     pub core: Agent,
     pub last_orders: Option<Orders>,
     pub paused_until: Millis,
+    /// The probes that are under way, each with its end.
+    pub probes: Vec<(Millis, Probe)>,
     renewal: Option<Renewal>,
     /// The request that it waits for, and when it gives up.
     waiting: Option<(u64, Millis)>,
@@ -46,6 +51,10 @@ pub struct World {
     pub outage_until: Millis,
     /// How long every transaction but a renewal takes to reach the store.
     pub commit_delay_ms: u64,
+    /// How long a probe takes.
+    pub probe_ms: u64,
+    /// Whether a stray counts as an owner. One that is started while the resource runs is no fault of the cluster.
+    pub counts_strays: bool,
     pub events: Vec<(&'static str, String)>,
     revision: u64,
     next_request: u64,
@@ -56,7 +65,9 @@ pub struct World {
 
 pub fn resource(name: &str, group: &str, after: &[&str]) -> NewResource {
     let kind = match name {
-        "vm" => Kind::Domain { domain: name.to_owned() },
+        "vm" | "guest" => Kind::Domain { domain: name.to_owned() },
+        "nginx" => Kind::Unit { unit: UNIT.to_owned() },
+        "vip" => Kind::Address { address: "192.0.2.9/24".parse().unwrap(), interface: None },
         _ => Kind::Script { script: name.to_owned(), args: Vec::new() },
     };
     NewResource {
@@ -77,7 +88,8 @@ impl World {
     pub fn new(seed: u64) -> Self {
         let (mut rng, mut store, mut machines) = (Rng::new(seed), Snapshot::default(), Vec::new());
         for node in NODES {
-            let member = Member { migration_uri: Some(node.to_owned()), ..Member::default() };
+            let (interfaces, units) = (vec![INTERFACE.to_owned()], vec![UNIT.to_owned()]);
+            let member = Member { migration_uri: Some(node.to_owned()), interfaces, units, ..Member::default() };
             store.state.members.insert(node.to_owned(), member);
             let guard = *rng.choose(&[Guard::None, Guard::Software, Guard::Device]).unwrap();
             machines.push(Machine::new(node, node.to_owned(), guard, rng.range(990, 1010)));
@@ -90,6 +102,8 @@ impl World {
             outside: Outside::default(),
             outage_until: 0,
             commit_delay_ms: 0,
+            probe_ms: 200,
+            counts_strays: false,
             events: Vec::new(),
             revision: 0,
             next_request: 0,
@@ -165,10 +179,17 @@ impl World {
         if time >= self.machines[index].cut_until.max(self.machines[index].slow_until).max(self.outage_until) {
             self.store.leases.iter().for_each(|(node, (revision, _))| process.core.heard(now, node, *revision));
         }
+        let ended: Vec<_> = process.probes.extract_if(.., |(ends_at, _)| time >= *ends_at).collect();
+        for (_, probe) in ended {
+            let sighting = self.machines[index].probe(&probe, &mut self.outside);
+            process.core.probed(now, &probe, Ok(sighting));
+        }
         let Some((id, give_up_at)) = process.waiting else {
             if time >= process.next_round || process.core.next_expiry().is_some_and(|at| now >= at) {
                 process.next_round = time + process.core.period_ms();
                 process.core.reported(self.machines[index].report.clone());
+                let carriers = BTreeMap::from([(INTERFACE.to_owned(), self.machines[index].has_carrier)]);
+                process.core.saw_links(now, &carriers);
                 process.renewal = process.core.renewal(now, Facts::default());
                 let node = self.machines[index].node.clone();
                 let renew = process.renewal.clone().map(|it| Request::Renew(node, it.expected, it.lease));
@@ -189,6 +210,7 @@ impl World {
             }
             Some(Reply::Read(snapshot)) => {
                 let decision = process.core.decide(now, &snapshot);
+                process.probes.extend(decision.probes.into_iter().map(|probe| (time + self.probe_ms, probe)));
                 if decision.orders.is_some() {
                     process.last_orders.clone_from(&decision.orders);
                     self.machines[index].orders = decision.orders;
@@ -220,6 +242,7 @@ impl World {
                 core: Agent::new(&machine.node, &machine.instance),
                 last_orders: None,
                 paused_until: 0,
+                probes: Vec::new(),
                 renewal: None,
                 waiting: None,
                 next_round: 0,
@@ -239,7 +262,8 @@ impl World {
 
     /// The nodes on which a resource runs and can be reached.
     pub fn hosts_of(&self, resource: &str) -> Vec<&str> {
-        let active = self.machines.iter().filter(|it| !it.is_isolated && it.running.contains(resource));
+        let has = |it: &Machine| it.running.contains(resource) || (self.counts_strays && it.strays.contains(resource));
+        let active = self.machines.iter().filter(|it| !it.is_isolated && has(it));
         active.map(|machine| &machine.node[..]).collect()
     }
 

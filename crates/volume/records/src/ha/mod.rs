@@ -2,7 +2,7 @@
 
 mod resource;
 
-pub use resource::{Address, Kind, Protocol, Resource, check_interface, check_name};
+pub use resource::{Address, Kind, Protocol, Resource, check_interface, check_name, check_unit};
 
 use cairn_service::Record;
 use serde::{Deserialize, Serialize};

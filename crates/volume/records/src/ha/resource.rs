@@ -7,6 +7,7 @@ use std::net::IpAddr;
 use utoipa::ToSchema;
 
 const NAME_SIZE_MAX: usize = 63;
+const UNIT_SIZE_MAX: usize = 255;
 const ARGUMENTS_MAX: usize = 32;
 const TIMEOUT_SECONDS_MAX: u64 = 3600;
 /// The options that a portal passes on. Others could select another cluster, or listen on another address.
@@ -142,6 +143,11 @@ pub enum Kind {
         /// Its name in libvirt.
         domain: String,
     },
+    /// A systemd service that each host has installed, and has allowed with `ha join --unit`.
+    Unit {
+        /// Its full name, such as `nginx.service`.
+        unit: String,
+    },
 }
 
 impl Kind {
@@ -151,8 +157,14 @@ impl Kind {
             Self::Address { address, interface } | Self::Portal { address, interface, .. } => {
                 Some((*address, interface.as_deref()))
             }
-            Self::Script { .. } | Self::Domain { .. } => None,
+            Self::Script { .. } | Self::Domain { .. } | Self::Unit { .. } => None,
         }
+    }
+
+    /// True when a host can tell for certain that it runs, so that finding it on one node holds back its start on
+    /// another. A script may answer for another host, and an address has a check of its own.
+    pub fn is_exclusive(&self) -> bool {
+        matches!(self, Self::Domain { .. } | Self::Unit { .. })
     }
 
     /// The default time limit of one action.
@@ -171,6 +183,7 @@ impl fmt::Display for Kind {
                 write!(f, "{} portal {socket}", protocol.name())
             }
             Self::Domain { domain } => write!(f, "domain {domain}"),
+            Self::Unit { unit } => write!(f, "unit {unit}"),
         }
     }
 }
@@ -210,6 +223,23 @@ pub fn check_name(what: &str, name: &str) -> Result<(), String> {
 pub fn check_interface(name: &str) -> Result<(), String> {
     check_name("interface", name)?;
     if name.len() < libc::IFNAMSIZ { Ok(()) } else { Err(format!("the interface name {name} is too long")) }
+}
+
+/// Accepts only the full name of one systemd service, which can be neither an option nor a pattern.
+///
+/// # Errors
+/// The reason.
+pub fn check_unit(name: &str) -> Result<(), String> {
+    let is_plain = |stem: &str| {
+        stem.starts_with(|c: char| c.is_ascii_alphanumeric())
+            && !stem.ends_with('@')
+            && stem.chars().all(|c| c.is_ascii_alphanumeric() || "-_.:@\\".contains(c))
+    };
+    if name.len() <= UNIT_SIZE_MAX && name.strip_suffix(".service").is_some_and(is_plain) {
+        return Ok(());
+    }
+    let shown: String = name.chars().take(2 * NAME_SIZE_MAX).collect();
+    Err(format!("{shown:?} is not the full name of a systemd service, such as nginx.service"))
 }
 
 fn check_portal_args(protocol: Protocol, args: &[String]) -> Result<(), String> {
@@ -261,6 +291,7 @@ impl Resource {
             Kind::Portal { port: Some(0), .. } => Err("the port of a portal cannot be 0".to_owned()),
             Kind::Portal { protocol, args, .. } => check_portal_args(*protocol, args),
             Kind::Address { .. } => Ok(()),
+            Kind::Unit { unit } => check_unit(unit),
         }
     }
 }
@@ -296,6 +327,16 @@ mod tests {
             ("5f0c1a9e0000400080000000000000aa", false),
         ] {
             assert_eq!(is_accepted(Kind::Domain { domain: domain.to_owned() }), expected, "{domain}");
+        }
+    }
+
+    #[test]
+    fn a_unit_is_one_service_with_its_full_name() {
+        for unit in ["nginx.service", "postgresql@15-main.service", r"app@a\x2db.service"] {
+            assert!(is_accepted(Kind::Unit { unit: unit.to_owned() }), "{unit}");
+        }
+        for unit in ["nginx", ".service", "-H.service", "a*.service", "getty@.service", "a/b.service", "a.target"] {
+            assert!(!is_accepted(Kind::Unit { unit: unit.to_owned() }), "{unit}");
         }
     }
 

@@ -1,0 +1,160 @@
+//! systemd services, through `systemctl`. A unit is installed on each host; the cluster holds only its name.
+
+use super::process::{self, Runner};
+use super::{Host, Settings};
+use crate::cores::prober::Sighting;
+use crate::cores::supervisor::Action;
+use std::time::Duration;
+
+const KILL_PERIOD_MS: u64 = 100;
+const QUERY_TIME_MAX: Duration = Duration::from_secs(20);
+
+/// The output of `systemctl show`.
+struct Properties(String);
+
+impl Properties {
+    fn get(&self, key: &str) -> &str {
+        self.0.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix('=')).unwrap_or_default()
+    }
+
+    fn is_inactive(&self) -> bool {
+        matches!(self.get("ActiveState"), "inactive" | "failed")
+    }
+
+    fn check_active(&self) -> Result<(), String> {
+        match self.get("ActiveState") {
+            "active" | "reloading" | "refreshing" => Ok(()),
+            state => Err(format!("the unit is {state}; see `journalctl -u '{}'`", self.get("Id"))),
+        }
+    }
+
+    fn is_enabled(&self) -> bool {
+        matches!(self.get("UnitFileState"), "enabled" | "enabled-runtime")
+    }
+
+    fn sighting(&self) -> Sighting {
+        match (self.is_inactive(), self.is_enabled()) {
+            (false, _) => Sighting::Running,
+            (true, true) => Sighting::Enabled,
+            (true, false) => Sighting::Absent,
+        }
+    }
+
+    fn check_startable(&self, name: &str) -> Result<(), String> {
+        match (self.get("LoadState"), self.get("Id")) {
+            ("not-found", _) => Err(format!("the unit {name} is not installed on this host")),
+            // One unit could otherwise be two resources.
+            ("loaded", id) if id != name => Err(format!("{name} is an alias; give the name {id}")),
+            ("loaded", _) if self.is_enabled() => Err(format!(
+                "{name} is enabled, so systemd starts it at boot; run `systemctl disable {name}` on each node"
+            )),
+            ("loaded", _) => Ok(()),
+            (state, _) => Err(format!("the unit {name} cannot be started on this host, because it is {state}")),
+        }
+    }
+}
+
+pub struct Service<'a> {
+    pub runner: &'a Runner,
+    pub settings: &'a Settings,
+    pub name: &'a str,
+}
+
+impl Service<'_> {
+    pub fn is_allowed(&self) -> bool {
+        self.settings.units.iter().any(|unit| unit == self.name)
+    }
+
+    async fn systemctl(&self, words: &[&str]) -> Result<String, String> {
+        let mut systemctl = process::command("systemctl");
+        self.runner.output(systemctl.args(words).args(["--", self.name])).await
+    }
+
+    async fn show(&self) -> Result<Properties, String> {
+        let shown = Properties(self.systemctl(&["show", "--property=Id,LoadState,ActiveState,UnitFileState"]).await?);
+        // Where systemd does not run, systemctl may succeed and print nothing.
+        if shown.get("ActiveState").is_empty() { Err("systemd does not tell its state".to_owned()) } else { Ok(shown) }
+    }
+
+    pub async fn look(&self) -> Result<Sighting, String> {
+        Ok(self.show().await?.sighting())
+    }
+
+    /// Waits neither for `ExecStop=` nor for `TimeoutStopSec=`. The stop job replaces a start that is still queued, and
+    /// keeps `Restart=` from acting.
+    async fn kill(&self) -> Result<(), String> {
+        let queued = self.systemctl(&["stop", "--no-block"]).await;
+        loop {
+            // It fails when no process is left.
+            let _ = self.systemctl(&["kill", "--signal=KILL"]).await;
+            let shown = self.show().await?;
+            if shown.is_inactive() {
+                return if shown.get("LoadState") == "loaded" { queued.map(drop) } else { Ok(()) };
+            }
+            queued.as_ref().map_err(String::clone)?;
+            self.runner.sleep(KILL_PERIOD_MS).await?;
+        }
+    }
+
+    pub async fn run(&self, action: &Action) -> Result<(), String> {
+        match action {
+            Action::Check if !self.is_allowed() => Err(format!("this host did not join with --unit {}", self.name)),
+            Action::Check => self.show().await?.check_startable(self.name),
+            Action::Start { .. } => {
+                // The cluster counts the failures, so systemd's own limit must not refuse the start.
+                let _ = self.systemctl(&["reset-failed"]).await;
+                self.systemctl(&["start"]).await?;
+                self.show().await?.check_active()
+            }
+            Action::Monitor => match self.show().await {
+                Ok(shown) => shown.check_active(),
+                // Services outlive a restart of systemd.
+                Err(error) => {
+                    tracing::warn!("the state of {} is unknown: {error}", self.name);
+                    Ok(())
+                }
+            },
+            Action::Stop => {
+                self.systemctl(&["stop"]).await?;
+                // With `KillMode=process`, a stop leaves processes behind.
+                self.kill().await
+            }
+            Action::Kill => self.kill().await,
+            Action::Migrate { .. } => Err("only domains migrate".to_owned()),
+        }
+    }
+}
+
+impl Host {
+    /// Refuses a unit that this host lacks, or that systemd would start by itself.
+    ///
+    /// # Errors
+    /// The reason.
+    pub async fn check_local_unit(settings: &Settings, name: &str) -> Result<(), String> {
+        let ask = async |runner: Runner| Service { runner: &runner, settings, name }.run(&Action::Check).await;
+        Runner::within(QUERY_TIME_MAX, ask).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_unit_that_is_enabled_missing_or_an_alias_is_refused() {
+        for (id, load, active, file, sighting, refusal) in [
+            ("a.service", "loaded", "inactive", "disabled", Sighting::Absent, ""),
+            ("a.service", "loaded", "deactivating", "static", Sighting::Running, ""),
+            ("a.service", "loaded", "failed", "enabled", Sighting::Enabled, "systemctl disable a.service"),
+            ("a.service", "loaded", "active", "enabled-runtime", Sighting::Running, "is enabled"),
+            ("a.service", "not-found", "inactive", "", Sighting::Absent, "not installed"),
+            ("a.service", "masked", "inactive", "masked", Sighting::Absent, "it is masked"),
+            ("b.service", "loaded", "active", "disabled", Sighting::Running, "give the name b.service"),
+        ] {
+            let shown = Properties(format!("Id={id}\nLoadState={load}\nActiveState={active}\nUnitFileState={file}\n"));
+            let said = shown.check_startable("a.service").err().unwrap_or_default();
+            assert!(said.contains(refusal) && said.is_empty() == refusal.is_empty(), "{said}");
+            assert_eq!(shown.sighting(), sighting, "{active} {file}");
+        }
+    }
+}
