@@ -199,6 +199,18 @@ groups:
         annotations:
           summary: "An HA resource has failed too often, fits on no node, or cannot be stopped."
           command: "cairn -c {{ $labels.cluster }} explain {{ $labels.alert }}"
+      # ha-resource-stray
+      - alert: CairnHaResourceStray
+        expr: max by (cluster, alert, severity, subject, host) (cairn_alert_active{rule="ha-resource-stray"})
+        annotations:
+          summary: "An HA resource runs on a node that is not to run it, or its unit is enabled."
+          command: "cairn -c {{ $labels.cluster }} explain {{ $labels.alert }}"
+      # ha-link-down
+      - alert: CairnHaLinkDown
+        expr: max by (cluster, alert, severity, subject, host) (cairn_alert_active{rule="ha-link-down"})
+        annotations:
+          summary: "An interface for floating addresses has no link."
+          command: "cairn -c {{ $labels.cluster }} explain {{ $labels.alert }}"
       # s3-gateway-missing
       - alert: CairnS3GatewayMissing
         expr: max by (cluster, alert, severity, subject, host) (cairn_alert_active{rule="s3-gateway-missing"})

@@ -466,6 +466,42 @@ tests:
             exp_annotations:
               summary: "An HA resource has failed too often, fits on no node, or cannot be stopped."
               command: "cairn -c bad explain ha-resource-down"
+  - name: CairnHaResourceStray
+    interval: 1m
+    input_series:
+      - series: 'cairn_alert_active{cluster="bad",instance="a",alert="ha-resource-stray",rule="ha-resource-stray",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="bad",instance="b",alert="ha-resource-stray",rule="ha-resource-stray",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="good",instance="c",alert="other",rule="other",severity="warning"}'
+        values: _ 1+0x5
+    alert_rule_test:
+      - {alertname: CairnHaResourceStray, eval_time: 0m, exp_alerts: []}
+      - alertname: CairnHaResourceStray
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: "bad", alert: "ha-resource-stray"}
+            exp_annotations:
+              summary: "An HA resource runs on a node that is not to run it, or its unit is enabled."
+              command: "cairn -c bad explain ha-resource-stray"
+  - name: CairnHaLinkDown
+    interval: 1m
+    input_series:
+      - series: 'cairn_alert_active{cluster="bad",instance="a",alert="ha-link-down",rule="ha-link-down",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="bad",instance="b",alert="ha-link-down",rule="ha-link-down",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="good",instance="c",alert="other",rule="other",severity="warning"}'
+        values: _ 1+0x5
+    alert_rule_test:
+      - {alertname: CairnHaLinkDown, eval_time: 0m, exp_alerts: []}
+      - alertname: CairnHaLinkDown
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: "bad", alert: "ha-link-down"}
+            exp_annotations:
+              summary: "An interface for floating addresses has no link."
+              command: "cairn -c bad explain ha-link-down"
   - name: CairnS3GatewayMissing
     interval: 1m
     input_series:

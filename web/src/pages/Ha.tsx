@@ -30,12 +30,22 @@ const GROUP_COLUMNS: Columns<Group> = [
   {
     title: "Resources",
     kind: "wrap",
-    cell: ({ resources, error, recovery_sites }) => (
+    cell: ({ resources, error, recovery_sites, strays, dead_link }) => (
       <>
         {resources.map(({ name, description, removing }) => (
           <p key={name}>{`${name}: ${description}${removing ? " (being removed)" : ""}`}</p>
         ))}
         {error && <p className="muted">{sentence(error)}</p>}
+        {strays?.map(({ resource, node, state, description }) => (
+          <p key={`${resource} ${node}`}>
+            <Status tone={state === "running" ? "bad" : "warn"}>{description}</Status>
+          </p>
+        ))}
+        {dead_link && (
+          <p>
+            <Status tone="bad">{`${dead_link} of its node has no link`}</Status>
+          </p>
+        )}
         {recovery_sites?.map(({ peer, obstacle }) => (
           <p key={peer} className="muted">
             {sentence(obstacle ? `would not start in ${peer}: ${obstacle}` : `stands by in ${peer}`)}
@@ -77,7 +87,13 @@ const NODE_COLUMNS: Columns<HaNode> = [
   { title: "Node", width: 160, cell: ({ name, spare }) => (spare ? `${name} (spare)` : name) },
   {
     title: "Takes",
-    cell: ({ libvirt, interfaces }) => ["scripts", ...(libvirt ? ["domains"] : []), ...interfaces].join(", "),
+    cell: ({ libvirt, interfaces, dead_links, units }) =>
+      [
+        "scripts",
+        ...(libvirt ? ["domains"] : []),
+        ...interfaces.map((name) => (dead_links?.includes(name) ? `${name} (no link)` : name)),
+        ...(units ?? []),
+      ].join(", "),
   },
   { title: "State", width: 130, cell: showState },
   { title: "Groups", width: 90, kind: "number", cell: (node) => node.group_count },
@@ -156,12 +172,16 @@ const TYPES = [
   ["nvme", "NVMe portal"],
   ["s3", "S3 portal"],
   ["nfs", "NFS portal"],
+  ["unit", "systemd service"],
   ["script", "Script"],
 ] as const;
 type Type = (typeof TYPES)[number][0];
 
+const SUBJECTS: Partial<Record<Type, string>> = { domain: "libvirt domain", unit: "Unit", script: "Script" };
+
 function kindOf(type: Type, subject: string, args: string[]): Schemas["HaKind"] {
   if (type === "domain") return { type, domain: subject };
+  if (type === "unit") return { type, unit: subject };
   if (type === "script") return { type, script: subject, args };
   if (type === "address") return { type, address: subject };
   return { type: "portal", protocol: type, address: subject };
@@ -193,7 +213,7 @@ function Add() {
     node: node.value,
     memory: mebibytes > 0 && `${mebibytes}M`,
   };
-  const label = isDomain ? "libvirt domain" : type.value === "script" ? "Script" : "Address with prefix length";
+  const label = SUBJECTS[type.value] ?? "Address with prefix length";
   return (
     <ActionDialog
       title="Add a resource"
@@ -213,7 +233,11 @@ function Add() {
         <TextField label="Name" {...name} />
         <SelectField label="Type" options={TYPES} {...type} />
       </Fields>
-      <TextField label={label} {...subject} />
+      <TextField
+        label={label}
+        hint={type.value === "unit" && "Such as nginx.service. Each node must have it disabled, and allow it."}
+        {...subject}
+      />
       {type.value === "script" && <TextField label="Arguments" hint="Separated by spaces." {...words} />}
       {isDomain && <TextField label="Memory in MiB" error={memoryError} {...memory} />}
       <Fields>

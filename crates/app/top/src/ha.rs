@@ -14,7 +14,10 @@ pub(crate) const TEXT_COLUMNS: [&str; 6] = ["RESOURCE", "GROUP", "NODE", "KIND",
 pub fn nodes(nodes: &[NodeStatus]) -> Table {
     let takes = |node: &NodeStatus| {
         let words = [(true, "scripts"), (node.libvirt, "domains")].into_iter().filter(|(has, _)| *has);
-        words.map(|(_, word)| word).chain(node.interfaces.iter().map(String::as_str)).collect::<Vec<_>>().join(",")
+        let interface =
+            |name: &String| if node.dead_links.contains(name) { format!("{name} (no link)") } else { name.clone() };
+        let words = words.map(|(_, word)| word.to_owned()).chain(node.interfaces.iter().map(interface));
+        words.chain(node.units.iter().cloned()).collect::<Vec<_>>().join(",")
     };
     Table::new(
         nodes,
@@ -26,7 +29,7 @@ pub fn nodes(nodes: &[NodeStatus]) -> Table {
             ("WATCHDOG", &|it| it.watchdog.clone()),
             ("TAKES", &takes),
         ],
-        |it| it.state != "up",
+        |it| it.state != "up" || !it.dead_links.is_empty(),
     )
 }
 
@@ -34,7 +37,8 @@ pub fn nodes(nodes: &[NodeStatus]) -> Table {
 pub fn resources(groups: &[GroupStatus]) -> Table {
     let mut rows: Vec<(&GroupStatus, &ResourceStatus)> =
         groups.iter().flat_map(|group| group.resources.iter().map(move |resource| (group, resource))).collect();
-    rows.sort_by_key(|(group, _)| !group.is_troubled());
+    let needs_attention = |it: &GroupStatus| it.is_troubled() || !it.strays.is_empty() || it.dead_link.is_some();
+    rows.sort_by_key(|(group, _)| !needs_attention(group));
     let place = |group: &GroupStatus| {
         let target = group.target.as_ref().map(|node| format!(" -> {node}")).unwrap_or_default();
         format!("{}{target}", group.node.as_deref().unwrap_or("-"))
@@ -48,6 +52,6 @@ pub fn resources(groups: &[GroupStatus]) -> Table {
             ("NODE", &|(group, _)| place(group)),
             ("KIND", &|(_, it)| it.description.clone()),
         ],
-        |(group, _)| group.is_troubled(),
+        |(group, _)| needs_attention(group),
     )
 }

@@ -3,11 +3,12 @@
 //! A stopped cluster can pass no message. So each host watches the ports of the metadata servers, and starts its own
 //! servers when one that it has seen closed opens again. One `cluster start` thus reaches all hosts.
 
-use crate::units::{Role, Units, names};
-use crate::{Result, write_file};
+use crate::units::{Role, Unit, Units, names};
+use crate::{Error, Result, write_file};
 use cairn_service::{Backoff, Duty};
 use serde::{Deserialize, Serialize};
 use std::net::{SocketAddr, TcpStream};
+use std::path::PathBuf;
 use std::time::Duration;
 
 const FILE: &str = "stopped.json";
@@ -43,6 +44,11 @@ pub fn is_stopped(units: &Units) -> bool {
     !Stopped::read(units).servers.is_empty()
 }
 
+/// True from the last step of `cluster stop` until `cluster start` reaches this host, also if it has no servers.
+pub fn awaits_start(units: &Units) -> bool {
+    !Stopped::read(units).request.is_empty()
+}
+
 /// True from `cluster stop` until this host has done its part in `cluster start`.
 pub(crate) fn has_record(units: &Units) -> bool {
     units.cluster_dir().join(FILE).exists()
@@ -60,8 +66,20 @@ pub(crate) fn stop_clients(units: &Units) -> Result<Vec<String>> {
     let mut stopped = Stopped::read(units);
     let started = note(units, [Role::Service, Role::Attachment], &mut stopped.clients)?;
     stopped.write(units)?;
-    units.run(&["stop"], &started)?;
+    units.run(&["stop"], &started).map_err(|error| name_busy_mounts(units, error))?;
     Ok(started)
+}
+
+/// systemd says only that a job has failed, and the agent's sandbox hides who uses a mount.
+fn name_busy_mounts(units: &Units, error: Error) -> Error {
+    let listed = units.list().unwrap_or_default();
+    let describe = |place: PathBuf| {
+        let quoted = cairn_types::text::shell_quote(&place);
+        format!("{} is busy: end the programs that use it, which `fuser -vm {quoted}` lists", place.display())
+    };
+    let mounted = listed.iter().filter(|unit| unit.is_started()).filter_map(Unit::mount_point);
+    let busy: Vec<String> = mounted.map(describe).collect();
+    if busy.is_empty() { error } else { Error::Refused(format!("{} ({error})", busy.join("; "))) }
 }
 
 /// Records the servers that [`stop_servers`] will stop, and returns them.

@@ -75,6 +75,11 @@ impl Unit {
         unescape(parts(&self.name).map_or("", |(_, instance)| instance))
     }
 
+    /// The place of a mount in `/etc/fstab`.
+    pub fn mount_point(&self) -> Option<PathBuf> {
+        self.name.strip_suffix(".mount").map(unescape)
+    }
+
     /// The file with its arguments, if it has one.
     pub fn settings_file(&self) -> Option<PathBuf> {
         let (template, instance) = parts(&self.name)?;

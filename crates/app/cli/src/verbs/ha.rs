@@ -188,6 +188,10 @@ fn unless_blocked(group: &GroupStatus, is_done: bool) -> Result<bool> {
 }
 
 fn has_started(group: &GroupStatus) -> Result<bool> {
+    if let Some(stray) = group.obstacle() {
+        let (name, why) = (&group.name, crate::quote::escape(&stray.description));
+        bail!("{name} is not started, because {why}; see `cairn explain resource:{name}`");
+    }
     match group.state {
         "stopped" => bail!("{} is not started, because it or the cluster was stopped", group.name),
         "standby" => bail!("{} is not started, because its volumes are in another cluster", group.name),

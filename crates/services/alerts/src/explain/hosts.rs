@@ -4,6 +4,7 @@ use super::note;
 use crate::Severity::{Critical, Warning};
 use crate::timeline::SECOND_NS;
 use crate::{Alert, Error, Finding, Subject, View, utc};
+use cairn_ha::model::Stage;
 use cairn_hosts::inventory::{Host, Inventory};
 use cairn_hosts::services::{self, Kind, Placed, State};
 use cairn_hosts::tasks::{self, Reply, Task};
@@ -20,6 +21,20 @@ use std::time::Duration;
 const PATIENCE: Duration = Duration::from_secs(2);
 /// A clock that is further off than this is wrong.
 const CLOCK_SECONDS_MAX: i64 = 5;
+/// The rules that apply because `cluster stop` has stopped the portals and the services.
+const CLIENT_RULES: [&str; 8] = [
+    "s3-gateway-missing",
+    "iscsi-gateway-missing",
+    "nvme-gateway-missing",
+    "gateway-down",
+    "peer-unreachable",
+    "replication-late",
+    "mirror-degraded",
+    "failover-unavailable",
+];
+/// Those that apply because it has stopped the servers.
+const SERVER_RULES: [&str; 6] =
+    ["chunk-server-down", "metadata-server-down", "data-lost", "chunks-offline", "writes-blocked", "repair-suspended"];
 
 /// What is known of the hosts at one moment.
 pub(super) struct Hosts {
@@ -71,7 +86,8 @@ impl Hosts {
             }
             let placed = self.services.iter().filter(|placed| placed.host_id == host.id);
             let unexpected = placed.filter(|placed| excuse.is_none() || placed.state != State::Unknown);
-            added.extend(unexpected.filter_map(|placed| Some((Some(host.name.clone()), service(placed, view)?))));
+            let findings = unexpected.filter_map(|placed| service(placed, host, view));
+            added.extend(findings.map(|finding| (Some(host.name.clone()), finding)));
             let clones = clones(host);
             added.extend(planned.into_iter().chain(clones).map(|finding| (Some(host.name.clone()), finding)));
         }
@@ -86,6 +102,7 @@ impl Hosts {
                     .run(format!("cairn service create {kind} --hosts all"), "Or let the agents run it");
                 alert.explanation.commands.extend(place.for_cluster(&view.stat.name).commands);
             }
+            excuse_by_stop(view, alert);
         }
         alerts.extend(added.into_iter().map(|(host, finding)| Alert {
             id: String::new(),
@@ -186,6 +203,21 @@ impl Hosts {
     }
 }
 
+/// What a planned stop has caused is no emergency. A server keeps its remedies, because the start may wait for it.
+fn excuse_by_stop(view: &View, alert: &mut Alert) {
+    let Some(stage) = view.ha.stage else { return };
+    let is_of_servers = stage == Stage::StopServers && SERVER_RULES.contains(&alert.rule.as_str());
+    if !is_of_servers && !CLIENT_RULES.contains(&alert.rule.as_str()) {
+        return;
+    }
+    let mut finding = stopped(&alert.explanation.effect).for_cluster(&view.stat.name);
+    finding.cause = format!("{} {}", finding.cause, alert.explanation.cause);
+    if alert.rule.ends_with("server-down") {
+        finding.commands.append(&mut alert.explanation.commands);
+    }
+    (alert.severity, alert.explanation) = (finding.severity, finding);
+}
+
 fn as_planned(what: &str, effect: String, planned: &Finding) -> Finding {
     Finding { cause: format!("{what}, as planned. {}", planned.cause), effect, ..planned.clone() }
 }
@@ -220,7 +252,7 @@ fn clones(host: &Host) -> Option<Finding> {
     })
 }
 
-fn service(Placed { service, host, state, detail, .. }: &Placed, view: &View) -> Option<Finding> {
+fn service(Placed { service, host, state, detail, .. }: &Placed, place: &Host, view: &View) -> Option<Finding> {
     let cause = format!("The service {service} does not run on {host}: {}.", detail.as_ref()?);
     let (finding, cluster) = (Finding::new(Warning, cause, "Its clients must use another host."), &view.stat.name);
     let finding = match state {
@@ -229,8 +261,9 @@ fn service(Placed { service, host, state, detail, .. }: &Placed, view: &View) ->
         }
         State::Unknown if view.ha.stage.is_none() => {
             let cause = format!("The service {service} is placed on {host}, whose agent does not answer.");
+            let unit = crate::rules::agent_unit(view, place.ha_node.is_some());
             Finding::new(Warning, cause, "It may still run, but nothing looks after it.")
-                .run(format!("systemctl start cairn-agent@{cluster}"), format!("On {host}, start the agent"))
+                .run(format!("systemctl start {unit}"), format!("On {host}, start the agent"))
         }
         _ => return None,
     };
@@ -268,20 +301,29 @@ fn span(seconds: u64) -> String {
     crate::finding::count((seconds + size / 2) / size, name)
 }
 
-/// What this host knows by itself of why the metadata servers do not answer.
-pub(super) fn of_this_host(cluster: &str) -> Option<Finding> {
+/// Why the metadata servers do not answer.
+pub(super) enum Outage {
+    Planned(Finding),
+    Misplaced(Finding),
+}
+
+/// What this host knows of that by itself.
+pub(super) fn of_this_host(cluster: &str) -> Option<Outage> {
     let units = Units::find(cluster)?;
-    let finding = if cairn_hosts::power::is_stopped(&units) {
-        stopped("Nothing is lost.")
-    } else {
-        let servers = cairn_hosts::agent::misplaced(&units).ok().filter(|servers| !servers.is_empty())?;
+    if let Some(servers) = cairn_hosts::agent::misplaced(&units).ok().filter(|servers| !servers.is_empty()) {
         let new = <[IpAddr; 1]>::try_from(network::own_addresses()).ok().map(|[ip]| ip);
-        misplaced(&cairn_client::cluster::host_name(), &servers, new).run(
+        let finding = misplaced(&cairn_client::cluster::host_name(), &servers, new).run(
             "cairn node address OLD_NETWORK=NEW_NETWORK",
             "If all hosts have new addresses, run this on each instead",
-        )
-    };
-    Some(Finding { severity: crate::Severity::SuperCritical, ..finding.for_cluster(cluster) })
+        );
+        return Some(Outage::Misplaced(Finding {
+            severity: crate::Severity::SuperCritical,
+            ..finding.for_cluster(cluster)
+        }));
+    }
+    let finding = stopped("Nothing is lost.")
+        .run("systemctl status 'cairn-mdsd@*'", "If it does not start, look at each metadata server host");
+    cairn_hosts::power::awaits_start(&units).then(|| Outage::Planned(finding.for_cluster(cluster)))
 }
 
 #[cfg(test)]
@@ -335,6 +377,20 @@ mod tests {
             restarted.contains("no sign of a fault") && restarted.contains("start cairn-csd@srv-cs.service"),
             "{restarted}"
         );
+    }
+
+    #[test]
+    fn what_a_planned_stop_causes_is_no_emergency() {
+        let worst = |stage: Option<Stage>| {
+            let mut view = crate::fixtures::view();
+            (view.ha.stage, view.unserved.s3, view.stat.chunks.offline) = (stage, true, 1);
+            let mut alerts = super::super::conditions(&view);
+            alerts.iter_mut().for_each(|alert| excuse_by_stop(&view, alert));
+            alerts.iter().map(|alert| alert.explanation.severity.label()).collect::<Vec<_>>().join(" ")
+        };
+        assert_eq!(worst(None), "SUPER-CRITICAL CRITICAL");
+        assert_eq!(worst(Some(Stage::StopClients)), "SUPER-CRITICAL WARNING");
+        assert_eq!(worst(Some(Stage::StopServers)), "WARNING WARNING");
     }
 
     #[test]

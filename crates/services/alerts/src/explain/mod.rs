@@ -88,11 +88,15 @@ fn conditions(view: &View) -> Vec<Alert> {
 /// The explanation of anything while the metadata servers do not answer this host.
 pub fn explain_outage(cluster: &str, thing: Option<&str>, reason: &str) -> Explanation {
     let alert = crate::outage_alert(cluster, &cairn_client::cluster::host_name(), reason, crate::now());
-    let mut explanation = thing.and_then(explain_offline).unwrap_or_else(|| {
-        let summary = format!("{}, so the state of cluster {cluster} is unknown.", alert.summary);
-        Explanation::new(thing.unwrap_or("cluster"), summary, Vec::new())
-    });
-    explanation.findings.extend(hosts::of_this_host(cluster).into_iter().chain([alert.explanation]));
+    let unknown = format!("{}, so the state of cluster {cluster} is unknown.", alert.summary);
+    let (summary, findings) = match hosts::of_this_host(cluster) {
+        Some(hosts::Outage::Planned(finding)) => (format!("Cluster {cluster} is stopped."), vec![finding]),
+        Some(hosts::Outage::Misplaced(finding)) => (unknown, vec![finding, alert.explanation]),
+        None => (unknown, vec![alert.explanation]),
+    };
+    let of_cluster = || Explanation::new(thing.unwrap_or("cluster"), summary, Vec::new());
+    let mut explanation = thing.and_then(explain_offline).unwrap_or_else(of_cluster);
+    explanation.findings.extend(findings);
     explanation
 }
 

@@ -4,6 +4,7 @@ use super::Condition;
 use super::protection::raise;
 use crate::Severity::Critical;
 use crate::{Finding, View};
+use cairn_ha::model::{Kind, Protocol};
 use cairn_objects::catalog::Catalog;
 use cairn_records::{iscsi, nvme, ports, s3};
 use cairn_service::{Changes, Error, Handle};
@@ -38,22 +39,30 @@ impl Unserved {
     }
 }
 
+/// Adds the command that says why gateways have stopped. That of a portal is a process of the HA agent, and no unit.
+fn why_stopped(view: &View, protocol: Protocol, finding: Finding) -> Finding {
+    let mut resources = view.ha.groups.iter().flat_map(|group| &group.resources);
+    if resources.any(|it| matches!(it.kind, Kind::Portal { protocol: own, .. } if own == protocol)) {
+        return finding.run("cairn ha status", "See why the portals do not run");
+    }
+    finding.run(format!("systemctl status 'cairn-{}@*'", protocol.name()), "On the gateway hosts, see why they stopped")
+}
+
 pub(super) fn s3(view: &View) -> Vec<Condition> {
     if !view.unserved.s3 {
         return Vec::new();
     }
     let cause = "The S3 store has buckets, and no gateway is running.";
-    let finding = Finding::new(Critical, cause, "No object can be read or written. Nothing is lost.")
-        .run("systemctl status 'cairn-s3@*'", "On the gateway hosts, see why they stopped")
-        .run("cairn s3 serve", "Or start a gateway by hand");
+    let finding = Finding::new(Critical, cause, "No object can be read or written. Nothing is lost.");
+    let finding = why_stopped(view, Protocol::S3, finding).run("cairn s3 serve", "Or start a gateway by hand");
     Condition::of_cluster("No S3 gateway is running", finding)
 }
 
 pub(super) fn iscsi(view: &View) -> Vec<Condition> {
     raise(view.unserved.iscsi_targets.clone(), "iSCSI target", "No gateway serves", |list| {
         let cause = format!("These targets are started, and no gateway runs on their addresses: {list}.");
-        Finding::new(Critical, cause, "Initiators cannot connect, and their I/O waits or fails.")
-            .run("systemctl status 'cairn-iscsi@*'", "On the gateway hosts, see why they stopped")
+        let finding = Finding::new(Critical, cause, "Initiators cannot connect, and their I/O waits or fails.");
+        why_stopped(view, Protocol::Iscsi, finding)
             .run("cairn iscsi list -t TARGET", "Show the addresses of a target")
             .run("cairn iscsi stop -t TARGET", "If a target is no longer needed, stop it")
     })
@@ -62,9 +71,9 @@ pub(super) fn iscsi(view: &View) -> Vec<Condition> {
 pub(super) fn nvme(view: &View) -> Vec<Condition> {
     raise(view.unserved.nvme_subsystems.clone(), "NVMe subsystem", "No gateway serves", |list| {
         let cause = format!("These subsystems are started, and no gateway is running: {list}.");
-        Finding::new(Critical, cause, "Hosts cannot connect, and their I/O waits or fails.")
-            .run("cairn nvme gateways", "Show where gateways ran")
-            .run("systemctl status 'cairn-nvme@*'", "On those hosts, see why they stopped")
+        let finding = Finding::new(Critical, cause, "Hosts cannot connect, and their I/O waits or fails.")
+            .run("cairn nvme gateways", "Show where gateways ran");
+        why_stopped(view, Protocol::Nvme, finding)
             .run("cairn nvme stop SUBSYSTEM", "If a subsystem is no longer needed, stop it")
     })
 }

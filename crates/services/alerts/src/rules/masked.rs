@@ -36,6 +36,9 @@ pub(crate) fn is_masked(view: &View, alert: &Alert) -> bool {
             view.servers().any(|cs| cs.cs == id && (!cs.state.serves() || (rule == "disk-slow" && is_silent)))
         }
         (_, Some(Subject::MetadataServer(id))) => stat.mds.iter().any(|it| it.mds == id) && view.is_mds_down(id),
+        ("ha-link-down", Some(Subject::HaNode(name))) => {
+            view.ha.nodes.iter().any(|it| it.name == name && matches!(it.state, "stopped" | "fenced"))
+        }
         (_, Some(Subject::HaGroup(name))) => {
             view.ha.group(&name).is_some_and(|it| matches!(it.state, "waiting" | "starting" | "stopping"))
         }

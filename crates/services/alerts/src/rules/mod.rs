@@ -21,6 +21,7 @@ use serde::Serialize;
 use utoipa::ToSchema;
 
 pub use gateways::Unserved;
+pub(crate) use ha::agent_unit;
 pub(crate) use masked::is_masked;
 pub use protection::Protection;
 pub(crate) use upkeep::{failed_job, is_same_work};
@@ -199,6 +200,10 @@ pub static RULES: &[Rule] = &[
         "Automatic repair is suspended because too many servers are offline."),
     rule("ha-resource-down", &[Critical], 10, Check::State(ha::groups),
         "An HA resource has failed too often, fits on no node, or cannot be stopped."),
+    rule("ha-resource-stray", &[Warning, Critical], 10, Check::State(ha::strays),
+        "An HA resource runs on a node that is not to run it, or its unit is enabled. Critical if it runs."),
+    rule("ha-link-down", &[Warning, Critical], 10, Check::State(ha::links),
+        "An interface for floating addresses has no link. Critical if an address cannot leave it."),
     rule("s3-gateway-missing", &[Critical], 30, Check::State(gateways::s3),
         "The S3 store has buckets, and no gateway is running."),
     rule("iscsi-gateway-missing", &[Critical], 30, Check::State(gateways::iscsi),

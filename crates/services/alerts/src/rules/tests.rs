@@ -46,6 +46,18 @@ fn mirror(view: &mut View, state: &'static str, obstacle: Option<&str>) {
     view.protection.mirrors.push(cairn_bridge::mirror::Mirror { state, failover_obstacle, ..Default::default() });
 }
 
+fn stray(view: &mut View, runs: bool) {
+    view.ha = cairn_ha::status::example("up", "running");
+    let stray = cairn_ha::model::Stray { runs, error: None };
+    view.ha.groups[0].strays.push(cairn_ha::status::StrayStatus::new("web", "node2", &stray));
+}
+
+fn dead_link(view: &mut View, is_in_use: bool) {
+    view.ha = cairn_ha::status::example("up", "running");
+    view.ha.nodes[0].dead_links.push("eth1".into());
+    view.ha.groups[0].dead_link = is_in_use.then(|| "eth1".into());
+}
+
 fn figures(view: &mut View) -> &mut Figures {
     let disks = view.stat.cs.iter().map(|cs| (cs.cs, Latency::default())).collect();
     view.figures.insert(Figures { disks, ..Figures::default() })
@@ -213,6 +225,10 @@ const CASES: &[Case] = &[
     (|v| v.ha = cairn_ha::status::example("up", "failed"), "ha-resource-down:web CRITICAL"),
     (|v| v.ha = cairn_ha::status::example("fenced", "running"), "ha-node-down:node1 WARNING"),
     (|v| v.ha = cairn_ha::status::example("drained", "stopped"), ""),
+    (|v| stray(v, true), "ha-resource-stray:web CRITICAL"),
+    (|v| stray(v, false), "ha-resource-stray:web WARNING"),
+    (|v| dead_link(v, true), "ha-link-down:node1 CRITICAL"),
+    (|v| dead_link(v, false), "ha-link-down:node1 WARNING"),
     (|v| v.stat.health = ClusterHealth::Unknown, "health-unknown UNKNOWN"),
     (|v| figures(v).cluster.write_us = 1.5e6, "io-latency SUPER-CRITICAL"),
     (|v| figures(v).disks.get_mut(&CsId(1026)).unwrap().read_us = 3e5, "disk-slow:1026 WARNING"),
@@ -264,6 +280,7 @@ const WORSENINGS: &[Worsening] = &[
     (|v| mirror(v, "disconnected", None), |v| mirror(v, "copying", None)),
     (|v| job(v, JobState::Failed), |v| { job(v, JobState::Failed); job(v, JobState::Running) }),
     (|v| v.ha = cairn_ha::status::example("up", "failed"), |v| v.ha = cairn_ha::status::example("up", "starting")),
+    (|v| dead_link(v, false), |v| v.ha = cairn_ha::status::example("fenced", "running")),
     (|v| service(v, "s3", true, Some(1)), |v| service(v, "s3", false, Some(1))),
 ];
 
@@ -314,6 +331,17 @@ fn a_server_that_is_down_is_explained_with_its_times_and_its_neighbors() {
     assert!(alone.cause.contains("was stopped and has been down since 1970-01-01 00:15:00 UTC"), "{alone:?}");
     assert!(alone.cause.contains("suspect the process") && alone.effect.contains("1970-01-01 00:20:00"), "{alone:?}");
     assert!(finding(CsState::Inactive).cause.contains("suspect the host"));
+}
+
+#[test]
+fn no_remedy_starts_the_sandboxed_agent_on_an_ha_node() {
+    let found = conditions(|view| {
+        view.ha = cairn_ha::status::example("stopped", "stopped");
+        job(view, JobState::Queued);
+    });
+    let commands = found.iter().flat_map(|it| &it.finding.commands).map(|it| it.command.as_str());
+    let starts: Vec<&str> = commands.filter(|it| it.starts_with("systemctl start")).collect();
+    assert_eq!(starts, ["systemctl start cairn-ha-agent@stor1"; 2]);
 }
 
 #[test]

@@ -5,7 +5,6 @@ use crate::Severity::Warning;
 use crate::finding::count;
 use crate::timeline::SECOND_NS;
 use crate::{FailingChannel, Finding, Subject, View};
-use cairn_types::text::shell_quote;
 use cairn_wire::mds::jobs::{AGENT_PURPOSE, JobInfo, JobKind, JobState};
 use cairn_wire::mds::{CsInfo, CsState};
 
@@ -37,13 +36,14 @@ pub(super) fn agent(view: &View) -> Vec<Condition> {
     if waiting == 0 || view.stat.clients.iter().any(|client| client.purpose == AGENT_PURPOSE) {
         return Vec::new();
     }
-    let unit = shell_quote(format!("cairn-agent@{}", view.stat.name));
+    let has_nodes = !view.ha.nodes.is_empty();
+    let (unit, place) = (super::agent_unit(view, has_nodes), if has_nodes { "HA node" } else { "host" });
     let finding = Finding::new(
         Warning,
         format!("No agent is connected to run {}.", count(waiting, "waiting job")),
         "Deleted snapshots keep their space, clones are not flattened, and shards are neither written nor repaired.",
     )
-    .run(format!("systemctl start {unit}"), "On any host, start an agent")
+    .run(format!("systemctl start {unit}"), format!("On any {place}, start an agent"))
     .run("cairn agent", "Or start one without systemd");
     Condition::of_cluster("Jobs are waiting for an agent", finding)
 }

@@ -141,7 +141,7 @@ impl Host {
         }
         let guests = node.guests.take();
         if tokio::time::timeout(GUESTS_END_TIME_MAX, guests.end()).await.is_err() {
-            tracing::warn!("the servers of the domains' disks have not ended in time, and are killed");
+            tracing::warn!("the servers of the domains' disks have not ended in time");
         }
         Ok(())
     }

@@ -41,7 +41,7 @@ fn expose(bug: &'static str, kind: &str, play: impl Fn() -> Result<World, String
 /// Adds a resource on `a` that runs on `b` already. Probes are slower than a start.
 fn add_beside_a_stray(name: &str) -> Result<World, String> {
     let mut world = settled(1);
-    (world.counts_strays, world.probe_ms) = (true, 5000);
+    (world.counts_strays, world.probe_ms) = (true, 7000);
     world.machines[1].strays.insert(name.to_owned());
     add_on(&mut world, name, "a");
     world.run(30_000)?;
@@ -66,12 +66,12 @@ fn a_new_domain_or_unit_does_not_start_while_it_runs_on_another_node() {
 
 #[test]
 fn a_stray_is_found_at_the_start_of_an_agent_and_from_time_to_time() {
-    for (restarts, millis) in [(true, 10_000), (false, 45_000)] {
+    for (restarts, millis) in [(true, 12_000), (false, 45_000)] {
         let mut world = settled(2);
         ["nginx", "guest"].into_iter().for_each(|name| add_on(&mut world, name, "a"));
         world.run(10_000).unwrap();
         if restarts {
-            world.machines[1].crash(world.time + 1000);
+            world.machines[1].kill_agent(world.time + 1000);
         }
         world.machines[1].strays.extend(["nginx", "guest"].map(str::to_owned));
         world.run(millis).unwrap();

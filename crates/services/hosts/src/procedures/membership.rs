@@ -8,6 +8,7 @@ use cairn_client::{ClientConfig, roster};
 use cairn_env_real::trust::{Roster, Trust, files};
 use cairn_ha::host::Settings;
 use cairn_ha::model::Member;
+use cairn_types::Level;
 use cairn_wire::auth::ClusterKey;
 use cairn_wire::mds::SessionKind;
 
@@ -80,12 +81,16 @@ pub fn join_ha(
         host_name: host_name(),
         address: Some(context.own_ip()?),
         interfaces: settings.interfaces.clone(),
+        units: settings.units.clone(),
         migration_uri: settings.libvirt_uri.is_some().then_some(migration_uri),
         spare,
         watchdog: watchdog.to_owned(),
         draining: false,
     };
     context.with_local(async |local| {
+        if !member.units.is_empty() && cairn_admin::cluster::level(&local.client).await? < Level::HA_UNITS {
+            bail!("agents of the previous release know no units; run `cairn upgrade --finalize` before --unit");
+        }
         Ok(cairn_ha::operations::join(&crate::store(local), &settings.node, &member).await?)
     })?;
     Ok(member)

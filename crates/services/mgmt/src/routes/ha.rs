@@ -4,7 +4,7 @@ use crate::prelude::*;
 use cairn_bridge::{Site, machines};
 use cairn_ha::maintenance::{self, DrainPlan};
 use cairn_ha::operations::{self, Move, NewResource};
-use cairn_ha::status::{GROUP_STATES, GroupStatus, NODE_STATES, Status};
+use cairn_ha::status::{GROUP_STATES, GroupStatus, NODE_STATES, STRAY_STATES, Status};
 use std::collections::BTreeMap;
 
 const DRAIN_SECONDS_DEFAULT: u64 = 1800;
@@ -25,12 +25,17 @@ pub fn routes() -> OpenApiRouter<App> {
         .routes(routes!(accept_ha_peer, revoke_ha_peer))
 }
 
-/// The numbers of nodes and of groups in each state, for Prometheus.
-pub(super) async fn counts(app: &App) -> Option<[Vec<(&'static str, usize)>; 2]> {
+/// The numbers of nodes, groups, strays and links in each state, for Prometheus.
+pub(super) async fn counts(app: &App) -> Option<[Vec<(&'static str, usize)>; 4]> {
     let Status { nodes, groups, .. } = Status::read_if_used(&app.store).await.ok()?;
+    let all = || groups.iter().flat_map(|group| &group.strays);
+    let strays = STRAY_STATES.map(|state| (state, all().filter(|it| it.state == state).count()));
+    let running = || nodes.iter().filter(|it| matches!(it.state, "up" | "draining" | "drained"));
+    let dead: usize = running().map(|it| it.dead_links.len()).sum();
+    let up = running().flat_map(|node| node.interfaces.iter().filter(move |it| !node.dead_links.contains(it))).count();
     let nodes = NODE_STATES.map(|state| (state, nodes.iter().filter(|it| it.state == state).count()));
     let groups = GROUP_STATES.map(|state| (state, groups.iter().filter(|it| it.state == state).count()));
-    Some([nodes.to_vec(), groups.to_vec()])
+    Some([nodes.to_vec(), groups.to_vec(), strays.to_vec(), vec![("up", up), ("dead", dead)]])
 }
 
 async fn group(app: &App, name: &str) -> ApiResult<Json<GroupStatus>> {

@@ -30,8 +30,8 @@ pub struct Page<'a> {
     pub allocatable: Option<Allocatable>,
     /// The jobs that the cluster remembers.
     pub jobs: Option<&'a [JobInfo]>,
-    /// The numbers of HA nodes and of HA groups in each state.
-    pub ha: [Vec<(&'static str, usize)>; 2],
+    /// The numbers of HA nodes, groups, strays and links in each state.
+    pub ha: [Vec<(&'static str, usize)>; 4],
     /// The number of placed services in each state.
     pub services: Vec<(&'static str, usize)>,
     /// The volumes that the caller may see.
@@ -164,7 +164,12 @@ impl Page<'_> {
                 family.set(vec![state.name().to_owned()], jobs.iter().filter(|job| job.state == state).count() as f64);
             }
         }
-        let families = [("cluster_ha_nodes", "HA nodes."), ("cluster_ha_groups", "Groups of HA resources.")];
+        let families = [
+            ("cluster_ha_nodes", "HA nodes."),
+            ("cluster_ha_groups", "Groups of HA resources."),
+            ("cluster_ha_strays", "HA resources on nodes that are not to run them."),
+            ("cluster_ha_links", "Interfaces of running HA nodes for floating addresses."),
+        ];
         let services = (("cluster_services", "Services that are placed on hosts."), &self.services);
         for ((name, help), counts) in families.into_iter().zip(&self.ha).chain([services]) {
             let family = out.gauge(name, &["state"], help);

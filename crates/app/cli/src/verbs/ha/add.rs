@@ -40,14 +40,17 @@ pub struct AddArgs {
     /// A libvirt domain that is defined on each node. If it runs already, run this command on its host.
     #[arg(long, value_name = "NAME", group = "kind")]
     domain: Option<String>,
+    /// A systemd service, such as nginx.service. Each node has it disabled, and has allowed it with `ha join --unit`.
+    #[arg(long, value_name = "NAME", group = "kind")]
+    unit: Option<String>,
     /// Runs a gateway on the address.
-    #[arg(long, value_enum, conflicts_with_all = ["script", "domain"])]
+    #[arg(long, value_enum, conflicts_with_all = ["script", "domain", "unit"])]
     portal: Option<Portal>,
     /// Port of the gateway. Default: 3260, 4420, 9000 or 2049.
     #[arg(long, requires = "portal")]
     port: Option<u16>,
     /// Interface for the address. Default: the first one with which each node joined.
-    #[arg(long, value_name = "NAME", conflicts_with_all = ["script", "domain"])]
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["script", "domain", "unit"])]
     interface: Option<String>,
     /// Appends it to this group, whose resources run on one node and start in order.
     #[arg(long)]
@@ -95,7 +98,10 @@ impl AddArgs {
             (_, Some(address), Some(protocol)) => Kind::Portal { protocol, address, interface, port: self.port, args },
             _ if !args.is_empty() => return Err(usage("only scripts and portals take arguments")),
             (_, Some(address), None) => Kind::Address { address, interface },
-            _ => Kind::Domain { domain: self.domain.clone().unwrap_or_default() },
+            _ => match self.unit.clone() {
+                Some(unit) => Kind::Unit { unit },
+                None => Kind::Domain { domain: self.domain.clone().unwrap_or_default() },
+            },
         })
     }
 }
@@ -106,6 +112,9 @@ async fn inspect_here(host: &Host, new: &mut NewResource) -> Result<()> {
     let is_allowed = new.allowed_nodes.is_empty() || new.allowed_nodes.contains(&settings.node);
     match &new.kind {
         Kind::Script { script, .. } if is_allowed => drop(host.script(script).map_err(|why| anyhow!(why))?),
+        Kind::Unit { unit } if settings.units.contains(unit) => {
+            Host::check_local_unit(&settings, unit).await.map_err(|why| anyhow!(why))?;
+        }
         Kind::Domain { domain } if settings.libvirt_uri.is_some() => {
             check_name("domain", domain).map_err(usage)?;
             let local = match Host::local_domain(&settings, domain).await {
@@ -169,7 +178,9 @@ pub fn run(context: &Context, args: &AddArgs) -> Result<Report> {
             cairn_admin::volumes::set(cluster, volume, VolumeChange { tags, ..VolumeChange::default() }).await?;
         }
         if let (Kind::Domain { domain }, None) = (&new.kind, &new.node) {
-            eprintln!("warning: other hosts were not checked; if {domain} runs on one of them, it may run twice");
+            eprintln!(
+                "note: only HA nodes with a running agent are searched for {domain}; it must run on no other host"
+            );
         }
         conclude(store, &group, args.wait, has_started).await
     })

@@ -23,6 +23,9 @@ pub struct JoinArgs {
     /// Allows floating addresses on this interface; may be repeated.
     #[arg(long = "interface", value_name = "NAME")]
     interfaces: Vec<String>,
+    /// Lets the cluster start and stop this systemd service, such as nginx.service; may be repeated.
+    #[arg(long = "unit", value_name = "NAME")]
+    units: Vec<String>,
     /// Allows libvirt domains, through this connection.
     #[arg(long, value_name = "URI", num_args = 0..=1, require_equals = true, default_missing_value = "qemu:///system")]
     libvirt: Option<String>,
@@ -68,6 +71,7 @@ pub fn join(context: &Context, args: &JoinArgs) -> Result<Report> {
     let settings = Settings {
         node: args.name.clone().or(joined_as).unwrap_or_else(host_name),
         interfaces: args.interfaces.clone(),
+        units: args.units.clone(),
         libvirt_uri: args.libvirt.clone(),
         watchdog: args.watchdog,
         watchdog_device: absolute(&args.watchdog_device)?,

@@ -12,6 +12,13 @@ pub fn groups(groups: &[GroupStatus]) {
         let past = if group.state == "running" { "runs, after this error: " } else { "" };
         println!("{}: {past}{}", escape(&group.name), escape(error));
     }
+    for group in groups {
+        let name = escape(&group.name);
+        group.strays.iter().for_each(|stray| println!("{name}: {}", escape(&stray.description)));
+        if let Some(interface) = &group.dead_link {
+            println!("{name}: cannot be reached, because {} of its node has no link", escape(interface));
+        }
+    }
     for (name, site) in groups.iter().flat_map(|group| group.recovery_sites.iter().map(|it| (escape(&group.name), it)))
     {
         match &site.obstacle {
