@@ -46,7 +46,7 @@ pub use coroutine as patient;
 pub use coroutine::{CoroutineProcess, Patient, wait_for};
 pub use device::stable_name;
 pub use disk::{Disk, DiskOptions, OpenDiskError};
-pub use file::{InBackground, put_in_place, replace_file, sync_parent};
+pub use file::{InBackground, is_locked_by_live_process, put_in_place, remove_unfinished, replace_file, sync_parent};
 pub use level::release_level;
 pub use offline::OfflineDisk;
 pub use polling::is_polling;

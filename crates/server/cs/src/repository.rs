@@ -20,7 +20,7 @@ use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{self, ErrorKind, Read};
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 /// The `format` line of `cs.conf`; a later layout gets another number.
@@ -488,16 +488,21 @@ pub fn make_cs(make: &MakeCs, progress: impl FnMut(u64)) -> Result<CsIdentity, R
     if dir.join("cs.conf").exists() {
         return Err(RepositoryError::Exists { dir: dir.clone() });
     }
+    let mut unfinished = Vec::new();
     for entry in std::fs::read_dir(dir).map_err(system("list", dir))? {
         let name = entry.map_err(system("list", dir))?.file_name().to_string_lossy().into_owned();
         // `.new.`: what was to become `cs.conf` or the options.
-        let left_over = ["lock", "store", "store.unfinished", OPTIONS_FILE].contains(&name.as_str())
+        let left_over = ["store.unfinished", OPTIONS_FILE].contains(&name.as_str())
             || name.starts_with("cs.new.")
             || name.starts_with("options.new.");
-        if !left_over && name != "lost+found" {
+        if left_over {
+            unfinished.push(dir.join(name));
+        } else if !["lock", "store", "lost+found"].contains(&name.as_str()) {
             return Err(RepositoryError::NotEmpty { dir: dir.clone(), found: name });
         }
     }
+    // Their space belongs to the new store.
+    unfinished.iter().try_for_each(|path| std::fs::remove_file(path).map_err(system("remove", path)))?;
     let made = make_store(make, progress);
     if made.is_err() {
         // Only what this makes: the directory held nothing else, and is still locked.
@@ -509,6 +514,12 @@ pub fn make_cs(make: &MakeCs, progress: impl FnMut(u64)) -> Result<CsIdentity, R
         }
     }
     made
+}
+
+/// The space that an interrupted [`make_cs`] has taken in a directory, and that the next one frees.
+pub fn unfinished_bytes(dir: &Path) -> u64 {
+    let allocated = |name: &str| dir.join(name).symlink_metadata().map_or(0, |it| it.blocks() * 512);
+    if dir.join("cs.conf").exists() { 0 } else { allocated("store") + allocated("store.unfinished") }
 }
 
 /// Makes a new directory for the store with this uuid on a device, whose directory was lost. The device is not
@@ -572,8 +583,9 @@ fn make_store(make: &MakeCs, progress: impl FnMut(u64)) -> Result<CsIdentity, Re
         source,
     })?;
     if let Some(device) = &make.device {
-        signature::wipe(&file).map_err(system("wipe", device))?;
+        // The link comes first: by it, the next attempt finds this directory.
         std::os::unix::fs::symlink(cairn_env_real::stable_name(device), &store).map_err(system("link", &store))?;
+        signature::wipe(&file).map_err(system("wipe", device))?;
     }
     write_format(&file, ops).map_err(system("format", place))?;
     if !make.options.is_empty() {
@@ -588,6 +600,8 @@ fn make_store(make: &MakeCs, progress: impl FnMut(u64)) -> Result<CsIdentity, Re
 
 /// Makes the store file; gives the bytes that were free before.
 fn make_store_file(make: &MakeCs, store: &Path, progress: impl FnMut(u64)) -> Result<u64, RepositoryError> {
+    // A file system may free the space of a deleted file only when it commits.
+    cairn_env_real::sync_parent(store).map_err(system("sync", &make.dir))?;
     let free = cairn_env_real::free_bytes(&make.dir).map_err(system("measure", &make.dir))?;
     let limit = free / 100 * FREE_SHARE_PERCENT;
     let size = make.size.unwrap_or(limit).min(limit) / BLOCK_SIZE_U64 * BLOCK_SIZE_U64;
@@ -755,7 +769,10 @@ mod tests {
         std::fs::write(scratch.path().join("cs.new.7.0"), b"for").unwrap();
         std::fs::write(scratch.path().join(OPTIONS_FILE), b"{}").unwrap();
         std::fs::write(scratch.path().join("options.new.7.1"), b"{").unwrap();
+        std::fs::write(scratch.path().join("store.unfinished"), b"half").unwrap();
         make_cs(&make(scratch.path()), |_| {}).unwrap();
+        assert_eq!(std::fs::read_dir(scratch.path()).unwrap().count(), 3, "cs.conf, store and lock");
+        assert_eq!(unfinished_bytes(scratch.path()), 0);
     }
 
     #[test]

@@ -31,6 +31,9 @@ const STOP_PATIENCE: Duration = Duration::from_secs(5);
 /// How long the store file of a locked directory may stay locked, and how often to look.
 const RING_PATIENCE: Duration = Duration::from_secs(10);
 const RING_POLL: Duration = Duration::from_millis(5);
+/// How long a killed server may keep its directory locked, and how often to look.
+const LOCK_PATIENCE: Duration = Duration::from_secs(30);
+const LOCK_POLL: Duration = Duration::from_millis(50);
 /// How often to look whether `cs set-journal` asks for a pause, and whether it has ended.
 const PAUSE_POLL: Duration = Duration::from_millis(500);
 const RESUME_POLL: Duration = Duration::from_millis(20);
@@ -128,7 +131,7 @@ pub struct RunningCs {
 /// # Errors
 /// [`CsRunError`] saying what is wrong and what to do.
 pub async fn start(config: &CsRunConfig) -> Result<RunningCs, CsRunError> {
-    let mut repository = Repository::open(&config.dir, &config.cluster_name)?;
+    let mut repository = open_repository(config).await?;
     if let Some(machine) = config.machine {
         follow_machine(&mut repository, machine);
     }
@@ -230,6 +233,22 @@ fn follow_machine(repository: &mut Repository, machine: HostId) {
     }
     if let Err(error) = kept {
         cairn_env_real::log::write_line(&format!("save the host id: {error}"));
+    }
+}
+
+/// Waits for the end of a server that was killed, but not for one that runs.
+async fn open_repository(config: &CsRunConfig) -> Result<Repository, RepositoryError> {
+    let began = cairn_env_real::clock::monotonic();
+    loop {
+        match Repository::open(&config.dir, &config.cluster_name) {
+            Err(RepositoryError::InUse { .. })
+                if cairn_env_real::clock::monotonic().saturating_since(began) < LOCK_PATIENCE
+                    && !cairn_env_real::is_locked_by_live_process(&config.dir.join("lock")) =>
+            {
+                tokio::time::sleep(LOCK_POLL).await;
+            }
+            other => return other,
+        }
     }
 }
 

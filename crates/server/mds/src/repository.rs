@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! DIR/mds.json     identity: cluster, name, id, address, servers known at creation; written last, atomically
+//! DIR/mds.unfinished  while it is being made; renamed to mds.json
 //! DIR/log          the Raft log, preallocated            docs/formats/raft-log.md
 //! DIR/image.redb   the durable metadata image            docs/formats/metadata.md
 //! DIR/image.reserve  blocks for the image when the disk is full; may be deleted while the server is stopped
@@ -22,6 +23,9 @@ use std::path::{Path, PathBuf};
 pub const LOG_SIZE: u64 = 128 << 20;
 /// Free space a repository should have (R0050).
 pub const FREE_ADVISED: u64 = 10 << 30;
+
+/// Becomes `mds.json`. So a directory that has it was never that of a server that ran.
+pub const UNFINISHED: &str = "mds.unfinished";
 
 /// Damaged images kept: the first ones, which hold most, and the last.
 const IMAGES_ASIDE_MAX: u32 = 4;
@@ -150,8 +154,8 @@ impl Identity {
     }
 }
 
-/// Prepares an empty directory; refuses one that holds anything, or that another process is making a repository of.
-/// Locked until the file is dropped.
+/// Prepares an empty directory; refuses one that holds anything but an interrupted attempt, or that another process is
+/// making a repository of. Locked until the file is dropped.
 ///
 /// # Errors
 /// [`RepositoryError`] when it cannot be made or is not empty.
@@ -161,6 +165,7 @@ pub fn prepare(dir: &Path) -> Result<File, RepositoryError> {
     check_empty(dir)?;
     let lock = lock(dir)?;
     check_empty(dir)?;
+    cairn_env_real::remove_unfinished(dir, &["mds"]).map_err(io("clear", dir))?;
     // Log and image hold names and attributes of everybody's files.
     std::fs::set_permissions(dir, PermissionsExt::from_mode(0o700)).map_err(io("protect", dir))?;
     Ok(lock)
@@ -168,14 +173,38 @@ pub fn prepare(dir: &Path) -> Result<File, RepositoryError> {
 
 fn check_empty(dir: &Path) -> Result<(), RepositoryError> {
     let mut entries = std::fs::read_dir(dir).map_err(io("read directory", dir))?;
+    let was_begun = is_unfinished(dir);
     let found = entries.find_map(|entry| {
         let name = entry.ok()?.file_name().to_string_lossy().into_owned();
-        (name != "lost+found" && name != "lock").then_some(name)
+        let is_left_over = name.starts_with("mds.new.") || (was_begun && (name == "log" || name == UNFINISHED));
+        (name != "lost+found" && name != "lock" && !is_left_over).then_some(name)
     });
     match found {
         Some(found) => Err(RepositoryError::NotEmpty { path: dir.to_owned(), found }),
         None => Ok(()),
     }
+}
+
+/// True for the directory of a server whose creation was interrupted.
+pub fn is_unfinished(dir: &Path) -> bool {
+    dir.join(UNFINISHED).exists() && !dir.join("mds.json").exists() && !dir.join("image.redb").exists()
+}
+
+/// Notes the instance with which a new server is about to ask for admission. The cluster answers the same instance with
+/// the same id.
+///
+/// # Errors
+/// [`RepositoryError`] when the directory cannot be written.
+pub fn begin(dir: &Path, addr: SocketAddr, instance: u64) -> Result<(), RepositoryError> {
+    let (path, text) = (dir.join(UNFINISHED), serde_json::json!({"instance": instance, "addr": addr}).to_string());
+    cairn_env_real::replace_file(&path, text.as_bytes(), 0o644).map_err(io("write", &path))
+}
+
+/// The instance of an interrupted attempt to make a server at this address.
+pub fn begun_instance(dir: &Path, addr: SocketAddr) -> Option<u64> {
+    let begun: serde_json::Value = serde_json::from_slice(&std::fs::read(dir.join(UNFINISHED)).ok()?).ok()?;
+    let is_same = begun["addr"].as_str()?.parse::<SocketAddr>().ok()? == addr;
+    begun["instance"].as_u64().filter(|_| is_same && is_unfinished(dir))
 }
 
 /// Locks a directory for as long as the file stays open.
@@ -189,12 +218,14 @@ fn lock(dir: &Path) -> Result<File, RepositoryError> {
     }
 }
 
-/// Makes the repository: log formatted first, identity last, so that a half-made one is never taken for whole.
+/// Makes the repository: the identity gets its name after the log is formatted, so that a half-made one is never
+/// taken for whole.
 ///
 /// # Errors
 /// [`RepositoryError`] when the disk is full, read-only, or refuses.
 pub fn create(dir: &Path, identity: &Identity, initial: &cairn_consensus::Initial) -> Result<(), RepositoryError> {
     use std::os::unix::fs::FileExt;
+    write_identity_as(&dir.join(UNFINISHED), identity)?;
     let path = dir.join("log");
     let file = File::create(&path).map_err(io("create", &path))?;
     let config = log_config(identity);
@@ -218,13 +249,17 @@ pub fn create(dir: &Path, identity: &Identity, initial: &cairn_consensus::Initia
             _ => file.sync_all().map_err(io("sync", &path))?,
         }
     }
-    write_identity(dir, identity)
+    let path = dir.join("mds.json");
+    cairn_env_real::put_in_place(&dir.join(UNFINISHED), &path).map_err(io("write", &path))
 }
 
 fn write_identity(dir: &Path, identity: &Identity) -> Result<(), RepositoryError> {
-    let path = dir.join("mds.json");
+    write_identity_as(&dir.join("mds.json"), identity)
+}
+
+fn write_identity_as(path: &Path, identity: &Identity) -> Result<(), RepositoryError> {
     let text = serde_json::to_string_pretty(identity).expect("an identity can be written") + "\n";
-    cairn_env_real::replace_file(&path, text.as_bytes(), 0o644).map_err(io("write", &path))
+    cairn_env_real::replace_file(path, text.as_bytes(), 0o644).map_err(io("write", path))
 }
 
 /// Parameters of the log of a server.
@@ -366,6 +401,19 @@ mod tests {
         drop(prepare(&dir).unwrap());
         std::fs::write(dir.join("photo.jpg"), b"x").unwrap();
         assert!(matches!(prepare(&dir), Err(RepositoryError::NotEmpty { .. })));
+    }
+
+    #[test]
+    fn a_log_is_formatted_again_only_if_its_server_was_never_finished() {
+        let scratch = tempfile::tempdir().unwrap();
+        let (dir, addr) = (scratch.path(), SocketAddr::from(([127, 0, 0, 1], 1)));
+        std::fs::write(dir.join("log"), b"votes").unwrap();
+        assert!(matches!(prepare(dir), Err(RepositoryError::NotEmpty { .. })));
+        begin(dir, addr, 7).unwrap();
+        drop(prepare(dir).unwrap());
+        assert_eq!([begun_instance(dir, addr), begun_instance(dir, SocketAddr::new(addr.ip(), 2))], [Some(7), None]);
+        std::fs::write(dir.join("image.redb"), b"").unwrap();
+        assert!(matches!(prepare(dir), Err(RepositoryError::NotEmpty { .. })) && begun_instance(dir, addr).is_none());
     }
 
     #[test]

@@ -98,6 +98,9 @@ fn listen_advice(error: &std::io::Error) -> &'static str {
 
 /// Images that may be found damaged in one run of the process; then the disk itself is not to be trusted.
 const DAMAGES_MAX: u32 = 3;
+/// How long a killed server may keep its directory locked, and how often to look.
+const LOCK_PATIENCE: Duration = Duration::from_secs(30);
+const LOCK_POLL: Duration = Duration::from_millis(50);
 /// How often the shell looks whether there are other metadata servers than it wrote down.
 const SERVERS_PERIOD: Duration = Duration::from_secs(1);
 
@@ -118,7 +121,7 @@ enum Ended {
 /// # Errors
 /// [`RunError`] when it cannot start, or cannot go on.
 pub fn run(config: RunConfig) -> Result<(), RunError> {
-    let repository = Rc::new(RefCell::new(Repository::open(&config.dir)?));
+    let repository = Rc::new(RefCell::new(open_repository(&config.dir)?));
     let mut on_ready = Some(config.on_ready);
     let mut damages = 0;
     loop {
@@ -140,6 +143,23 @@ pub fn run(config: RunConfig) -> Result<(), RunError> {
         cairn_env_real::log::write_line(&format!(
             "the metadata image is damaged ({why}); {aside}, and a new one is requested from another metadata server"
         ));
+    }
+}
+
+/// Waits for the end of a server that was killed, but not for one that runs.
+#[expect(clippy::disallowed_methods, reason = "opening happens before any reactor turns")]
+fn open_repository(dir: &std::path::Path) -> Result<Repository, RepositoryError> {
+    let began = cairn_env_real::clock::monotonic();
+    loop {
+        match Repository::open(dir) {
+            Err(RepositoryError::InUse { .. })
+                if cairn_env_real::clock::monotonic().saturating_since(began) < LOCK_PATIENCE
+                    && !cairn_env_real::is_locked_by_live_process(&dir.join("lock")) =>
+            {
+                std::thread::sleep(LOCK_POLL);
+            }
+            other => return other,
+        }
     }
 }
 
