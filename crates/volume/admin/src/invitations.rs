@@ -63,10 +63,15 @@ impl Token {
 
     /// A trust that proves the invitation, and accepts only the metadata servers that the token names.
     pub fn trust(&self) -> Arc<Trust> {
+        self.trust_as(self.key.clone())
+    }
+
+    /// The same for a host that has used the invitation up, and proves its own key.
+    pub fn trust_as(&self, key: NodeKey) -> Arc<Trust> {
         let server = Node { name: String::new(), host: String::new(), joined_ns: 0, expelled_ns: None };
         let nodes = self.servers.iter().map(|(_, key)| (hex::encode(key), server.clone())).collect();
         // It names no cluster, so that nothing of it is merged into the real roster.
-        Trust::temporary(self.key.clone(), Roster { tls: true, nodes, ..Roster::default() })
+        Trust::temporary(key, Roster { tls: true, nodes, ..Roster::default() })
     }
 
     /// Encrypts or decrypts a cluster key, as hexadecimal digits, with a pad that is used for nothing else.
@@ -76,19 +81,22 @@ impl Token {
         Some(hex::encode(&std::array::from_fn::<u8, 32, _>(|index| key[index] ^ pad[index])))
     }
 
+    /// The cluster key. Only the open invitation has it, so the host must store it before [`Token::redeem`].
+    pub fn cluster_key(&self, roster: &Roster) -> Result<ClusterKey> {
+        let open = roster.invitations.get(self.key.fingerprint());
+        open.and_then(|it| ClusterKey::from_hex(&self.mask(&it.sealed_key)?)).ok_or_else(spent)
+    }
+
     /// Uses the invitation up and registers `host_key` instead, through a client that has [`Token::trust`]. Returns the
-    /// cluster key and the roster, which the host must store.
-    pub async fn redeem(&self, client: &LocalClient, host_key: &str, node: &Node) -> Result<(ClusterKey, Roster)> {
-        let mut key = None;
+    /// roster, which the host must store.
+    pub async fn redeem(&self, client: &LocalClient, host_key: &str, node: &Node) -> Result<Roster> {
         let change = |roster: &mut Roster| {
-            let open = roster.invitations.remove(self.key.fingerprint());
-            key = Some(open.and_then(|it| ClusterKey::from_hex(&self.mask(&it.sealed_key)?)).ok_or_else(spent)?);
+            roster.invitations.remove(self.key.fingerprint()).ok_or_else(spent)?;
             let joined = roster::register(roster, host_key, node);
             let full = || Error::Refused(format!("a cluster lists at most {} host keys", roster::NODES_MAX));
             if roster.is_member(host_key) { Ok(joined) } else { Err(full()) }
         };
-        let roster = roster::update(client, change).await?;
-        Ok((key.ok_or_else(spent)?, roster))
+        roster::update(client, change).await
     }
 }
 

@@ -69,10 +69,12 @@ impl Server {
     fn apply(&self, moves: &Moves) -> Result<()> {
         if self.peers.is_some() {
             let mut repository = Repository::open(&self.dir).context("stop the server first")?;
+            remove_unfinished(&self.dir.join("mds.json"))?;
             return Ok(repository.move_servers(&self.moved_peers(moves))?);
         }
         let _lock = cairn_cs::repository::lock(&self.dir).context("stop the server first")?;
         rewrite(&self.dir.join("mds.list"), moves)?;
+        remove_unfinished(&self.dir.join(cairn_cs::repository::OPTIONS_FILE))?;
         let options = CsOptions::read(&self.dir)?;
         moves.of(options.listen).map_or(Ok(()), |listen| CsOptions { listen, ..options }.write(&self.dir))
     }
@@ -91,7 +93,14 @@ fn rewritten(path: &Path, moves: &Moves) -> Option<String> {
     Some(moves.rewrite(&old)).filter(|new| *new != old)
 }
 
+/// Deletes what an interrupted attempt to replace a file has left beside it.
+fn remove_unfinished(path: &Path) -> Result<()> {
+    let Some((dir, stem)) = path.parent().zip(path.file_stem().and_then(|it| it.to_str())) else { return Ok(()) };
+    cairn_env_real::remove_unfinished(dir, &[stem]).with_context(|| format!("clear {}", dir.display()))
+}
+
 fn rewrite(path: &Path, moves: &Moves) -> Result<()> {
+    remove_unfinished(path)?;
     let Some(text) = rewritten(path, moves) else { return Ok(()) };
     let mode = std::os::unix::fs::MetadataExt::mode(&path.metadata()?) & 0o777;
     cairn_env_real::replace_file(path, text.as_bytes(), mode).with_context(|| format!("write {}", path.display()))

@@ -10,7 +10,9 @@ use anyhow::{Context as _, Result};
 use cairn_client::cluster::{config_dir, host_name};
 use cairn_env_real::trust::{Node, NodeKey, files};
 use cairn_types::HostId;
+use cairn_wire::hex;
 use std::net::IpAddr;
+use std::path::Path;
 
 /// Exists in the cluster's directory until the units have restarted with the new id.
 const PENDING: &str = "new-id.pending";
@@ -58,8 +60,7 @@ fn plan_steps<'a>(
     let marker = pending.clone();
     if let Some((name, ip)) = twin {
         plan.step(format!("give this host an id and a key that differ from those of {name} at {ip}"), move || {
-            cairn_env_real::replace_file(&marker, b"", 0o644).context("write to the cluster's directory")?;
-            replace_identity(context)
+            replace_identity(context, choose_identity(&marker, context.host()?)?)
         });
     }
     // After the new id: these units show a repeated command that this host is a clone.
@@ -101,10 +102,26 @@ fn is_copy(unit: &Unit, inventory: &Inventory) -> bool {
     })
 }
 
+/// The new id and key. They are kept in `marker`, so that a repeated command registers no further key.
+fn choose_identity(marker: &Path, old: HostId) -> Result<(HostId, NodeKey)> {
+    let read = || {
+        let text = std::fs::read_to_string(marker).ok()?;
+        let (id, seed) = text.trim().split_once(' ')?;
+        Some((id.parse::<HostId>().ok()?, NodeKey::from_seed(hex::decode_array(seed)?)))
+    };
+    // A host may have been cloned before its own command had ended.
+    if let Some(chosen) = read().filter(|(id, _)| *id != old) {
+        return Ok(chosen);
+    }
+    let (id, key) = (HostId(cairn_env_real::random_bytes()), NodeKey::generate());
+    let text = format!("{id} {}\n", hex::encode(key.seed()));
+    cairn_env_real::replace_file(marker, text.as_bytes(), 0o600).context("write to the cluster's directory")?;
+    Ok((id, key))
+}
+
 /// The id is written last: until then this host is still found to be a clone.
-fn replace_identity(context: &dyn HostContext) -> Result<()> {
-    let (id, dir) = (HostId(cairn_env_real::random_bytes()), context.files()?.dir().to_owned());
-    let (fresh, name) = (NodeKey::generate(), host_name().chars().take(64).collect());
+fn replace_identity(context: &dyn HostContext, (id, fresh): (HostId, NodeKey)) -> Result<()> {
+    let (dir, name) = (context.files()?.dir().to_owned(), host_name().chars().take(64).collect());
     let node = Node { name, host: id.to_string(), joined_ns: 0, expelled_ns: None };
     context.block_on(async |client| {
         let is_shared = cairn_admin::nodes::separate_clone(&client, fresh.fingerprint(), &node).await?;
@@ -116,4 +133,21 @@ fn replace_identity(context: &dyn HostContext) -> Result<()> {
     let path = config_dir().join("host_id");
     cairn_env_real::replace_file(&path, format!("{id}\n").as_bytes(), 0o644)
         .with_context(|| format!("write {}", path.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_repeated_command_chooses_the_same_identity_unless_that_is_the_present_one() {
+        let scratch = tempfile::tempdir().unwrap();
+        let choose = |old: HostId| {
+            let (id, key) = choose_identity(&scratch.path().join(PENDING), old).unwrap();
+            (id, key.fingerprint().to_owned())
+        };
+        let first = choose(HostId([1; 16]));
+        assert_eq!(choose(HostId([1; 16])), first);
+        assert_ne!(choose(first.0).0, first.0);
+    }
 }

@@ -2,7 +2,7 @@
 
 use super::listen::{advertised, check_address};
 use super::metadata_server::{self, NewServer};
-use super::plan::{Plan, Runner};
+use super::plan::{Plan, Runner, remove_unfinished};
 use super::site::Site;
 use super::{HostContext, answers, identity, inventory, leaving, usage};
 use crate::disk_tasks::{DiskAnswer, HostSteps, NewMetadataServer};
@@ -14,10 +14,12 @@ use crate::{mounts, network, removal, store};
 use anyhow::{Context as _, Result, bail};
 use cairn_admin::cluster::topology;
 use cairn_client::cluster::{MDS_PORT_DEFAULT, host_name};
+use cairn_mds::repository::{self, Identity};
 use cairn_types::text::shell_quote;
 use cairn_wire::auth::ClusterKey;
 use cairn_wire::mds::MdsInfo;
 use std::net::{IpAddr, SocketAddr};
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
@@ -53,6 +55,23 @@ pub struct Host<'a> {
 
 /// A metadata server that runs only while chunk servers are created.
 struct Temporary(Child);
+
+impl Temporary {
+    /// It also ends when this command is killed.
+    #[expect(unsafe_code, reason = "prctl(2) between fork and exec")]
+    fn start(dir: &Path) -> Result<Self> {
+        let mut command = Command::new(std::env::current_exe()?);
+        command.args(["mds", "run", "-r"]).arg(dir).stdin(Stdio::null()).stderr(Stdio::null());
+        // SAFETY: prctl is async-signal-safe and touches no memory.
+        unsafe {
+            command.pre_exec(|| {
+                libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL);
+                Ok(())
+            });
+        }
+        Ok(Self(command.spawn().context("start the metadata server")?))
+    }
+}
 
 impl Drop for Temporary {
     fn drop(&mut self) {
@@ -104,14 +123,13 @@ impl<'a> Host<'a> {
         // `cs create` asks the cluster.
         let run_for_now = || {
             if self.site.planner.units.is_none() && !self.disks.is_empty() {
-                let mut command = Command::new(std::env::current_exe()?);
-                command.args(["mds", "run", "-r"]).arg(&self.mds_dir).stdin(Stdio::null()).stderr(Stdio::null());
-                let _ = temporary.set(Temporary(command.spawn().context("start the metadata server")?));
+                let _ = temporary.set(Temporary::start(&self.mds_dir)?);
             }
             anyhow::Ok(())
         };
         let mut plan = Plan::default();
-        match mds_identity(&self.mds_dir).filter(|_| context.key().is_ok() || self.has_run()) {
+        let was_interrupted = |found: &Identity| found.bootstrap && Some(found.addr) == self.addr && !self.has_run();
+        match mds_identity(&self.mds_dir).filter(|it| context.key().is_ok() || self.has_run() || was_interrupted(it)) {
             Some(found) if Some(found.addr) != self.addr => {
                 bail!(
                     "this host has a metadata server of this cluster at {}; `cairn node address` moves it",
@@ -120,6 +138,9 @@ impl<'a> Host<'a> {
             }
             Some(found) => {
                 say!(context, "cluster {} exists; adding what this host lacks", found.cluster_name);
+                if was_interrupted(&found) && !context.files()?.key_path().exists() {
+                    context.files()?.write_key(&new_key()?)?;
+                }
                 if !context.files()?.dir().join("nodes.json").exists() {
                     metadata_server::begin_cluster(&context.files()?, found.cluster)?;
                 }
@@ -143,7 +164,11 @@ impl<'a> Host<'a> {
         if let Some((units, start)) = self.site.planner.units.as_ref().zip(console) {
             plan.step_with_result("start the console", "console", move || start(units));
         }
-        run(plan)
+        run(plan)?;
+        // It is killed, and may have been writing a file.
+        drop(temporary);
+        remove_unfinished(context);
+        cairn_env_real::remove_unfinished(&self.mds_dir, &["mds"]).context("clear the directory of the metadata server")
     }
 
     /// Adds the servers of a host that has its key. `wants_mds` is what the options say, if anything.
@@ -241,6 +266,8 @@ impl<'a> Host<'a> {
         };
         match all.iter().find(|mds| is_in(&self.mds_dir, mds)) {
             Some(mds) if network::is_own(mds.addr.ip()) => {
+                // An interrupted attempt may have ended before this.
+                context.files()?.add_servers(&[mds.addr])?;
                 self.plan_mds_start(plan);
                 return Ok(());
             }
@@ -257,11 +284,14 @@ impl<'a> Host<'a> {
             plan.note(format!("this host keeps {} in {}", mds.mds, mds.repository));
             return Ok(());
         }
+        // The cluster has admitted the server of an interrupted attempt, and gives it the same id again.
+        let was_begun = wanted != Some(false) && repository::begun_instance(&self.mds_dir, addr).is_some();
+        let all: Vec<&MdsInfo> = all.iter().filter(|mds| !(was_begun && !mds.voter && mds.addr == addr)).collect();
         let is_lost = |mds: &&MdsInfo| {
             let was_here = (is_only_here(mds.addr.ip()) || mds.addr == addr) && !is_in(mds.repository.as_ref(), mds);
             was_here || predecessors.iter().any(|host| host.metadata_servers.contains(mds))
         };
-        let lost: Vec<&MdsInfo> = all.iter().filter(is_lost).filter(|mds| !answers(mds.addr)).collect();
+        let lost: Vec<&MdsInfo> = all.iter().copied().filter(is_lost).filter(|mds| !answers(mds.addr)).collect();
         // Its directory may be on a disk that is only unmounted.
         lost.iter().try_for_each(|mds| mounts::check_mounted(Path::new(&mds.repository)))?;
         for &&MdsInfo { mds: id, addr, .. } in &lost {
@@ -269,7 +299,7 @@ impl<'a> Host<'a> {
                 metadata_server::remove(context, id)
             });
         }
-        if !wanted.unwrap_or(!lost.is_empty() || all.len() < MDS_WANTED) {
+        if !wanted.unwrap_or(was_begun || !lost.is_empty() || all.len() < MDS_WANTED) {
             return Ok(());
         }
         plan.step(format!("create a metadata server at {addr}"), move || self.make_mds(addr, None));
@@ -295,6 +325,7 @@ impl<'a> Host<'a> {
         check_address(addr)?;
         // Nothing is deleted: what looks like an interrupted attempt may be the log of a server that lost its image.
         let is_taken = self.has_run() || ["mds.json", "log"].iter().any(|name| dir.join(name).exists());
+        let is_taken = is_taken && !repository::is_unfinished(dir);
         if is_taken && (new_key.is_none() || (!self.has_run() && context.key().is_err())) {
             let name = Units::of_directory("mdsd", dir);
             self.site.planner.units.iter().try_for_each(|units| units.disable(&[&name]))?;

@@ -4,13 +4,17 @@ use super::HostContext;
 use anyhow::{Context as _, Result, bail};
 use cairn_admin::invitations::Token;
 use cairn_client::cluster::host_name;
-use cairn_client::{ClientConfig, roster};
+use cairn_client::{ClientConfig, LocalClient, roster};
 use cairn_env_real::trust::{Roster, Trust, files};
 use cairn_ha::host::Settings;
 use cairn_ha::model::Member;
 use cairn_types::Level;
 use cairn_wire::auth::ClusterKey;
 use cairn_wire::mds::SessionKind;
+use std::path::Path;
+
+/// Holds the cluster key until this host has joined, and then becomes its key file.
+const PENDING_KEY: &str = "joining.key";
 
 /// Registers this host, which has just stored the `key` of the current password. An expelled host gets a new key.
 pub fn register(context: &dyn HostContext, key: &ClusterKey) -> Result<()> {
@@ -40,26 +44,58 @@ pub fn has_joined(context: &dyn HostContext, token: &Token) -> Result<bool> {
     }
 }
 
-/// Uses a token up, and gives this host its cluster files.
+/// Uses a token up, and gives this host its cluster files. After an interruption it goes on with the same token.
 pub fn redeem(context: &dyn HostContext, token: &Token) -> Result<()> {
     let cluster_files = context.files()?;
-    let (dir, addrs) = (cluster_files.dir(), token.servers.iter().map(|(addr, _)| *addr).collect());
-    let trust = token.trust();
-    let config = context.session_config(Some(trust.cluster_key().clone()), SessionKind::Admin, "node join")?;
-    let config = ClientConfig { cluster: Some(token.cluster), mds: addrs, keep_servers: None, ..config };
-    let node = roster::node_of(&config);
+    let (dir, pending) = (cluster_files.dir(), cluster_files.dir().join(PENDING_KEY));
     std::fs::create_dir_all(dir).with_context(|| format!("create {}", dir.display()))?;
+    let admitted = if pending.exists() { earlier_admission(context, token, dir)? } else { None };
+    let roster = admitted.map_or_else(|| spend(context, token, dir), Ok)?;
+    context.keep_bootstrap()?;
+    files::write_roster(dir, &roster).context("save the keys of the other hosts")?;
+    cairn_env_real::put_in_place(&pending, &cluster_files.key_path()).context("save the key of the cluster")
+}
+
+/// A session with the metadata servers that a token names.
+fn token_config(context: &dyn HostContext, token: &Token, trust: &Trust) -> Result<ClientConfig> {
+    let config = context.session_config(Some(trust.cluster_key().clone()), SessionKind::Admin, "node join")?;
+    let addrs = token.servers.iter().map(|(addr, _)| *addr).collect();
+    Ok(ClientConfig { cluster: Some(token.cluster), mds: addrs, keep_servers: None, ..config })
+}
+
+async fn learn_roster(client: &LocalClient, trust: &Trust) -> Result<Roster> {
+    // The leader may have joined after the token was created.
+    let (current, _) = roster::read_stored(client).await?;
+    trust.learn(&Roster { tls: true, ..current.clone() });
+    Ok(current)
+}
+
+/// Both keys are durable before the cluster takes the token.
+fn spend(context: &dyn HostContext, token: &Token, dir: &Path) -> Result<Roster> {
+    let trust = token.trust();
+    let config = token_config(context, token, &trust)?;
+    let node = roster::node_of(&config);
     context.block_on_config(config, async |client| {
-        // The leader may have joined after the token was created.
-        let (current, _) = roster::read_stored(&client).await?;
-        trust.learn(&Roster { tls: true, ..current.clone() });
-        let host_key = files::usable_key(dir, &current);
+        let current = learn_roster(&client, &trust).await?;
+        let (host_key, cluster_key) = (files::usable_key(dir, &current), token.cluster_key(&current)?);
         files::write_key(dir, &host_key).context("save the key of this host")?;
-        let (cluster_key, roster) = token.redeem(&client, host_key.fingerprint(), &node).await?;
-        context.keep_bootstrap()?;
-        files::write_roster(dir, &roster).context("save the keys of the other hosts")?;
-        Ok(cluster_files.write_key(&cluster_key)?)
+        cairn_env_real::replace_file(&dir.join(PENDING_KEY), format!("{}\n", cluster_key.to_hex()).as_bytes(), 0o600)
+            .context("save the key of the cluster")?;
+        Ok(token.redeem(&client, host_key.fingerprint(), &node).await?)
     })
+}
+
+/// The roster, if an interrupted attempt has registered the key of this host.
+fn earlier_admission(context: &dyn HostContext, token: &Token, dir: &Path) -> Result<Option<Roster>> {
+    let host_key = files::usable_key(dir, &Roster::default());
+    let trust = token.trust_as(host_key.clone());
+    let config = token_config(context, token, &trust)?;
+    match context.block_on_config(config, async |client| learn_roster(&client, &trust).await) {
+        Ok(current) => Ok(Some(current).filter(|it| it.is_member(host_key.fingerprint()))),
+        Err(error) if context.is_unreachable(&error) => Err(error),
+        // The servers refuse a key that they do not know.
+        Err(_) => Ok(None),
+    }
 }
 
 /// Lists this host as an HA node that offers what its `settings` allow.

@@ -100,7 +100,7 @@ impl Drop for FreshDir<'_> {
             return;
         }
         // Only what `repository::create` makes: the directory was empty before.
-        for name in ["log", "image.redb", "mds.json", "lock"] {
+        for name in ["log", "image.redb", "mds.json", repository::UNFINISHED, "lock"] {
             let _ = std::fs::remove_file(self.dir.join(name));
         }
         if !self.was_there {
@@ -165,7 +165,8 @@ pub fn make_first(context: &dyn HostContext, key: &ClusterKey, addr: SocketAddr,
 
 /// Makes a further server: the cluster admits it and gives it an id. Then the key is kept on this node.
 pub fn join(context: &dyn HostContext, key: &ClusterKey, addr: SocketAddr, dir: &Path) -> Result<MdsId> {
-    let instance = fresh_instance();
+    let instance = repository::begun_instance(dir, addr).unwrap_or_else(fresh_instance);
+    repository::begin(dir, addr, instance)?;
     let config = context.session_config(Some(key.clone()), SessionKind::Client, "make-mds")?;
     let reply = context.block_on_config(config, async |client| {
         let (known, _) = topology(&client).await?;

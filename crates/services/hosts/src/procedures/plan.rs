@@ -10,6 +10,20 @@ pub type Runner<'a> = &'a dyn Fn(Plan<'_>) -> Result<()>;
 
 type Action<'a> = Box<dyn FnOnce() -> Result<()> + 'a>;
 
+/// The files in the cluster's directory that procedures replace, without their extensions.
+const CLUSTER_FILES: [&str; 8] = ["bs", "mds", "auth_digest", "node", "nodes", "joining", "address", "new-id"];
+
+/// Deletes the temporary files that a killed command has left among the files of this host.
+pub(super) fn remove_unfinished(context: &dyn HostContext) {
+    let Ok(files) = context.files() else { return };
+    let host_files = files.dir().ancestors().nth(2).map(|root| (root, &["host_id"][..]));
+    for (dir, stems) in host_files.into_iter().chain([(files.dir(), &CLUSTER_FILES[..])]) {
+        if let Err(error) = cairn_env_real::remove_unfinished(dir, stems) {
+            say!(context, "warning: could not delete the temporary files in {}: {error}", dir.display());
+        }
+    }
+}
+
 /// What is left to do.
 #[derive(Default)]
 pub struct Plan<'a> {
@@ -97,7 +111,10 @@ impl<'a> Plan<'a> {
         self.notes.iter().for_each(|note| say!(context, "note: {note}"));
         if dry_run {
             say!(context, "this was a dry run; nothing was changed");
-        } else if count > 0 {
+            return Ok(self.results.take());
+        }
+        remove_unfinished(context);
+        if count > 0 {
             confirm(self.consent)?;
             for (number, (text, action)) in (1..).zip(self.steps) {
                 say!(context, "[{number}/{count}] {text}");

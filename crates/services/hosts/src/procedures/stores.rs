@@ -114,7 +114,8 @@ pub fn make_store(context: &dyn HostContext, args: &StoreSpec, role: Role) -> Re
     check_address(SocketAddr::new(addr.ip(), if role.replaces.is_none() { addr.port() } else { 0 }))?;
     let given = args.host_id.or(role.host);
     let host = given.map_or_else(|| context.host(), Ok)?;
-    let free = free_space(&args.repository).unwrap_or(u64::MAX);
+    let unfinished = cairn_cs::repository::unfinished_bytes(&args.repository);
+    let free = free_space(&args.repository).map_or(u64::MAX, |free| free.saturating_add(unfinished));
     if let Some(size) = args.size.filter(|size| args.device.is_none() && *size > free) {
         let (size, free) = (cairn_types::format_size(size), cairn_types::format_size(free));
         bail!("--size {size}: {} has only {free} free", args.repository.display());
