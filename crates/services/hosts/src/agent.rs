@@ -199,6 +199,8 @@ impl Agent {
             tracing::warn!("this host was removed from the cluster; disabling its units");
             let again = units.clone();
             let agents = blocking(move || crate::removal::retire(&again)).await?;
+            // Its timer may have reported them again since the removal.
+            store.commit(Batch::new().delete(crate::removal::drives_key(&self.host_id))).await?;
             update(&KnownHost { retired: true, ..known }).await?;
             blocking(move || units.run(&["disable", "--now", "--no-block"], &agents)).await?;
             return std::future::pending().await;

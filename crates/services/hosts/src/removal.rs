@@ -6,7 +6,7 @@ pub use step::{Step, check_loss};
 
 use crate::inventory::{Host, Inventory};
 use crate::units::{Role, Units, names};
-use crate::{Error, Result, poll, services};
+use crate::{Error, Result, poll, services, upgrade};
 use cairn_admin::cluster::accepts;
 use cairn_admin::nodes::records::{KNOWN, KnownHost};
 use cairn_admin::placement::Placement;
@@ -27,6 +27,8 @@ pub struct HostRemoval {
     pub dropped: Vec<CsId>,
     /// What has no other reachable replica than on those.
     pub lost: Vec<Lost>,
+    /// Another host has its name, so what is kept under that name stays.
+    pub has_namesake: bool,
 }
 
 impl HostRemoval {
@@ -51,7 +53,8 @@ impl HostRemoval {
                  the others, or first add one with `cairn node join --mds` on another host"
             )));
         }
-        let mut removal = Self::default();
+        let is_namesake = |it: &Host| it.id != host.id && (it.name == *name || it.ha_node.as_ref() == Some(name));
+        let mut removal = Self { has_namesake: inventory.members().any(is_namesake), ..Self::default() };
         for cs in &host.chunk_servers {
             let examined = Removal::examine(&local.client, cs.cs).await?;
             if !cs.state.serves() {
@@ -88,6 +91,10 @@ impl HostRemoval {
         if !host.is_removed && !host.id.is_empty() {
             let text = format!("take its services off {name}, and record that it is removed");
             steps.push((text, Step::Record(Box::new(host.clone()))));
+        }
+        if !host.id.is_empty() {
+            let step = Step::Forget { host_id: host.id.clone(), name: (!self.has_namesake).then(|| name.clone()) };
+            steps.push((format!("end any maintenance of {name}, and forget its drives"), step));
         }
         steps
     }
@@ -145,8 +152,25 @@ pub async fn record(store: &Store, host: &Host, heir: Option<&str>) -> Result<()
     let how = if heir.is_some() { "was replaced by a new installation" } else { "was removed" };
     let text = format!("host {:.64} with id {} {how}", host.name, host.id);
     let batch = services::hand_over(store, &host.id, heir).await?.put(format!("{KNOWN}{}", host.id), &known);
+    let batch = batch.delete(drives_key(&host.id));
     store.commit(batch.event(Severity::Info, "HST-1002", text)).await?;
     Ok(())
+}
+
+/// The key of a host's report on its drives. A drive in trouble would otherwise keep its alert for good.
+pub(crate) fn drives_key(host_id: &str) -> String {
+    format!("{}{host_id}", cairn_hardware::health::PREFIX)
+}
+
+/// Ends what else refers to a removed host. `name` is given unless another host has it too.
+async fn forget(local: &Local, host_id: &str, name: Option<&str>) -> Result<()> {
+    let store = crate::store(local);
+    store.commit(cairn_service::Batch::new().delete(drives_key(host_id))).await?;
+    let Some(name) = name.filter(|name| !name.is_empty()) else { return Ok(()) };
+    if upgrade::current(&store).await?.is_some_and(|it| it.host == name) && !upgrade::is_running(&store).await? {
+        upgrade::set_current(&store, None).await?;
+    }
+    cairn_ha::maintenance::end_hold(local, name).await
 }
 
 /// True when the units of a removed host are disabled.

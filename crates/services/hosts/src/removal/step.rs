@@ -42,6 +42,13 @@ pub enum Step {
     RemoveMetadataServer(MdsId),
     /// Takes the services off a host, and records that it is removed.
     Record(Box<Host>),
+    /// Ends the maintenance of a removed host, an upgrade that has stopped there, and the alerts about its drives.
+    Forget {
+        /// Its id.
+        host_id: String,
+        /// Its name, unless another host has that too.
+        name: Option<String>,
+    },
 }
 
 /// Refuses to lose data without consent. With it, it returns a note for each loss.
@@ -67,7 +74,11 @@ impl Step {
     /// Does the step, or begins it if it moves data or resources. Returns what holds that move up.
     pub async fn begin(&self, local: &Local, say: Say<'_>) -> Result<Vec<String>> {
         match self {
-            Self::LeaveHa(node) => maintenance::drain(local, node, 0, true).await.map(drop)?,
+            Self::LeaveHa(node) => {
+                maintenance::drain(local, node, 0, true).await?;
+                // Once the node has left, nothing tells which host had this name.
+                maintenance::end_hold(local, node).await?;
+            }
             Self::Drop { cs, lose_data } => drop_server(local, *cs, *lose_data, say).await?,
             Self::Drain(all) => return servers::drain_all(&local.client, all).await,
             Self::DisableUnit { host_id, cs, directory } => {
@@ -79,6 +90,7 @@ impl Step {
             }
             Self::RemoveMetadataServer(id) => cairn_admin::metadata_servers::remove(&local.client, *id).await?,
             Self::Record(host) => super::record(&crate::store(local), host, None).await?,
+            Self::Forget { host_id, name } => super::forget(local, host_id, name.as_deref()).await?,
         }
         Ok(Vec::new())
     }

@@ -178,7 +178,9 @@ async fn remove_host(
         let inventory = removal::settled_inventory(&local, &host).await?;
         let host = inventory.find(&host)?;
         let waits_for = removal::advance(&local, &inventory, host, query.lose_data == Some(true)).await?;
-        Ok((waits_for, (!host.is_removed).then(|| host.name.clone())))
+        // A reinstalled host may have the name of a removed one.
+        let owns_name = !host.is_removed || inventory.members().all(|member| member.name != host.name);
+        Ok((waits_for, owns_name.then(|| host.name.clone())))
     };
     let (waits_for, name) = app.run(advance).await?;
     if !waits_for.is_empty() {
