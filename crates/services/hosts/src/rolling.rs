@@ -28,7 +28,7 @@ pub struct Restarts {
     pub host: String,
     /// The units that are restarted, in order.
     pub units: Vec<String>,
-    /// Outdated mounts and NBD and vhost-user servers. They are left running, because a restart ends their I/O.
+    /// Outdated mounts, NBD and vhost-user servers, and other processes. They are left running: a restart ends I/O.
     pub left: Vec<String>,
 }
 
@@ -51,6 +51,12 @@ pub struct Rollout<'a> {
 /// The hosts that have something to restart.
 fn work(hosts: &[Reply]) -> Vec<(&Reply, &[String])> {
     hosts.iter().filter_map(|host| Some((host, host.units.as_deref().filter(|it| !it.is_empty())?))).collect()
+}
+
+/// For each host, what runs the previous executable and is not restarted.
+fn left_running(hosts: &[Reply]) -> Vec<String> {
+    let hosts = hosts.iter().filter(|host| !host.attachments.is_empty());
+    hosts.map(|host| format!("on {}, {}", host.name, host.attachments.join(", "))).collect()
 }
 
 /// Refuses if servers of this level would cut a process off, such as a mount that the last upgrade left running.
@@ -106,7 +112,7 @@ impl<'a> Rollout<'a> {
             (self.say)(&format!(
                 "note: on {}, restart these when their users allow, since that ends their I/O: {}",
                 host.name,
-                host.attachments.join(" ")
+                host.attachments.join(", ")
             ));
         }
         Ok(hosts)
@@ -136,7 +142,19 @@ impl<'a> Rollout<'a> {
         restarted.inspect_err(|_| {
             (self.say)("the upgrade has stopped; when the cause is fixed, the same command continues from there");
         })?;
-        self.conclude().await
+        let left = if work.is_empty() { left_running(hosts) } else { left_running(&self.ask_again(hosts).await?) };
+        self.conclude(&left).await
+    }
+
+    /// A process may outlive the restart of its unit. A host that does not answer keeps its earlier list.
+    async fn ask_again(&self, hosts: &[Reply]) -> Result<Vec<Reply>> {
+        let find = |host: &Reply, all: &[Reply]| {
+            all.iter().find(|it| it.host_id == host.host_id && it.error.is_none()).cloned()
+        };
+        let is_enough = |all: &[Reply]| hosts.iter().all(|host| find(host, all).is_some());
+        let patience = Duration::from_secs(ANSWER_SECONDS_MAX);
+        let replies = tasks::ask(&self.store, None, Task::ListOutdated, patience, is_enough).await?;
+        Ok(hosts.iter().map(|host| find(host, &replies).unwrap_or_else(|| host.clone())).collect())
     }
 
     /// The processes below this release's level, and whether the cluster is.
@@ -300,7 +318,10 @@ impl<'a> Rollout<'a> {
         })
     }
 
-    async fn conclude(&self) -> Result<()> {
+    async fn conclude(&self, left: &[String]) -> Result<()> {
+        if !left.is_empty() {
+            (self.say)(&format!("these still run the previous executable: {}", left.join("; ")));
+        }
         match self.behind().await? {
             (behind, _) if !behind.is_empty() => {
                 (self.say)(&format!(
@@ -311,6 +332,7 @@ impl<'a> Rollout<'a> {
                     return refuse("the upgrade is not complete: no packaged unit has restarted those servers");
                 }
             }
+            (_, true) if !left.is_empty() => (self.say)("`cairn upgrade --finalize` completes the upgrade"),
             (_, true) => (self.say)(&format!(
                 "all processes run release {RELEASE}; `cairn upgrade --finalize` completes the upgrade"
             )),

@@ -82,7 +82,7 @@ pub struct Reply {
     pub error: Option<String>,
     /// The units that the task is about. `None` when the host leaves its units alone.
     pub units: Option<Vec<String>>,
-    /// Outdated units that only their users can restart.
+    /// Outdated units and processes that only their users can restart.
     pub attachments: Vec<String>,
     /// Servers that are set to an address which the host lacks.
     pub misplaced: Vec<(String, IpAddr)>,

@@ -3,6 +3,8 @@
 //! The helper is a process of its own, which the package starts. The agent cannot do it: it may still be of a release
 //! that knows no tasks, and it is among the units to restart.
 
+mod processes;
+
 use crate::tasks::{Inbox, REQUESTS, Reply, Task};
 use crate::units::{Role, Units, names};
 use crate::{Error, Result, blocking, failed};
@@ -82,12 +84,14 @@ pub fn trouble(stat: &ClusterStat) -> Option<String> {
     mds.chain(down).chain(others.into_iter().flatten()).next()
 }
 
-/// The outdated units that can be restarted, and those that only their users can.
+/// The outdated units that can be restarted, and the units and processes that only their users can.
 fn outdated(units: &Units) -> Result<Reply> {
     let installed = installed()?;
     let (attachments, others): (Vec<_>, Vec<_>) =
         units.list()?.into_iter().filter(|it| it.is_outdated(&installed)).partition(|it| it.role == Role::Attachment);
-    Ok(Reply { units: Some(names(&others)), attachments: names(&attachments), ..Reply::default() })
+    let mut left = names(&attachments);
+    left.extend(processes::outdated(&installed, &names(others.iter().chain(&attachments))));
+    Ok(Reply { units: Some(names(&others)), attachments: left, ..Reply::default() })
 }
 
 fn installed() -> Result<PathBuf> {
