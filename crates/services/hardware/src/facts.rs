@@ -1,6 +1,7 @@
 //! What one host finds out about itself for `preflight` and `make-report`. It only reads, and never a key or a store.
 
 use crate::devices::{self, Device};
+use crate::path::{self, PathLimits};
 use crate::read_value;
 use crate::tool::Tool;
 use cairn_types::HostId;
@@ -68,6 +69,10 @@ pub struct RoundTrip {
     pub to: String,
     /// The best of a few attempts, in microseconds; none if all failed.
     pub micros: Option<u64>,
+    /// The MTU of the path, as far as routers have told it.
+    pub mtu: Option<u64>,
+    /// The size of a TCP segment that is lost on the path, although small ones arrive.
+    pub lost_segment_bytes: Option<u64>,
 }
 
 /// One host.
@@ -117,6 +122,13 @@ impl Facts {
         Self { files: files(), ..self }
     }
 
+    /// This host with its paths to these servers, if one of them loses large packets. It needs no session.
+    pub fn of_a_path_that_loses_packets(servers: &[SocketAddr]) -> Option<Self> {
+        let mut round_trips = round_trips(servers.iter().copied().filter(|it| !it.ip().is_loopback()));
+        round_trips.retain(|trip| trip.lost_segment_bytes.is_some());
+        (!round_trips.is_empty()).then(|| Self { round_trips, ..Self::of_this_host(String::new()) })
+    }
+
     /// Examines this host and its servers. It blocks for up to half a minute.
     pub fn collect(host: HostId, stat: &ClusterStat, with_files: bool) -> Self {
         let mut facts = Self::of_this_host(host.to_string());
@@ -144,10 +156,7 @@ impl Facts {
         let running_mds = stat.mds.iter().filter(|mds| !stat.mds_silent.contains(&mds.mds)).map(|mds| mds.addr);
         let running = running_mds.chain(chunk_servers().filter(|cs| cs.state.serves()).map(|cs| cs.addr));
         let peers: BTreeMap<IpAddr, SocketAddr> = running.filter(|it| !is_local(*it)).map(|it| (it.ip(), it)).collect();
-        facts.round_trips = std::thread::scope(|scope| {
-            let threads: Vec<_> = peers.into_values().take(PEERS_MAX).map(|to| scope.spawn(move || time(to))).collect();
-            threads.into_iter().flat_map(|thread| thread.join()).collect()
-        });
+        facts.round_trips = round_trips(peers.into_values());
         if with_files {
             facts = facts.with_files();
         }
@@ -168,13 +177,22 @@ fn link(name: &str) -> Link {
     }
 }
 
+fn round_trips(peers: impl Iterator<Item = SocketAddr>) -> Vec<RoundTrip> {
+    std::thread::scope(|scope| {
+        let threads: Vec<_> = peers.take(PEERS_MAX).map(|to| scope.spawn(move || time(to))).collect();
+        threads.into_iter().flat_map(|thread| thread.join()).collect()
+    })
+}
+
 fn time(to: SocketAddr) -> RoundTrip {
     let attempt = |_| {
         let began = cairn_env_real::clock::monotonic();
         let _stream = TcpStream::connect_timeout(&to, CONNECT_TIMEOUT).ok()?;
         Some(cairn_env_real::clock::monotonic().saturating_since(began).as_micros() as u64)
     };
-    RoundTrip { to: to.to_string(), micros: (0..CONNECTS).filter_map(attempt).min() }
+    let micros = (0..CONNECTS).filter_map(attempt).min();
+    let PathLimits { mtu, lost_segment_bytes } = micros.map(|_| path::examine(to)).unwrap_or_default();
+    RoundTrip { to: to.to_string(), micros, mtu, lost_segment_bytes }
 }
 
 fn files() -> BTreeMap<String, String> {

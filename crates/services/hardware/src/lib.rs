@@ -6,6 +6,7 @@ pub mod devices;
 pub mod facts;
 pub mod flush_check;
 pub mod health;
+mod path;
 pub mod preflight;
 pub mod prepare;
 pub mod smart;

@@ -78,6 +78,7 @@ pub fn check(hosts: &[Facts], drives: Option<&[Drive]>, policy: Policy) -> Vec<F
     for host in hosts {
         disks(host, policy, &mut found);
         network(host, &mut found);
+        paths(host, &mut found);
         if let Some(drives) = drives {
             health(host, drives, &mut found);
         }
@@ -195,6 +196,23 @@ fn network(host: &Facts, found: &mut Findings) {
     }
 }
 
+fn paths(host: &Facts, found: &mut Findings) {
+    let (from, own) = (&host.name, host.links.iter().filter_map(|link| link.mtu).min());
+    for trip in &host.round_trips {
+        let to = &trip.to;
+        if let Some(bytes) = trip.lost_segment_bytes {
+            let text = format!(
+                "Packets with {bytes} bytes of data from {from} to {to} are lost, and small ones arrive, so I/O will \
+                 hang. A switch or a tunnel between them has a smaller MTU. Raise that, or lower the MTU of the hosts."
+            );
+            found.add("mtu", Level::Error, text);
+        } else if let Some((mtu, own)) = trip.mtu.zip(own).filter(|(mtu, own)| mtu < own) {
+            let text = format!("The path from {from} to {to} has an MTU of {mtu}, and the interface one of {own}.");
+            found.add("mtu", Level::Warning, text);
+        }
+    }
+}
+
 fn health(host: &Facts, drives: &[Drive], found: &mut Findings) {
     let drives: Vec<&Drive> = drives.iter().filter(|drive| drive.host_id == host.host_id).collect();
     if !host.storage.is_empty() && drives.iter().all(|drive| drive.health == "stale") {
@@ -285,7 +303,7 @@ mod tests {
                 devices: vec![Device { name: "sdb".into(), is_rotational: true, ..Device::default() }],
             }],
             links: vec![Link { name: "eth0".into(), speed_mbits: Some(1000), mtu: Some(1500), is_half_duplex: false }],
-            round_trips: vec![RoundTrip { to: "peer".into(), micros: Some(200) }],
+            round_trips: vec![RoundTrip { to: "peer".into(), micros: Some(200), ..RoundTrip::default() }],
             ..Facts::default()
         };
         let drives = ["a", "b"].map(|id| Drive { host_id: id.into(), health: "ok", ..Drive::default() });
@@ -315,6 +333,9 @@ mod tests {
         (|s| s.hosts[0].links[0].is_half_duplex = true, "link-speed Error"),
         (|s| s.hosts[0].links[0].speed_mbits = Some(10_000), "mtu Note"),
         (|s| s.hosts[0].links[0].mtu = Some(9000), "mtu Error"),
+        (|s| s.hosts[0].round_trips[0].mtu = Some(1500), ""),
+        (|s| s.hosts[0].round_trips[0].mtu = Some(1400), "mtu Warning"),
+        (|s| s.hosts[0].round_trips[0].lost_segment_bytes = Some(1448), "mtu Error"),
         (|s| s.hosts[0].round_trips[0].micros = Some(5000), "round-trip Warning"),
         (|s| s.hosts[0].round_trips[0].micros = None, "round-trip Error"),
         (|s| s.hosts[1].clock_offset_ms = -1500, "clock Warning"),

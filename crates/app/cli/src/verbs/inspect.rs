@@ -57,19 +57,29 @@ fn inspect_paths(paths: &[PathBuf]) -> Result<(Survey, Vec<Finding>)> {
             devices: devices::below(path),
         });
     }
+    Ok(check_alone(facts))
+}
+
+fn check_alone(facts: Facts) -> (Survey, Vec<Finding>) {
     let survey = Survey { hosts: vec![facts], ..Survey::default() };
     let found = preflight::check(&survey.hosts, None, Policy { is_replicated: true, has_disk_domain: false });
-    Ok((survey, found))
+    (survey, found)
 }
 
 /// Runs `preflight`. The exit code is 1 if a check finds an error.
 pub fn preflight(context: &Context, args: &PreflightArgs) -> Result<Report> {
     let is_cluster = args.paths.is_empty();
-    let (survey, mut found) =
-        if is_cluster { inspect_cluster(context, false, args.timeout)? } else { inspect_paths(&args.paths)? };
+    // The session that the other checks need would hang on such a path.
+    let cut_off = if is_cluster { Facts::of_a_path_that_loses_packets(&context.mds()?) } else { None };
+    let is_complete = cut_off.is_none();
+    let (survey, mut found) = match cut_off {
+        Some(facts) => check_alone(facts),
+        None if is_cluster => inspect_cluster(context, false, args.timeout)?,
+        None => inspect_paths(&args.paths)?,
+    };
     found.sort_by_key(|finding| std::cmp::Reverse(finding.level));
     let checks = DISK_CHECKS.into_iter().chain(CLUSTER_CHECKS.into_iter().filter(|_| is_cluster));
-    let passed: Vec<&str> = checks.filter(|check| found.iter().all(|it| it.check != *check)).collect();
+    let passed: Vec<&str> = checks.filter(|check| is_complete && found.iter().all(|it| it.check != *check)).collect();
     let limit = if args.strict { Level::Warning } else { Level::Error };
     let code = if found.iter().any(|finding| finding.level >= limit) { exit::FAILED } else { exit::DONE };
     let value = json!({"findings": found, "passed": passed, "agents": survey.answers, "hosts": survey.hosts});
@@ -77,7 +87,11 @@ pub fn preflight(context: &Context, args: &PreflightArgs) -> Result<Report> {
         for Finding { check, level, text } in &found {
             println!("{:<8} {check:<17} {}", format!("{level:?}").to_uppercase(), escape(text));
         }
-        println!("Examined {} host(s). Nothing found by: {}", survey.hosts.len(), passed.join(", "));
+        if is_complete {
+            println!("Examined {} host(s). Nothing found by: {}", survey.hosts.len(), passed.join(", "));
+        } else {
+            println!("Nothing else was checked. Repeat the command when the network is repaired.");
+        }
     };
     Ok(Report::new(value, print).exit(code))
 }
