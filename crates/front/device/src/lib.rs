@@ -139,6 +139,31 @@ impl Server {
         Box::pin(Self::start_as(driver, id, existing, device, dir))
     }
 
+    /// Serves `device` as a new kernel device, with NBD if ublk is preferred and cannot create one. The driver may
+    /// answer although it cannot be used, as in a container that does not get new device files.
+    ///
+    /// # Errors
+    /// Those of the kernel.
+    pub fn start_or_fall_back<'a>(
+        preferred: Driver,
+        id: &'a str,
+        device: Rc<dyn BlockDevice>,
+        dir: &'a Path,
+    ) -> LocalBoxFuture<'a, io::Result<Self>> {
+        Box::pin(async move {
+            let first = match Self::start(preferred, id, None, Rc::clone(&device), dir).await {
+                Err(error) if preferred == Driver::Ublk => error,
+                started => return started,
+            };
+            tracing::warn!("{id} gets an NBD device: {first}");
+            let second = match off_thread(|| Driver::choose(Some(Driver::Nbd))).await {
+                Ok(driver) => Self::start(driver, id, None, device, dir).await,
+                Err(error) => Err(error),
+            };
+            second.map_err(|second| io::Error::new(second.kind(), format!("{first}; {second}")))
+        })
+    }
+
     async fn start_as(
         driver: Driver,
         id: &str,
@@ -151,6 +176,11 @@ impl Server {
             Driver::Nbd => nbd::start(id, existing, device, dir).await?,
         };
         Ok(Self { driver, id: id.to_owned(), index, task })
+    }
+
+    /// The driver of the kernel's device.
+    pub fn driver(&self) -> Driver {
+        self.driver
     }
 
     /// The number of the kernel's device.

@@ -124,8 +124,14 @@ pub(crate) async fn present(
     // A file system handles a stall better than a failed write.
     let device = cairn_access::waiting_for_space(device);
     let mut told_size = state.index.is_none().then(|| device.size());
-    let mut server = Server::start(state.driver, &state.id, state.index, Rc::clone(&device), slot.dir()).await?;
-    state.index = Some(server.index());
+    let starting = match state.index {
+        None if state.may_fall_back => {
+            Server::start_or_fall_back(state.driver, &state.id, Rc::clone(&device), slot.dir())
+        }
+        existing => Server::start(state.driver, &state.id, existing, Rc::clone(&device), slot.dir()),
+    };
+    let mut server = starting.await?;
+    (state.driver, state.index) = (server.driver(), Some(server.index()));
     slot.write(state)?;
     slot.link(state, &state.driver.node(server.index()))?;
     let (record, session) = (record(state), client.session());

@@ -57,6 +57,9 @@ pub struct State {
     pub shared: bool,
     /// The kernel's driver.
     pub driver: Driver,
+    /// No driver was asked for, so a new device may get NBD in place of ublk.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub may_fall_back: bool,
     /// Number of the kernel's device, once it exists.
     pub index: Option<u32>,
     /// The data volume and the epoch of the last lease, for servers of release 0.2.

@@ -251,12 +251,6 @@ impl Worker {
 
 /// Creates a kernel device with the preferred driver, or with NBD if that fails.
 async fn start_device(id: &str, device: Rc<dyn BlockDevice>, dir: &Path) -> io::Result<Server> {
-    let choose = async |wanted| tokio::task::spawn_blocking(move || Driver::choose(wanted)).await?;
-    if choose(None).await? == Driver::Ublk {
-        match Server::start(Driver::Ublk, id, None, Rc::clone(&device), dir).await {
-            Err(error) => tracing::warn!("{id} gets an NBD device: {error}"),
-            started => return started,
-        }
-    }
-    Server::start(choose(Some(Driver::Nbd)).await?, id, None, device, dir).await
+    let preferred = tokio::task::spawn_blocking(|| Driver::choose(None)).await??;
+    Server::start_or_fall_back(preferred, id, device, dir).await
 }

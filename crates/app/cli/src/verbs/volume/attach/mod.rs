@@ -158,6 +158,7 @@ async fn resolve(context: &Context, local: &Local, name: &str, read_only: bool) 
         read_only: read_only || snapshot.is_some(),
         shared: false,
         driver: Driver::Nbd,
+        may_fall_back: false,
         index: None,
         lease: None,
         baseline: None,
@@ -183,6 +184,7 @@ fn attach(context: &Context, args: &AttachArgs) -> Result<Attachment> {
         DriverArg::Ublk => Driver::Ublk,
         DriverArg::Nbd => Driver::Nbd,
     }))?;
+    new.may_fall_back = args.driver.is_none();
     let slot = slot(&new.id);
     let _lock = slot.lock()?;
     if slot.is_stopping() {
