@@ -108,6 +108,8 @@ fn groups_start_in_order_move_together_and_are_removed() {
         ("ha add x --address 192.0.2.9/24", 1, "a joined without --interface"),
         ("ha add x --address 192.0.2.9", 2, "with a prefix"),
         ("ha add x --domain vm", 1, "a joined without --libvirt"),
+        ("ha add x --unit app.service", 1, "no node allows app.service"),
+        ("ha add x --unit app*", 2, "not the full name of a systemd service"),
         ("ha remove db", 1, "web starts after db"),
         ("ha move db nowhere", 1, "there is no node"),
         ("ha start nothing", 1, "there is no resource or group"),

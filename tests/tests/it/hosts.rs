@@ -1,6 +1,7 @@
 //! The routine tasks on hosts. The gate runs them without units; the soak runs the guide in a lab with systemd.
 
 mod address;
+mod interrupted;
 
 use crate::by_hand::{Node, PASSWORD, active, voters};
 use crate::compat::release::V0_3_0;
@@ -344,25 +345,31 @@ fn the_cluster_keeps_a_placed_service_and_says_why_it_does_not_run() {
     api.delete("/services/nfs/hosts/all").expect(404);
 }
 
-/// Runs `tests/lab/procedures.py`.
-fn follow_guide(more: &[&std::ffi::OsStr]) {
+/// Runs a script of `tests/lab`.
+fn run_in_lab(script: &str, more: &[&std::ffi::OsStr]) {
     needs!("python3", "debootstrap", "systemd-nspawn", "dpkg-deb", "strip");
     if !process::is_root() {
         return process::skip("the lab needs root");
     }
     let mut command = Command::new("python3");
-    command.arg("-B").arg(concat!(env!("CARGO_MANIFEST_DIR"), "/lab/procedures.py")).arg(process::binary()).args(more);
-    process::run(&mut command, Duration::from_secs(3600)).must_succeed("the procedures of the guide");
+    command.arg("-B").arg(format!("{}/lab/{script}", env!("CARGO_MANIFEST_DIR"))).arg(process::binary()).args(more);
+    process::run(&mut command, Duration::from_secs(3600)).must_succeed(script);
 }
 
 #[test]
 #[ignore = "soak"]
 fn the_procedures_of_the_guide_work_on_hosts_with_systemd() {
-    follow_guide(&[]);
+    run_in_lab("procedures.py", &[]);
+}
+
+#[test]
+#[ignore = "soak"]
+fn high_availability_watches_its_hosts_and_the_commands_of_explain_repair_them() {
+    run_in_lab("watching.py", &[]);
 }
 
 #[test]
 #[ignore = "soak"]
 fn a_rolling_upgrade_from_the_last_release_keeps_a_writer_going() {
-    follow_guide(&["--from".as_ref(), V0_3_0.binary().as_os_str(), V0_3_0.commit.as_ref()]);
+    run_in_lab("procedures.py", &["--from".as_ref(), V0_3_0.binary().as_os_str(), V0_3_0.commit.as_ref()]);
 }

@@ -33,11 +33,14 @@ pub fn nodes(nodes: &[NodeStatus]) -> Table {
     )
 }
 
+fn needs_attention(group: &GroupStatus) -> bool {
+    group.is_troubled() || !group.strays.is_empty() || group.dead_link.is_some()
+}
+
 /// The resources, by group. Those that need attention come first.
 pub fn resources(groups: &[GroupStatus]) -> Table {
     let mut rows: Vec<(&GroupStatus, &ResourceStatus)> =
         groups.iter().flat_map(|group| group.resources.iter().map(move |resource| (group, resource))).collect();
-    let needs_attention = |it: &GroupStatus| it.is_troubled() || !it.strays.is_empty() || it.dead_link.is_some();
     rows.sort_by_key(|(group, _)| !needs_attention(group));
     let place = |group: &GroupStatus| {
         let target = group.target.as_ref().map(|node| format!(" -> {node}")).unwrap_or_default();

@@ -225,7 +225,7 @@ fn the_disks_of_a_domain_are_found(site: &Site<'_>) {
     std::fs::write(&virsh, include_str!("../ha/virsh.sh")).expect("write the stand-in");
     std::fs::set_permissions(&virsh, PermissionsExt::from_mode(0o755)).expect("make it executable");
     site.all("volume create vm-root 1M; volume create vm-data 1M", "");
-    for line in ["ha join --name node1 --libvirt=qemu:///node1", "ha add vm --domain vm --stopped"] {
+    for line in ["ha join --name node1 --libvirt=test:///node1", "ha add vm --domain vm --stopped"] {
         let path = format!("{}:/usr/bin:/bin", site.root.display());
         process::run(site.command(line).env("PATH", path), HANGS).must_succeed(line);
     }

@@ -10,7 +10,7 @@ use cairn_types::text::shell_quote;
 /// The unit of a host's agent, as a shell word. On an HA node the other one would displace it, and run no resources.
 pub(crate) fn agent_unit(view: &View, is_node: bool) -> String {
     let template = if is_node { "cairn-ha-agent" } else { "cairn-agent" };
-    shell_quote(format!("{template}@{}", view.stat.name)).to_string()
+    shell_quote(format!("{template}@{}", view.stat.name))
 }
 
 pub(super) fn groups(view: &View) -> Vec<Condition> {

@@ -1,0 +1,182 @@
+#!/usr/bin/env python3
+"""Shows in the lab what high availability watches, and runs the commands that `cairn explain` prints.
+
+node1 and node2 are HA nodes, and node3 is not.
+"""
+
+import argparse
+import fcntl
+import time
+from pathlib import Path
+from typing import Any
+
+from lab import Host, Lab, wait
+from procedures import MOUNT, Site
+
+# Only a kill stops it in time for a fence.
+UNIT = (
+    r"[Service]\nExecStart=sleep infinity\nRestart=always\nTimeoutStopSec=300\n"
+    r"ExecStop=sh -c \"while [ -e /run/slow ]; do sleep 1; done\"\n[Install]\nWantedBy=multi-user.target\n"
+)
+# A host, and the unit that is stopped there.
+FAULTS = [
+    (2, "cairn-ha-agent@stor1"),
+    (3, "cairn-agent@stor1"),
+    (2, "cairn-csd@srv-disk1-cs"),
+    (3, "cairn-mdsd@var-lib-cairn-stor1-mds"),
+]
+# Cairn's other commands would remove something, or run a server in the foreground.
+HARMLESS = (" stat", " ha status", " --dry-run")
+
+
+def group(site: Site, name: str) -> Any:
+    status = site.ask("ha status") or {"groups": []}
+    return next((it for it in status["groups"] if it["name"] == name), {})
+
+
+def runs_on(site: Site, name: str, node: str) -> None:
+    wait(f"{name} runs on {node}", lambda: [group(site, name).get(it) for it in ("state", "node")] == ["running", node])
+
+
+def is_active(host: Host, unit: str) -> bool:
+    return host.attempt(f"systemctl is-active --quiet {unit}")[0] == 0
+
+
+def nodes_are_up(site: Site) -> None:
+    wait("the nodes are up", lambda: [it["state"] for it in site.ask("ha status")["nodes"]] == ["up", "up"])
+
+
+def join(site: Site) -> None:
+    for number in (1, 2):
+        host = site.node[number]
+        # The far end of the pair stands for the port of a switch.
+        host.run("ip link add eth1 up type veth peer name port && ip link set port up")
+        host.run(f"ip address add 10.0.1.1{number}/24 dev eth1")
+        host.run(f'printf "{UNIT}" >/etc/systemd/system/app.service && systemctl enable --now app')
+        host.run("cairn ha join --interface eth1 --unit app.service")
+        host.run("systemctl disable --now cairn-agent@stor1 && systemctl enable --now cairn-ha-agent@stor1")
+    nodes_are_up(site)
+
+
+def run_remedies(site: Site, host: Host) -> list[str]:
+    """Runs the commands of `explain` on a host, as they are printed, and returns them."""
+    commands = [it["command"] for finding in site.ask("explain")["findings"] for it in finding["commands"]]
+    for command in dict.fromkeys(commands):
+        is_only_parsed = command.startswith("cairn ") and not command.endswith(HARMLESS)
+        code, said = host.attempt(f"{command} --help" if is_only_parsed else command)
+        print(f"{host.name}# {command}", flush=True)
+        # For a unit that is not active, `systemctl status` ends with 3.
+        assert code == 0 or (code == 3 and command.startswith("systemctl status")), f"{command}: {code}\n{said}"
+        assert "No entries" not in said, f"{command} names a unit that has never run"
+    return commands
+
+
+def units(site: Site) -> None:
+    first, second = site.node[1], site.node[2]
+    code, said = first.attempt("cairn ha create app --unit app.service")
+    assert code == 1 and "systemctl disable app.service" in said, said
+    first.run("systemctl disable --now app && cairn ha create app --unit app.service --node node1 --wait")
+    assert is_active(first, "app") and not is_active(second, "app")
+    site.explains("app is enabled on node2")
+    run_remedies(site, second)
+    site.explains("Nothing needs attention")
+
+    second.run("systemctl start app")
+    wait("the stray is stopped", lambda: not is_active(second, "app"), 90)
+    wait("the event is logged", lambda: "node2" in first.run("cairn event list --code HAM-2005"))
+    assert is_active(first, "app")
+
+    first.run("cairn ha move app node2 --wait")
+    second.run("touch /run/slow && systemctl kill --kill-whom=main --signal=STOP cairn-ha-agent@stor1")
+    wait("the unit fails over", lambda: is_active(first, "app"), 60)
+    assert second.attempt("systemctl is-active app")[1].strip() in ("inactive", "failed")
+    second.run("rm /run/slow && systemctl kill --kill-whom=main --signal=CONT cairn-ha-agent@stor1")
+    # The fence may have come with a revocation, after which only an operator restarts the agent.
+    second.run("systemctl restart cairn-ha-agent@stor1")
+    nodes_are_up(site)
+
+
+def links(site: Site) -> None:
+    site.node[1].run("cairn ha create web-ip --address 10.0.1.80/24 --node node1 --wait")
+    site.node[1].run("cairn ha move web-ip node2 --wait")
+    site.node[2].run("ip link set port down")
+    runs_on(site, "web-ip", "node1")
+    site.explains("node2 has no link on eth1")
+    run_remedies(site, site.node[2])
+    site.node[2].run("ip link set port up")
+    site.explains("Nothing needs attention")
+
+
+def remedies(site: Site) -> None:
+    site.node[1].run("cairn service create nfs --hosts node2,node3")
+    for number, unit in FAULTS:
+        host, template = site.node[number], unit.split("@")[0]
+        host.run(f"systemctl stop {unit}")
+        site.explains(f"systemctl start {template}@")
+        run_remedies(site, host)
+        assert is_active(host, unit), unit
+        site.explains("Nothing needs attention")
+        assert not is_active(site.node[2], "cairn-agent@stor1") and not is_active(site.node[3], "cairn-ha-agent@stor1")
+
+
+def path_mtu(site: Site) -> None:
+    """The switch has a smaller MTU than the hosts. Connections that exist keep their segment size."""
+    assert "are lost" not in site.node[1].attempt("cairn preflight")[1]
+    for host in site.members:
+        host.run("ip link set eth0 mtu 9000")
+    code, said = site.node[1].attempt("cairn preflight")
+    for host in site.members:
+        host.run("ip link set eth0 mtu 1500")
+    assert code == 1 and "smaller MTU" in said, said
+
+
+def upgrade(site: Site) -> None:
+    for host in site.members:
+        host.install(site.package)
+    said = site.node[1].run("cairn upgrade --rolling")
+    assert "previous executable: on node1, " in said and "mnt" in said.split("previous executable")[1], said
+
+
+def planned_stop(site: Site) -> None:
+    first = site.node[1]
+    first.run(f"systemd-run --unit=holder --service-type=exec sh -c 'cd {MOUNT} && exec sleep infinity'")
+    code, said = first.attempt("cairn cluster stop --yes")
+    assert code == 1 and f"{MOUNT} is busy" in said, said
+    first.run("systemctl stop holder && cairn cluster stop --yes")
+    said = first.attempt("cairn explain")[1]
+    assert "is stopped" in said and "CRITICAL" not in said and "recover" not in said, said
+    first.run(next(line for line in said.splitlines() if line.strip().endswith("stor1 cluster start")))
+    site.check(disks=4)
+    wait("the resources run", lambda: all(group(site, it).get("state") == "running" for it in ("app", "web-ip")))
+
+
+def shutdown_without_quorum(site: Site) -> None:
+    site.lab.cut_power([site.node[2], site.node[3]])
+    begun = time.monotonic()
+    site.node[1].shut_down()
+    seconds = time.monotonic() - begun
+    print(f"    without a quorum, node1 shuts down in {seconds:.0f} s", flush=True)
+    assert seconds < 55, "a unit has waited for its time limit"
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("binary", type=Path, help="the executable to test")
+    parser.add_argument("--keep", action="store_true", help="leave the hosts running afterwards")
+    args, lab = parser.parse_args(), Lab()
+    with open(lab.dir / "lock", "w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        lab.down()
+        try:
+            site = Site(lab, lab.package(args.binary.resolve()))
+            site.set_up()
+            for part in (join, units, links, remedies, upgrade, planned_stop, path_mtu, shutdown_without_quorum):
+                print(f"--- {part.__name__}", flush=True)
+                part(site)
+        finally:
+            if not args.keep:
+                lab.down()
+
+
+if __name__ == "__main__":
+    main()
