@@ -18,6 +18,7 @@ async fn get_sso(_: Admin, app: App) -> ApiResult<Json<Sso>> {
 #[utoipa::path(patch, path = "/sso", tag = "users", request_body = SsoChange, responses((status = 200, body = Sso)),
     extensions(("x-cairn" = json!(Rules::NONE
         .records("admin_groups client_id end_sessions groups_claim issuer name_claim operator_groups viewer_groups")
+        .records("exact_scopes scopes")
         .deed("change", "single sign-on")))))]
 async fn update_sso(_: Admin, app: App, Json(change): Json<SsoChange>) -> ApiResult<Json<Sso>> {
     app.run(async move |local| crate::sso::set(&local, change).await).await.map(Json)

@@ -1,4 +1,4 @@
-//! The claims of an ID token or of the user info, with the types that OpenID Connect Core gives the standard ones.
+//! The claims of an ID token or of the user info, with the types of those that a verification needs.
 
 use super::token::TokenError;
 use serde::de::{Deserialize, Deserializer, MapAccess, Visitor};
@@ -17,20 +17,19 @@ pub(super) enum Source {
     UserInfo,
 }
 
-/// Reads a JSON object. A standard claim must have its type and appear once; one that is null is left out.
+/// Reads a JSON object. A claim that is verified must have its type and appear once. Null claims are left out.
 pub(super) fn parse(json: &[u8], source: Source) -> Result<Claims, TokenError> {
     let Members(members) = serde_json::from_slice(json).map_err(|_| TokenError::Malformed("claims"))?;
     let (mut claims, mut seen) = (Claims::new(), BTreeSet::new());
     for (name, value) in members {
-        if let Some(has_type) = type_of(&name, source) {
-            if !seen.insert(name.clone()) || !(value.is_null() || has_type(&value)) {
-                return Err(TokenError::Claim(name));
-            }
-            if value.is_null() {
-                continue;
-            }
+        if let Some(has_type) = type_of(&name, source)
+            && !(seen.insert(name.clone()) && (value.is_null() || has_type(&value)))
+        {
+            return Err(TokenError::Claim(name));
         }
-        claims.insert(name, value);
+        if !value.is_null() {
+            claims.insert(name, value);
+        }
     }
     Ok(claims)
 }
@@ -44,24 +43,17 @@ pub(super) fn seconds(time: &Value) -> Option<f64> {
     }
 }
 
-/// The test for the type of a standard claim (sections 2 and 5.1).
+/// The test for the type of a claim that is verified (OpenID Connect Core, section 2). No other can fail a login.
 fn type_of(name: &str, source: Source) -> Option<fn(&Value) -> bool> {
     fn is_texts(value: &Value) -> bool {
         value.as_array().is_some_and(|all| all.iter().all(Value::is_string))
     }
     let is_token = source == Source::IdToken;
     Some(match name {
-        "iss" | "sub" | "name" | "given_name" | "family_name" | "middle_name" | "nickname" | "preferred_username"
-        | "profile" | "picture" | "website" | "email" | "gender" | "birthdate" | "zoneinfo" | "locale"
-        | "phone_number" => Value::is_string,
-        "aud" => |value| value.is_string() || is_texts(value),
-        // Some providers put booleans in quotes.
-        "email_verified" | "phone_number_verified" => |value| value.is_boolean() || value == "true" || value == "false",
-        "address" => Value::is_object,
-        "updated_at" => |value| seconds(value).is_some(),
-        "exp" | "iat" | "auth_time" if is_token => |value| seconds(value).is_some(),
-        "nonce" | "acr" | "azp" | "at_hash" | "c_hash" if is_token => Value::is_string,
-        "amr" if is_token => is_texts,
+        "sub" => Value::is_string,
+        "iss" | "nonce" | "azp" if is_token => Value::is_string,
+        "aud" if is_token => |value| value.is_string() || is_texts(value),
+        "exp" | "iat" if is_token => |value| seconds(value).is_some(),
         _ => return None,
     })
 }

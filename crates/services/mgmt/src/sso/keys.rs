@@ -40,6 +40,8 @@ impl Algorithm {
 #[derive(Deserialize)]
 pub struct KeySet {
     /// Untyped, because an entry that cannot be used must not spoil the others (RFC 7517, section 5).
+    /// Authentik leaves the list out if it signs with the client's secret.
+    #[serde(default)]
     keys: Vec<Value>,
 }
 

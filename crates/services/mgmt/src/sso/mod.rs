@@ -4,6 +4,7 @@
 //! nonce and the PKCE verifier follow, so a code is of no use in another browser.
 
 mod claims;
+mod identity;
 mod keys;
 mod provider;
 #[doc(hidden)] // Public for its fuzz target.
@@ -13,9 +14,9 @@ use cairn_admin::access::sso::{self, Provider, Sso, SsoChange};
 use cairn_admin::access::{Caller, hex};
 use cairn_admin::{Error, Local, Result};
 use cairn_service::{Batch, Store};
+use identity::Identity;
 use provider::Connection;
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 use tokio::sync::Semaphore;
 use utoipa::ToSchema;
 
@@ -85,40 +86,7 @@ pub(crate) async fn start(store: &Store, redirect_uri: String) -> Result<SsoStar
 
 pub(crate) async fn finish(store: &Store, returned: SsoReturn) -> Result<Caller> {
     let provider = sso::require(store).await?;
-    let settings = &provider.value.settings;
-    let groups_claim = settings.groups_claim.clone();
-    let has_groups = move |claims: &Value| claim(claims, &groups_claim).is_some();
-    let claims = with_provider(&provider.value, move |it| it.claims(&returned, has_groups)).await?;
-    let text = |name: &str| claim(&claims, name)?.as_str().filter(|it| !it.is_empty());
-    let subject = text("sub").ok_or_else(|| Error::Forbidden("the provider named nobody".to_owned()))?;
-    let name = text(&settings.name_claim).or_else(|| text("email")).unwrap_or(subject);
-    sso::admit(&provider, subject, name, &groups(claim(&claims, &settings.groups_claim)))
-}
-
-/// The claim with this name, or else the one that its dots lead to. Some providers name their claims with URLs.
-fn claim<'a>(claims: &'a Value, name: &str) -> Option<&'a Value> {
-    claims.get(name).or_else(|| name.split('.').try_fold(claims, |inner, part| inner.get(part)))
-}
-
-fn groups(claim: Option<&Value>) -> Vec<String> {
-    match claim {
-        Some(Value::String(one)) => vec![one.clone()],
-        Some(Value::Array(all)) => all.iter().filter_map(|it| it.as_str().map(str::to_owned)).collect(),
-        _ => Vec::new(),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn groups_are_found_where_providers_put_them() {
-        let claims = serde_json::json!({
-            "groups": ["a", 7, "b"], "realm_access": {"roles": ["c"]}, "https://example.com/groups": "d,e",
-        });
-        let found = |name| groups(claim(&claims, name)).join("|");
-        let names = ["groups", "realm_access.roles", "https://example.com/groups", "realm_access", "roles"];
-        assert_eq!(names.map(found), ["a|b", "c", "d,e", "", ""]);
-    }
+    let claims = with_provider(&provider.value, move |it| it.claims(&returned)).await?;
+    let Identity { subject, name, groups } = Identity::read(&claims, &provider.value.settings)?;
+    sso::admit(&provider, &subject, &name, &groups)
 }

@@ -2,12 +2,13 @@
 
 use super::SsoReturn;
 use super::claims::Claims;
+use super::identity;
 use super::token::{self, KeySet, Verifier};
 use axum::http::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE};
 use axum::http::{Request, Response, StatusCode, request};
 use base64::prelude::{BASE64_STANDARD, BASE64_URL_SAFE_NO_PAD, Engine};
 use cairn_admin::access::hex;
-use cairn_admin::access::sso::Provider;
+use cairn_admin::access::sso::{Provider, Sso};
 use cairn_admin::{Error, Result, outbound};
 use ring::digest::{SHA256, digest};
 use serde::Deserialize;
@@ -26,6 +27,9 @@ const REASON_CHARS_MAX: usize = 300;
 /// Asked for if the provider offers them.
 const USUAL_SCOPES: [&str; 3] = ["profile", "email", "groups"];
 const JSON: &str = "application/json";
+/// The path of Entra ID's user info at Microsoft Graph, and that of the person's groups there.
+const GRAPH_USER_INFO: &str = "/oidc/userinfo";
+const GRAPH_GROUPS: &str = "/v1.0/me/getMemberObjects";
 
 /// Sends a request and reads the whole response.
 type Transport = Box<dyn Fn(Request<Vec<u8>>) -> io::Result<Response<Vec<u8>>>>;
@@ -39,10 +43,12 @@ pub struct Connection {
     has_basic_authentication: bool,
     /// Separated by spaces.
     scopes: String,
+    groups_claim: String,
+    name_claim: String,
     verifier: Verifier,
 }
 
-/// OpenID Connect Discovery, section 3.
+/// OpenID Connect Discovery, section 3. Here and below, a field that is not used is not read, so it fails no login.
 #[derive(Deserialize)]
 struct Metadata {
     issuer: String,
@@ -51,10 +57,6 @@ struct Metadata {
     userinfo_endpoint: Option<String>,
     jwks_uri: String,
     scopes_supported: Option<Vec<String>>,
-    #[expect(dead_code, reason = "a document without it is not from an OpenID Connect provider")]
-    response_types_supported: Vec<String>,
-    #[expect(dead_code, reason = "a document without it is not from an OpenID Connect provider")]
-    subject_types_supported: Vec<String>,
     id_token_signing_alg_values_supported: Vec<Value>,
     token_endpoint_auth_methods_supported: Option<Vec<String>>,
 }
@@ -63,9 +65,13 @@ struct Metadata {
 #[derive(Deserialize)]
 struct Tokens {
     access_token: String,
-    #[expect(dead_code, reason = "the standard requires it")]
-    token_type: String,
     id_token: Option<String>,
+}
+
+/// The answer of Microsoft Graph.
+#[derive(Deserialize)]
+struct Memberships {
+    value: Vec<String>,
 }
 
 /// RFC 6749, section 5.2.
@@ -120,16 +126,7 @@ impl Connection {
         }
         let keys: KeySet = fetch(&transport, &endpoint(&metadata.jwks_uri)?, &[JSON, "application/jwk-set+json"])?;
 
-        let usual = USUAL_SCOPES.into_iter().filter(|name| match &metadata.scopes_supported {
-            Some(offered) => offered.iter().any(|it| it == name),
-            None => *name != "groups",
-        });
-        let mut scopes: Vec<&str> = usual.chain(settings.scopes.iter().flat_map(|it| it.split_whitespace())).collect();
-        scopes.sort_unstable();
-        scopes.dedup();
-        scopes.retain(|it| *it != "openid");
-        scopes.insert(0, "openid");
-
+        let scopes = scopes(settings, metadata.scopes_supported.as_deref());
         let methods = metadata.token_endpoint_auth_methods_supported;
         let algorithms = metadata.id_token_signing_alg_values_supported.iter().filter_map(Value::as_str);
         Ok(Self {
@@ -138,7 +135,9 @@ impl Connection {
             token_endpoint: metadata.token_endpoint.as_deref().map(endpoint).transpose()?,
             userinfo_endpoint: metadata.userinfo_endpoint.as_deref().map(endpoint).transpose()?,
             has_basic_authentication: methods.is_none_or(|all| all.iter().any(|it| it == "client_secret_basic")),
-            scopes: scopes.join(" "),
+            scopes,
+            groups_claim: settings.groups_claim.clone(),
+            name_claim: settings.name_claim.clone(),
             verifier: Verifier {
                 issuer: metadata.issuer,
                 client_id: settings.client_id.clone(),
@@ -166,8 +165,8 @@ impl Connection {
         Ok(url.into())
     }
 
-    /// Redeems a code for the claims of a verified ID token. Unless those suffice, the user info is added.
-    pub fn claims(&self, returned: &SsoReturn, suffice: impl Fn(&Value) -> bool) -> Result<Value> {
+    /// Redeems a code for the claims of a verified ID token. If it lacks the groups or the name, the user info is added.
+    pub fn claims(&self, returned: &SsoReturn) -> Result<Claims> {
         if returned.state != derived("state", &returned.secret) {
             return Err(Error::Forbidden("this login was not started in this browser tab; try again".to_owned()));
         }
@@ -177,13 +176,51 @@ impl Connection {
         let (nonce, now_ns) = (derived("nonce", &returned.secret), cairn_env_real::clock::wall_ns());
         let signed = self.verifier.id_token(&token, &nonce, now_ns);
         let signed = signed.map_err(|it| denied("the provider's ID token is not valid", &it))?;
+        self.complete(identity::verified(signed), &tokens.access_token)
+    }
 
-        let claims = Value::Object(signed.clone());
-        let Some(url) = self.userinfo_endpoint.as_ref().filter(|_| !suffice(&claims)) else { return Ok(claims) };
-        let info = self.user_info(url, &tokens.access_token, claims["sub"].as_str().unwrap_or_default());
-        let mut all = info.map_err(|it| denied("the provider did not name the groups", &it))?;
-        all.extend(signed);
-        Ok(Value::Object(all))
+    /// Adds what the claims of an ID token lack. Nothing in them is overridden.
+    fn complete(&self, mut claims: Claims, access_token: &str) -> Result<Claims> {
+        let Some(url) = &self.userinfo_endpoint else { return Ok(claims) };
+        let has_groups = |claims: &Claims| identity::claim(claims, &self.groups_claim).is_some();
+        if !has_groups(&claims)
+            && identity::has_too_many_groups(&claims, &self.groups_claim)
+            && url.path() == GRAPH_USER_INFO
+        {
+            let what = "the provider left the groups out because there are too many, and Microsoft Graph did not list \
+                        them; add the scope User.Read";
+            let groups = self.graph_groups(url, access_token).map_err(|it| denied(what, &it))?;
+            claims.insert(self.groups_claim.clone(), groups.into());
+        }
+        if has_groups(&claims) && identity::text(&claims, &self.name_claim).is_some() {
+            return Ok(claims);
+        }
+        let info = self.user_info(url, access_token, identity::text(&claims, "sub").unwrap_or_default());
+        match info {
+            Ok(info) => {
+                let mut all = identity::verified(info);
+                all.extend(claims);
+                Ok(all)
+            }
+            // The role is known, and the address or the subject names the person.
+            Err(error) if has_groups(&claims) => {
+                tracing::warn!("the provider's user info was not read: {}", reason(&error));
+                Ok(claims)
+            }
+            Err(error) => Err(denied("the provider did not name the groups", &error)),
+        }
+    }
+
+    /// The ids of the person's groups in Entra ID. The access token goes to the host of the user info, for which it is
+    /// meant, and never to an address that a claim names.
+    fn graph_groups(&self, user_info: &Url, access_token: &str) -> Result<Vec<String>, ExchangeError> {
+        let mut url = user_info.clone();
+        url.set_path(GRAPH_GROUPS);
+        let request = Request::builder().method("POST").header(CONTENT_TYPE, JSON);
+        let request = request.header(AUTHORIZATION, format!("Bearer {access_token}"));
+        let response = exchange(&self.transport, &url, request, br#"{"securityEnabledOnly":false}"#.to_vec())?;
+        check_response(&url, &response, &[JSON])?;
+        Ok(parse::<Memberships>(&url, &response)?.value)
     }
 
     /// RFC 6749, section 4.1.3, with the verifier of RFC 7636.
@@ -229,6 +266,22 @@ impl Connection {
         };
         claims.map_err(|why| ExchangeError::Response(format!("the user info is not valid: {why}")))
     }
+}
+
+/// The scopes to ask for, separated by spaces. `offered` are those in the provider's metadata.
+fn scopes(settings: &Sso, offered: Option<&[String]>) -> String {
+    let is_offered = |name: &str| offered.map_or(name != "groups", |all| all.iter().any(|it| it == name));
+    let mut scopes: Vec<&str> = settings.scopes.iter().flat_map(|it| it.split_whitespace()).collect();
+    for name in USUAL_SCOPES {
+        if !settings.exact_scopes && is_offered(name) {
+            scopes.push(name);
+        }
+    }
+    scopes.sort_unstable();
+    scopes.dedup();
+    scopes.retain(|it| *it != "openid");
+    scopes.insert(0, "openid");
+    scopes.join(" ")
 }
 
 /// `roots` are the certificates to trust, in PEM.

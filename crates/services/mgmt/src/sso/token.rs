@@ -132,7 +132,9 @@ impl Verifier {
 
         let claims = claims::parse(&decode(payload).ok_or(TokenError::Malformed("claims"))?, source)?;
         let issuer = text(&claims, "iss")?;
-        if issuer != self.issuer {
+        // Google documents both spellings.
+        let is_google = issuer == "accounts.google.com" && self.issuer == "https://accounts.google.com";
+        if issuer != self.issuer && !is_google {
             return Err(TokenError::Issuer(issuer.to_owned()));
         }
         if !audiences(&claims).iter().any(|audience| *audience == self.client_id) {

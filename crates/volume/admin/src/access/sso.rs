@@ -14,6 +14,8 @@ const GROUPS_MAX: usize = 64;
 const TEXT_SIZE_MAX: usize = 512;
 const CERTIFICATES_SIZE_MAX: usize = 16 << 10;
 const NAME_SIZE_MAX: usize = 128;
+/// Most characters of the names that a refusal lists. It must fit into an audit event.
+const LISTED_LENGTH_MAX: usize = 600;
 
 /// An OpenID Connect provider, and the roles of its groups.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -30,6 +32,10 @@ pub struct Sso {
     pub name_claim: String,
     /// Scopes to ask for, besides `openid` and those of `profile`, `email` and `groups` that the provider offers.
     pub scopes: Vec<String>,
+    /// Asks only for `openid` and `scopes`.
+    #[serde(default)]
+    #[schema(required = false)]
+    pub exact_scopes: bool,
     /// The groups whose members are administrators.
     pub admin_groups: Vec<String>,
     /// The groups whose members are operators.
@@ -57,8 +63,10 @@ pub struct SsoChange {
     pub groups_claim: Option<String>,
     /// The claim that names a person. Default: `preferred_username`.
     pub name_claim: Option<String>,
-    /// Further scopes to ask for.
+    /// Scopes to ask for.
     pub scopes: Option<Vec<String>>,
+    /// Asks only for `openid` and `scopes`. If `scopes` is given, the default is whether it has `profile`.
+    pub exact_scopes: Option<bool>,
     /// The groups whose members are administrators.
     pub admin_groups: Option<Vec<String>>,
     /// The groups whose members are operators.
@@ -147,6 +155,9 @@ impl SsoChange {
             list.iter().map(|it| it.trim().to_owned()).filter(|it| !it.is_empty()).collect()
         };
         let pem = self.ca_certificate.or_else(|| before?.ca_certificate.clone());
+        // Whoever names a scope that is asked for anyway means the whole list.
+        let is_whole = self.scopes.as_ref().map(|all| all.iter().any(|it| it.trim() == "profile"));
+        let exact_scopes = self.exact_scopes.or(is_whole).unwrap_or(before.is_some_and(|it| it.exact_scopes));
         let settings = Sso {
             issuer: text(self.issuer, |it| &it.issuer, "").trim_end_matches("/.well-known/openid-configuration").into(),
             client_id: text(self.client_id, |it| &it.client_id, ""),
@@ -154,6 +165,7 @@ impl SsoChange {
             groups_claim: text(self.groups_claim, |it| &it.groups_claim, "groups"),
             name_claim: text(self.name_claim, |it| &it.name_claim, "preferred_username"),
             scopes: list(self.scopes, |it| &it.scopes),
+            exact_scopes,
             admin_groups: list(self.admin_groups, |it| &it.admin_groups),
             operator_groups: list(self.operator_groups, |it| &it.operator_groups),
             viewer_groups: list(self.viewer_groups, |it| &it.viewer_groups),
@@ -198,21 +210,45 @@ pub async fn delete(store: &Store, batch: Batch) -> Result<()> {
 }
 
 /// A name from the provider as one ASCII word, like the names of users, because it appears in audit events.
-fn plain_name(name: &str) -> String {
+pub fn plain_name(name: &str) -> String {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"._-@+".contains(&byte);
     let text = |byte| if is_plain(byte) { char::from(byte).to_string() } else { format!("%{byte:02X}") };
     NAME_PREFIX.chars().chain(name.bytes().map(text).collect::<String>().chars()).take(NAME_SIZE_MAX).collect()
 }
 
+/// Names from the provider for a refusal. Those that do not fit are counted.
+pub fn listed(names: &[String]) -> String {
+    let (mut shown, mut length) = (Vec::new(), 0);
+    for name in names {
+        let quoted = format!("`{}`", cairn_types::text::escape(name));
+        length += quoted.chars().count() + 2;
+        if length > LISTED_LENGTH_MAX {
+            shown.push(format!("{} more", names.len() - shown.len()));
+            break;
+        }
+        shown.push(quoted);
+    }
+    if shown.is_empty() { "none".to_owned() } else { shown.join(", ") }
+}
+
+/// Names must match exactly. The ids of Entra ID are UUIDs, which are the same in either case.
+fn is_same_group(known: &str, sent: &str) -> bool {
+    let is_uuid = known.split('-').map(str::len).eq([8, 4, 4, 4, 12])
+        && known.chars().all(|it| it == '-' || it.is_ascii_hexdigit());
+    known == sent || (is_uuid && known.eq_ignore_ascii_case(sent))
+}
+
 /// The caller for claims that the provider has signed. A person without a role is refused.
-pub fn admit(provider: &Stored<Provider>, subject: &str, name: &str, groups: &[String]) -> Result<Caller> {
+pub fn admit(provider: &Stored<Provider>, subject: &str, name: &str, sent: &[String]) -> Result<Caller> {
     let Provider { id, settings, .. } = &provider.value;
     let known = settings.roles().into_iter().flat_map(|(_, groups)| groups);
-    let groups = known.filter(|group| groups.contains(group)).cloned().collect();
+    let groups = known.filter(|group| sent.iter().any(|it| is_same_group(group, it))).cloned().collect();
     let person = Person { provider: id.clone(), subject: digest(subject), name: plain_name(name), groups };
     caller(provider, &person).ok_or_else(|| {
-        let (name, claim) = (&person.name, &settings.groups_claim);
-        Error::Forbidden(format!("{name} is in no group that has a role in this cluster, by the claim `{claim}`"))
+        let (name, claim, sent) = (&person.name, &settings.groups_claim, listed(sent));
+        Error::Forbidden(format!(
+            "{name} is in no group that has a role in this cluster; the claim `{claim}` has {sent}"
+        ))
     })
 }
 
@@ -265,6 +301,27 @@ mod tests {
         ] {
             assert!(next(change).err().unwrap().to_string().contains(why), "{why}");
         }
+    }
+
+    #[test]
+    fn a_list_of_scopes_with_profile_is_exact_unless_it_was_stored_earlier() {
+        let first = json!({"issuer": "i", "client_id": "c", "viewer_groups": ["all"], "scopes": ["profile", "email"]});
+        let first = changed(None, first).unwrap();
+        let is_exact = |old: &Provider, change: Value| changed(Some(old), change).unwrap().settings.exact_scopes;
+        assert!(is_exact(&first, json!({"label": "Staff"})) && !is_exact(&first, json!({"scopes": ["roles"]})));
+        assert!(!is_exact(&first, json!({"scopes": ["profile"], "exact_scopes": false})));
+        let mut stored = serde_json::to_value(&first).unwrap();
+        stored["settings"].as_object_mut().unwrap().remove("exact_scopes");
+        assert!(!is_exact(&serde_json::from_value(stored).unwrap(), json!({"label": "Staff"})));
+    }
+
+    #[test]
+    fn only_ids_match_in_either_case_and_a_refusal_lists_what_fits() {
+        let id = "0760B6CF-170e-4a14-91b3-4b78e0739963";
+        assert!(is_same_group(id, &id.to_lowercase()) && is_same_group("/it/admins", "/it/admins"));
+        assert!(!is_same_group("admins", "Admins") && !is_same_group("admins", "/it/admins"));
+        assert_eq!([listed(&[]), listed(&["a".to_owned(), "b".to_owned()])], ["none", "`a`, `b`"]);
+        assert!(listed(&vec![id.to_owned(); 200]).ends_with("`, 185 more"));
     }
 
     #[test]

@@ -56,9 +56,12 @@ pub struct Settings {
     /// The claim that names a person. Default: `preferred_username`.
     #[arg(long, value_name = "CLAIM")]
     name_claim: Option<String>,
-    /// A further scope to ask for; may be repeated.
+    /// A scope to ask for; may be repeated. Unless the list is exact, profile, email and groups are added if offered.
     #[arg(long, value_name = "SCOPE", value_delimiter = ',')]
     scope: Option<Vec<String>>,
+    /// Asks only for openid and the scopes of --scope. Default: true if they include profile.
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    exact_scopes: Option<bool>,
     /// PEM certificates to trust instead of the public certificate authorities.
     #[arg(long, value_name = "FILE")]
     ca_file: Option<PathBuf>,
@@ -77,6 +80,7 @@ impl Settings {
             groups_claim: self.groups_claim.clone(),
             name_claim: self.name_claim.clone(),
             scopes: self.scope.clone(),
+            exact_scopes: self.exact_scopes,
             admin_groups: self.admin_group.clone(),
             operator_groups: self.operator_group.clone(),
             viewer_groups: self.viewer_group.clone(),
@@ -105,7 +109,8 @@ pub fn run(context: &Context, command: &SsoCommand) -> Result<Report> {
         line("Label", &shown.label);
         line("Name claim", &shown.name_claim);
         line("Groups claim", &shown.groups_claim);
-        shown.scopes.iter().for_each(|scope| line("Further scope", scope));
+        line("Exact scopes", if shown.exact_scopes { "yes" } else { "no" });
+        shown.scopes.iter().for_each(|scope| line(if shown.exact_scopes { "Scope" } else { "Further scope" }, scope));
         for (role, groups) in shown.roles() {
             groups.iter().for_each(|group| line(&format!("Role {role}"), group));
         }

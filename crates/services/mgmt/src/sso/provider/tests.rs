@@ -29,15 +29,15 @@ impl Mock {
             "jwks_uri": "https://id.example/keys", "response_types_supported": ["code"],
             "subject_types_supported": ["public"], "id_token_signing_alg_values_supported": ["HS256", "new", 7],
         });
-        let claims = json!({
-            "iss": "https://id.example", "aud": "cairn", "sub": "ann", "iat": 1, "exp": 1_u64 << 40,
-            "nonce": derived("nonce", "tab"), "name": "signed", "email": null,
+        let info = json!({
+            "sub": "ann", "name": "unsigned", "email": "ann@example", "email_verified": true, "groups": ["staff"],
         });
         let bodies = [
             (METADATA, metadata),
             ("/keys", json!({"keys": samples()["keys"]})),
-            ("/token", json!({"access_token": "at", "token_type": "Bearer", "id_token": sign(&claims.to_string())})),
-            ("/me", json!({"sub": "ann", "name": "unsigned", "email": "ann@example", "groups": ["staff"]})),
+            ("/token", json!({"access_token": "at", "token_type": "Bearer", "id_token": id_token(json!({}))})),
+            ("/me", info),
+            (GRAPH_GROUPS, json!({"@odata.context": "c", "value": ["id-1", "id-2"]})),
         ];
         let responses = bodies.into_iter().map(|(path, body)| (path, (200, Some(JSON), body.to_string()))).collect();
         Self { provider: serde_json::from_value(provider).unwrap(), responses, requests: Rc::default() }
@@ -67,7 +67,14 @@ impl Mock {
     }
 
     fn log_in(&self) -> Result<Value> {
-        self.connect()?.claims(&returned(), |_| false)
+        self.connect()?.claims(&returned()).map(Value::Object)
+    }
+
+    /// Reads the claims `groups` and `name`, from an ID token with these further claims.
+    fn with_claims(mut self, changes: Value) -> Self {
+        self.provider.settings.groups_claim = "groups".to_owned();
+        self.provider.settings.name_claim = "name".to_owned();
+        self.change("/token", json!({"id_token": id_token(changes)}))
     }
 
     #[track_caller]
@@ -85,6 +92,14 @@ impl Mock {
         let authorization = request.headers().get(AUTHORIZATION).map(|it| it.to_str().unwrap().to_owned());
         (authorization, String::from_utf8(request.body().clone()).unwrap())
     }
+}
+
+fn id_token(changes: Value) -> String {
+    let claims = json!({
+        "iss": "https://id.example", "aud": "cairn", "sub": "ann", "iat": 1, "exp": 1_u64 << 40,
+        "nonce": derived("nonce", "tab"), "name": "signed", "email": null,
+    });
+    sign(&with(claims, changes).to_string())
 }
 
 fn returned() -> SsoReturn {
@@ -110,7 +125,7 @@ fn every_endpoint_must_be_a_protected_url() {
 #[test]
 fn the_metadata_must_be_complete_and_name_the_same_issuer() {
     Mock::new().change(METADATA, json!({"issuer": "https://id.example/"})).refuses("calls itself");
-    for name in ["issuer", "jwks_uri", "response_types_supported", "subject_types_supported"] {
+    for name in ["issuer", "jwks_uri", "authorization_endpoint", "id_token_signing_alg_values_supported"] {
         Mock::new().change(METADATA, json!({ name: null })).refuses("does not describe itself");
     }
     Mock::new().change("/keys", json!({"keys": null})).refuses("does not describe itself");
@@ -173,10 +188,10 @@ fn the_client_authenticates_in_the_way_that_the_provider_offers() {
 fn a_code_is_not_redeemed_for_another_tab() {
     let mock = Mock::new();
     let stolen = SsoReturn { secret: "other".to_owned(), ..returned() };
-    assert!(matches!(mock.connect().unwrap().claims(&stolen, |_| true), Err(Error::Forbidden(_))));
+    assert!(matches!(mock.connect().unwrap().claims(&stolen), Err(Error::Forbidden(_))));
     assert_eq!(mock.requests.borrow().len(), 2);
     let replayed = SsoReturn { state: derived("state", "other"), ..stolen };
-    let error = mock.connect().unwrap().claims(&replayed, |_| true).unwrap_err();
+    let error = mock.connect().unwrap().claims(&replayed).unwrap_err();
     assert!(error.to_string().contains("belongs to another login"), "{error}");
 }
 
@@ -186,15 +201,16 @@ fn a_bad_token_response_is_explained() {
     Mock::new().change("/token", refusal).head("/token", 400, Some(JSON)).refuses("invalid_grant: used twice");
     Mock::new().change("/token", json!({"id_token": null})).refuses("sent no ID token");
     Mock::new().change("/token", json!({"id_token": "a.b"})).refuses("ID token is not valid");
-    Mock::new().change("/token", json!({"token_type": null})).refuses("did not confirm the login");
+    Mock::new().change("/token", json!({"access_token": null})).refuses("did not confirm the login");
     Mock::new().change("/token", json!({"access_token": "a\r\nb: c"})).refuses("did not name the groups");
 }
 
 #[test]
 fn the_user_info_is_read_only_when_needed_and_never_overrides_the_token() {
-    let mock = Mock::new();
-    assert_eq!(mock.connect().unwrap().claims(&returned(), |_| true).unwrap().get("groups"), None);
+    let mock = Mock::new().with_claims(json!({"groups": []}));
+    assert_eq!(mock.log_in().unwrap().get("email"), None);
     assert_eq!(mock.requests.take().len(), 3);
+    let mock = Mock::new().with_claims(json!({}));
     let claims = mock.log_in().unwrap();
     assert_eq!([&claims["name"], &claims["email"], &claims["groups"][0]], ["signed", "ann@example", "staff"]);
     assert_eq!(mock.requests.borrow()[3].headers()[AUTHORIZATION], "Bearer at");
@@ -209,4 +225,49 @@ fn the_user_info_may_be_signed() {
     mock.refuses("user info is not valid");
     mock.responses.get_mut("/me").unwrap().2 = samples()["user_info"]["good"].as_str().unwrap().to_owned();
     assert_eq!(mock.log_in().unwrap()["groups"][0], "staff");
+}
+
+#[test]
+fn a_field_that_is_not_used_fails_no_login() {
+    let metadata = json!({"response_types_supported": 7, "subject_types_supported": null, "claims_supported": "all"});
+    let tokens = json!({"token_type": null, "expires_in": "3599", "scope": ["a"], "refresh_token": 7});
+    let mut mock = Mock::new().change(METADATA, metadata).change("/token", tokens);
+    mock.responses.get_mut("/keys").unwrap().2 = "{}".to_owned();
+    assert_eq!(mock.log_in().unwrap()["sub"], "ann");
+}
+
+#[test]
+fn the_name_may_come_from_the_user_info_whose_failure_then_fails_no_login() {
+    let nameless = || Mock::new().with_claims(json!({"name": null, "groups": ["signed"]}));
+    let claims = nameless().log_in().unwrap();
+    assert_eq!([&claims["name"], &claims["groups"][0]], ["unsigned", "signed"]);
+    assert_eq!(nameless().head("/me", 500, None).log_in().unwrap().get("name"), None);
+}
+
+#[test]
+fn one_response_does_not_vouch_for_the_address_in_another() {
+    let typed = Mock::new().with_claims(json!({"email": "boss@example"}));
+    assert_eq!(typed.log_in().unwrap()["email"], "ann@example");
+    let vouching = Mock::new().with_claims(json!({"email_verified": true}));
+    assert_eq!(vouching.change("/me", json!({"email_verified": false})).log_in().unwrap().get("email"), None);
+}
+
+#[test]
+fn exact_scopes_leave_out_those_of_other_clients() {
+    let mut mock = Mock::new().change(METADATA, json!({"scopes_supported": ["profile", "email", "groups"]}));
+    assert_eq!(mock.connect().unwrap().scopes, "openid email groups profile roles");
+    mock.provider.settings.exact_scopes = true;
+    assert_eq!(mock.connect().unwrap().scopes, "openid roles");
+}
+
+#[test]
+fn groups_that_do_not_fit_into_a_token_of_entra_id_come_from_the_host_of_the_user_info() {
+    let sources = json!({"src1": {"endpoint": "https://other.example/groups"}});
+    let mock = Mock::new().with_claims(json!({"_claim_names": {"groups": "src1"}, "_claim_sources": sources}));
+    let mock = mock.change(METADATA, json!({"userinfo_endpoint": "https://graph.example/oidc/userinfo"}));
+    assert_eq!(mock.log_in().unwrap()["groups"], json!(["id-1", "id-2"]));
+    let request = mock.requests.take().remove(3);
+    assert_eq!(request.uri().to_string(), "https://graph.example/v1.0/me/getMemberObjects");
+    assert_eq!(request.headers()[AUTHORIZATION], "Bearer at");
+    mock.head(GRAPH_GROUPS, 403, Some(JSON)).refuses("add the scope User.Read");
 }

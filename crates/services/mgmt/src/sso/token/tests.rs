@@ -178,6 +178,10 @@ fn a_token_must_be_from_the_issuer_for_this_client_and_this_login() {
     assert_eq!(with_claims(json!({"aud": ["other", "cairn"], "azp": "cairn"})), Ok(()));
     assert_eq!(with_claims(json!({"aud": ["other", "cairn"], "azp": "other"})), Err(TokenError::Audience));
     assert_eq!(with_claims(json!({"nonce": "m"})), Err(TokenError::Nonce));
+
+    let short = sign(&with(claims(), json!({"iss": "accounts.google.com"})).to_string());
+    assert_eq!(verdict(&verifier(), &short), Err(TokenError::Issuer("accounts.google.com".to_owned())));
+    assert_eq!(verdict(&Verifier { issuer: "https://accounts.google.com".to_owned(), ..verifier() }, &short), Ok(()));
 }
 
 #[test]
@@ -190,19 +194,22 @@ fn a_token_expires_at_its_time_in_either_notation() {
 }
 
 #[test]
-fn standard_claims_must_have_their_types() {
+fn verified_claims_must_have_their_types_and_no_other_can_fail_a_login() {
     for name in ["iss", "sub", "exp", "iat", "nonce"] {
         assert_eq!(with_claims(json!({ name: null })), Err(missing(name)));
     }
-    let wrong = json!({
-        "sub": 7, "aud": ["cairn", 7], "exp": 1e300, "iat": "today", "azp": ["other"], "at_hash": 1, "amr": "pwd",
-        "email": [], "email_verified": "yes", "address": "here", "updated_at": true,
-    });
+    let wrong = json!({"sub": 7, "aud": ["cairn", 7], "exp": 1e300, "iat": "today", "azp": ["other"], "nonce": 1});
     for (name, value) in wrong.as_object().unwrap() {
         assert_eq!(with_claims(json!({ name: value })), Err(missing(name)));
     }
     let lenient = json!({"email_verified": "true", "updated_at": "2026-01-02T03:04:05.678Z", "azp": null, "other": 7});
     assert_eq!(with_claims(lenient), Ok(()));
+    let unused = json!({
+        "at_hash": 1, "amr": "pwd", "acr": 1, "auth_time": "now", "email": [], "email_verified": "yes",
+        "address": "here", "updated_at": true, "locale": {}, "phone_number": 5,
+    });
+    assert_eq!(with_claims(unused.clone()), Ok(()));
+    assert!(user_info(with(unused, json!({"sub": "ann", "aud": 7})).to_string().as_bytes(), "ann").is_ok());
 }
 
 #[test]
