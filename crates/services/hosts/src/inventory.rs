@@ -206,6 +206,14 @@ impl Inventory {
             && !host.metadata_servers.iter().any(|mds| self.is_running(mds))
     }
 
+    /// True when nothing answers on the machine of a host. Several host ids can share a machine, as in a quickstart
+    /// cluster, and then have the same name and address.
+    pub fn is_machine_down(&self, host: &Host) -> bool {
+        let shares_it =
+            |other: &&Host| other.name == host.name && other.addresses.iter().any(|ip| host.addresses.contains(ip));
+        self.is_down(host) && self.members().filter(shares_it).all(|other| self.is_down(other))
+    }
+
     /// The name and the address of another machine that runs under this host id.
     pub fn twin_of(&self, id: &str) -> Option<(String, IpAddr)> {
         let host = self.get(id)?;

@@ -157,7 +157,7 @@ impl Hosts {
             _ => return,
         };
         let start = format!("systemctl start {}", shell_quote(Units::of_directory(unit.0, Path::new(unit.1))));
-        let (effect, is_down) = (alert.explanation.effect.clone(), self.inventory.is_down(host));
+        let (effect, is_down) = (alert.explanation.effect.clone(), self.inventory.is_machine_down(host));
         let is_moved = |reply: &Reply| reply.misplaced.iter().any(|(server, _)| server == subject);
         let finding = if let Some(reply) = self.reports.iter().find(|it| is_moved(it) && !self.is_clone(&it.host_id)) {
             let finding = misplaced(&reply.name, &reply.misplaced, reply.address);
@@ -308,6 +308,18 @@ mod tests {
 
     fn switch_off(view: &mut View) {
         (view.stat.cs[1].state, view.stat.mds_silent) = (CsState::Inactive, vec![cairn_types::MdsId(2)]);
+    }
+
+    #[test]
+    fn a_dead_disk_of_a_quickstart_cluster_is_not_blamed_on_its_machine() {
+        let text = explained(|view, _, _| {
+            for cs in &mut view.stat.cs {
+                cs.addr.set_ip(IpAddr::from([127, 0, 0, 1]));
+                cs.location.host_name = "laptop".to_owned();
+            }
+            view.stat.cs[1].state = CsState::Inactive;
+        });
+        assert!(text.contains("CS#1026") && !text.contains("Nothing on") && !text.contains("node delete"), "{text}");
     }
 
     #[test]
