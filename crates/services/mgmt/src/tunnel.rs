@@ -205,7 +205,7 @@ async fn summarize(app: &App) -> ApiResult<ClusterSummary> {
     }
     sides.truncate(SIDES_MAX);
     let io = app.metrics.snapshot().map(|snapshot| cairn_telemetry::Io::from(&snapshot.cluster.second));
-    let volumes = app.cache.volumes().iter().len() as u64;
+    let volumes = app.cache.volumes().listed_count() as u64;
     Ok(ClusterSummary {
         health: cairn_admin::cluster::health_word(&stat).to_owned(),
         capacity: stat.capacity,

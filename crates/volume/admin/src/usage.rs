@@ -38,12 +38,22 @@ pub fn of_volume(info: &VolumeInfo, details: &VolumeDetails) -> u64 {
     if details.parent_name.is_none() { used.min(info.size) } else { used }
 }
 
+fn counts_headers(volume: &Volume) -> bool {
+    volume.parent.is_some() && volume.sealed_bytes == 0
+}
+
+/// `used` of a new [`Volume`] with so many snapshots, less the chunks that hold only the header of a layer.
+pub fn without_headers(volume: &Volume, snapshots: usize) -> u64 {
+    let headers = if counts_headers(volume) { snapshots as u64 + 1 } else { 0 };
+    volume.used.saturating_sub(headers * volume.chunk_size)
+}
+
 /// Lowers `used` by the chunks that hold only the header of a layer, for the volumes that it reaches within `limit`.
 pub async fn leave_out_headers(cluster: &Cluster, volumes: &mut [Volume], limit: Duration) {
-    let layered = volumes.iter_mut().filter(|it| it.parent.is_some() && it.sealed_bytes == 0);
+    let layered = volumes.iter_mut().filter(|it| counts_headers(it));
     let all = futures::stream::iter(layered).for_each_concurrent(LOOKUPS_MAX, async |volume| {
         if let Ok(snapshots) = cluster.snapshots(Some(VolumeId(volume.id))).await {
-            volume.used = volume.used.saturating_sub((snapshots.len() as u64 + 1) * volume.chunk_size);
+            volume.used = without_headers(volume, snapshots.len());
         }
     });
     cluster.within(limit, all).await;

@@ -24,6 +24,10 @@ use serde::Serialize;
 use std::collections::BTreeMap;
 use utoipa::ToSchema;
 
+/// How long the snapshots of one volume are counted for its `used`.
+const HEADERS_PATIENCE: cairn_types::Duration = cairn_types::Duration::from_secs(5);
+const COUNT_PAGE_SIZE: u32 = 256;
+
 /// A block volume.
 #[derive(Clone, Debug, Serialize, ToSchema)]
 pub struct Volume {
@@ -190,6 +194,36 @@ pub async fn get(local: &Local, volume: VolumeId) -> Result<Volume> {
     let info = local.cluster.volume(&volume.0.to_string()).await?;
     let details = local.cluster.details(&[volume]).await?.remove(0);
     Ok(Volume::new(local.client.cluster().unwrap_or_default(), &info, details))
+}
+
+/// The same for people: its `used` is that of the lists.
+pub async fn show(local: &Local, volume: VolumeId) -> Result<Volume> {
+    let mut shown = [get(local, volume).await?];
+    crate::usage::leave_out_headers(&local.cluster, &mut shown, HEADERS_PATIENCE).await;
+    let [shown] = shown;
+    Ok(shown)
+}
+
+/// False for a volume that lists leave out by default: one of the S3 store, or in the trash.
+pub fn is_listed(info: &VolumeInfo) -> bool {
+    !is_of_s3(&info.name) && !trash::contains(info)
+}
+
+/// The number of volumes that are not [listed](is_listed). Their names follow each other, so no others are read.
+pub async fn count_unlisted(cluster: &Cluster) -> Result<u64> {
+    let mut count = 0;
+    for prefix in [S3_PREFIX, TRASH_PREFIX] {
+        let mut after = prefix.to_owned();
+        while after.starts_with(prefix) {
+            let (page, end) = match cluster.call(MdsRequest::VolumeList { after, limit: COUNT_PAGE_SIZE }).await? {
+                MdsReply::Volumes { volumes, end } => (volumes, end),
+                other => return Err(Error::unexpected(&other)),
+            };
+            count += page.iter().filter(|it| it.name.starts_with(prefix) && !is_listed(it)).count() as u64;
+            after = page.last().filter(|_| !end).map(|last| last.name.clone()).unwrap_or_default();
+        }
+    }
+    Ok(count)
 }
 
 /// Refuses a size that no volume can have.

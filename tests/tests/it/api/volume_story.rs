@@ -43,6 +43,11 @@ fn a_volume_shows_its_health_and_its_disks_and_a_disk_its_volumes() {
     assert_eq!(texts(&listed, "name"), ["clone", "coded", "empty", "strict", "wide"]);
     assert_eq!((&listed[2]["used"], &listed[3]["used"]), (&json!(0), &listed[3]["chunk_size"]));
     assert_eq!((&listed[0]["used"], &listed[4]["used"]), (&json!(0), &listed[4]["chunk_size"]), "headers do not count");
+    for volume in &listed {
+        let name = volume["name"].as_str().expect("a name");
+        assert_eq!(api.get(&format!("/volumes/{name}")).expect(200)["used"], volume["used"], "{name}");
+    }
+    assert_eq!(cluster.json(&["volume", "show", "wide", "--brief"]).expect("JSON")["used"], listed[4]["used"]);
     let allocated =
         listed[1]["chunks"].as_u64().zip(listed[1]["chunk_size"].as_u64()).map(|(count, size)| count * size);
     assert!((Some(MIB)..allocated).contains(&listed[1]["used"].as_u64()), "parity does not count: {}", listed[1]);

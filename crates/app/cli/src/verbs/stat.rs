@@ -22,13 +22,14 @@ async fn status(client: &LocalClient, cluster: &Cluster, mut stat: ClusterStat) 
     let fetch = async {
         let figures = Snapshot::fetch(&Handle::attach(client, cluster), &stat).await?;
         let history = client.call(MdsRequest::VolumeGet { name: cairn_metrics::HISTORY_VOLUME.to_owned() }).await;
-        anyhow::Ok((figures, Some(cairn_telemetry::allocatable(cluster).await?), history.is_ok()))
+        let unlisted = cairn_admin::volumes::count_unlisted(cluster).await? + u64::from(history.is_ok());
+        anyhow::Ok((figures, Some(cairn_telemetry::allocatable(cluster).await?), unlisted))
     };
-    let (figures, allocatable, has_history) = fetch.await.unwrap_or_else(|error| {
+    let (figures, allocatable, unlisted) = fetch.await.unwrap_or_else(|error| {
         eprintln!("warning: could not read the I/O figures: {error:#}");
-        (Collector::default().snapshot(&stat), None, false)
+        (Collector::default().snapshot(&stat), None, 0)
     });
-    stat.volumes = stat.volumes.saturating_sub(has_history.into());
+    stat.volumes = stat.volumes.saturating_sub(unlisted);
     let drives = match allocatable {
         Some(_) => cairn_hardware::health::list(&Handle::attach(client, cluster).store()).await.unwrap_or_default(),
         None => Vec::new(),

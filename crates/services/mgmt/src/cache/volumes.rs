@@ -1,7 +1,7 @@
 //! The table of all volumes, with sums that are kept incrementally.
 
 use cairn_admin::access::Scope;
-use cairn_admin::volumes::Volume;
+use cairn_admin::volumes::{Volume, is_listed};
 use cairn_admin::{Error, Local};
 use cairn_types::{ClusterId, VolumeId};
 use cairn_wire::mds::catalog::{Limits, VolumeDetails};
@@ -82,6 +82,9 @@ pub struct Volumes {
     by_id: BTreeMap<VolumeId, Arc<CachedVolume>>,
     by_name: BTreeMap<Box<str>, VolumeId>,
     provisioned: u128,
+    /// The number and the sizes of those that lists show by default.
+    listed_count: usize,
+    listed_size: u128,
     /// The volume of the metrics history, which is not listed.
     pub(super) internal: Option<VolumeId>,
 }
@@ -112,6 +115,10 @@ impl Volumes {
         let old = self.by_id.remove(&id);
         if let Some(old) = &old {
             self.provisioned -= u128::from(old.info.size);
+            if is_listed(&old.info) {
+                self.listed_count -= 1;
+                self.listed_size -= u128::from(old.info.size);
+            }
             // Another volume may have taken the name already.
             if self.by_name.get(old.info.name.as_str()) == Some(&id) {
                 self.by_name.remove(old.info.name.as_str());
@@ -122,6 +129,10 @@ impl Volumes {
         } else if let Some(new) = new {
             self.internal.take_if(|internal| *internal == id);
             self.provisioned += u128::from(new.info.size);
+            if is_listed(&new.info) {
+                self.listed_count += 1;
+                self.listed_size += u128::from(new.info.size);
+            }
             self.by_name.insert(new.info.name.as_str().into(), id);
             self.by_id.insert(id, new);
         }
@@ -146,6 +157,16 @@ impl Volumes {
     /// The sum of their sizes in bytes.
     pub fn provisioned(&self) -> u64 {
         self.provisioned.try_into().unwrap_or(u64::MAX)
+    }
+
+    /// The number of those that are neither of the S3 store nor in the trash.
+    pub fn listed_count(&self) -> usize {
+        self.listed_count
+    }
+
+    /// The sum of the sizes of those, in bytes.
+    pub fn listed_size(&self) -> u64 {
+        self.listed_size.try_into().unwrap_or(u64::MAX)
     }
 
     /// Removes the origin of a clone if it lies outside `scope`.

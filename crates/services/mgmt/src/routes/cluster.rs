@@ -36,9 +36,12 @@ struct Cluster {
     allocatable_capacity: u64,
     /// The sum of the sizes of all volumes, in bytes.
     provisioned: u64,
+    /// The same without the volumes of the S3 store and of the trash.
+    #[schema(required = false)]
+    provisioned_listed: u64,
     /// Number of files and directories.
     inodes: u64,
-    /// Number of volumes.
+    /// Number of volumes, without those of the S3 store and of the trash.
     volumes: usize,
     counts: ClusterCounts,
     /// Number of chunks in each state, and their `total`.
@@ -96,8 +99,9 @@ async fn get_cluster(_: Viewer, app: App) -> ApiResult<Json<Cluster>> {
         allocatable: space.free,
         allocatable_capacity: space.capacity,
         provisioned: volumes.provisioned(),
+        provisioned_listed: volumes.listed_size(),
         inodes: stat.inodes,
-        volumes: volumes.iter().len(),
+        volumes: volumes.listed_count(),
         counts,
         chunks: chunks.map(|(name, count)| (name.to_owned(), count)).collect(),
         chunk_verdicts: states.iter().map(|(name, _, verdict)| (name.to_string(), verdict.to_string())).collect(),

@@ -158,7 +158,7 @@ pub(super) async fn check_foreign_tags(core: &Core, scope: &Scope, change: &Volu
 
 /// The state of a volume after a change.
 pub(super) async fn changed(local: &Local, volume: VolumeId) -> cairn_admin::Result<Volume> {
-    volumes::get(local, volume).await.map_err(|error| Error::Partial(error.into()))
+    volumes::show(local, volume).await.map_err(|error| Error::Partial(error.into()))
 }
 
 /// The same with `warnings`, and with `check_placement` one more if the chunk servers cannot meet its placement.
@@ -231,7 +231,7 @@ async fn create_volume(
     extensions(("x-cairn" = json!(Rules::NONE.scoped().for_members()))))]
 async fn get_volume(Viewer(caller): Viewer, app: App, Path(path): Path<VolumePath>) -> ApiResult<Json<Volume>> {
     let volume =
-        with_volume(&app, &caller.scope, path.volume, async |local, info| volumes::get(&local, info.volume).await);
+        with_volume(&app, &caller.scope, path.volume, async |local, info| volumes::show(&local, info.volume).await);
     Ok(shown(&app, &caller.scope, volume.await?))
 }
 

@@ -72,6 +72,9 @@ pub struct TrashedVolume {
     pub size: u64,
     /// Bytes in the allocated chunks of the volume and its snapshots, before replication.
     pub allocated: u64,
+    /// Bytes that it and its snapshots use at most, as in the list of volumes.
+    #[schema(required = false)]
+    pub used: u64,
     /// Number of its snapshots.
     pub snapshots: u64,
     /// Its tags.
@@ -165,6 +168,7 @@ async fn describe_one(local: &Local, entry: Entry) -> Result<TrashedVolume> {
         name: entry.name().to_owned(),
         size: entry.info.size,
         allocated: entry.info.chunks.saturating_mul(entry.info.chunk_size),
+        used: crate::usage::without_headers(&entry.volume, snapshots.len()),
         snapshots: snapshots.len() as u64,
         deleted_ns: entry.deleted_ns(),
         expires_ns,

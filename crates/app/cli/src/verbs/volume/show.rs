@@ -71,7 +71,9 @@ pub(super) async fn one(local: &Local, volume: VolumeId, count_space: Option<boo
     let usage_of = |it: &SnapshotInfo| space.as_ref().and_then(|space| space.snapshots.get(&it.layer)).copied();
     let snapshots = Vec::from_iter(snapshots.iter().map(|it| (it.label.name.clone(), usage_of(it))));
     let usage = space.map(|space| space.volume);
-    let mut json = serde_json::to_value(Volume::new(cluster_id, &info, details.clone()))?;
+    let mut shown = [Volume::new(cluster_id, &info, details.clone())];
+    cairn_admin::usage::leave_out_headers(cluster, &mut shown, SPACE_PATIENCE).await;
+    let (mut json, used) = (serde_json::to_value(&shown[0])?, shown[0].used);
     if count_space.is_some() {
         json["space"] = usage_json(usage.as_ref());
         json["snapshots"] =
@@ -81,7 +83,7 @@ pub(super) async fn one(local: &Local, volume: VolumeId, count_space: Option<boo
     let is_locked = locks::is_locked(cluster, volume).await?;
     let forwarder = if is_locked { locks::forwarders(cluster).await?.get(&volume).copied() } else { None };
     Ok(Report::new(json, move |_| {
-        print_settings(cluster_id, &info, details, usage);
+        print_settings(cluster_id, &info, details, used, usage);
         print_use(&info, is_locked, forwarder, &dependents);
         print_snapshots(snapshots);
     }))
@@ -91,7 +93,13 @@ fn row(key: &str, value: &dyn std::fmt::Display) {
     println!("{key:<16}{}", escape(&value.to_string()));
 }
 
-fn print_settings(cluster_id: ClusterId, info: &VolumeInfo, mut details: VolumeDetails, usage: Option<Usage>) {
+fn print_settings(
+    cluster_id: ClusterId,
+    info: &VolumeInfo,
+    mut details: VolumeDetails,
+    used: u64,
+    usage: Option<Usage>,
+) {
     let volume = info.volume;
     row("name", &info.name);
     row("id", &volume.0);
@@ -106,6 +114,7 @@ fn print_settings(cluster_id: ClusterId, info: &VolumeInfo, mut details: VolumeD
     row("failure domain", &info.failure_domain);
     row("tier", &info.tier);
     row("chunks", &format!("{} of {} each", info.chunks, format_size(info.chunk_size)));
+    row("used", &format!("at most {}", format_size(used)));
     let key = details.tags.remove(cairn_wire::mds::encryption::KEY_TAG);
     let tags: Vec<String> = details
         .tags

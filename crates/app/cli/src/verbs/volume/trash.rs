@@ -65,11 +65,11 @@ pub(super) fn list(context: &Context) -> Result<Report> {
         context.with_local(async |local| Ok(trash::describe(local, trash::list(local, &Scope::ALL).await?).await?))?;
 
     let row = |it: &TrashedVolume| {
-        let [size, allocated] = [it.size, it.allocated].map(|bytes| format_size(bytes).to_string());
+        let [size, used] = [it.size, it.used].map(|bytes| format_size(bytes).to_string());
         let deleted = it.deleted_ns.map_or("-".to_owned(), format_time);
-        [it.name.clone(), it.id.to_string(), size, allocated, it.snapshots.to_string(), deleted, time_left(it)]
+        [it.name.clone(), it.id.to_string(), size, used, it.snapshots.to_string(), deleted, time_left(it)]
     };
-    Ok(Report::table(all, ["NAME", "ID", "SIZE", "ALLOCATED", "SNAPSHOTS", "DELETED", "TIME LEFT"], row))
+    Ok(Report::table(all, ["NAME", "ID", "SIZE", "USED", "SNAPSHOTS", "DELETED", "TIME LEFT"], row))
 }
 
 fn time_left(volume: &TrashedVolume) -> String {
