@@ -41,9 +41,11 @@ struct State {
     announced: Option<(ClientConfig, Audit)>,
     /// The command commits its event together with its change.
     has_own_event: bool,
+    note: Option<String>,
 }
 
-static STATE: Mutex<State> = Mutex::new(State { armed: None, open: None, announced: None, has_own_event: false });
+static STATE: Mutex<State> =
+    Mutex::new(State { armed: None, open: None, announced: None, has_own_event: false, note: None });
 
 fn state() -> MutexGuard<'static, State> {
     STATE.lock().unwrap_or_else(PoisonError::into_inner)
@@ -52,6 +54,11 @@ fn state() -> MutexGuard<'static, State> {
 /// Has the command of this process recorded.
 pub fn arm(change: Change) {
     state().armed = Some(change);
+}
+
+/// Adds an effect that the words of the command do not show to its event. `text` continues the sentence about it.
+pub fn note(text: String) {
+    state().note = Some(text);
 }
 
 /// True when a bridge runs this command, for a member or for a user of a manager.
@@ -136,8 +143,10 @@ pub fn finish(result: &anyhow::Result<i32>) {
         return conclude(handle, outcome.add_to(Batch::new(), &request));
     }
     let Some(Open { handle, intent, revision, secrets }) = state().open.take() else { return };
+    let note = state().note.take();
     let batch = match outcome(result, &secrets) {
         Outcome::Done if state().has_own_event => intent.withdraw(revision),
+        Outcome::Done => intent.end(revision, &note.map_or(Outcome::Done, Outcome::Noted)),
         outcome => intent.end(revision, &outcome),
     };
     conclude(handle, batch);

@@ -370,12 +370,23 @@ impl Policy {
         self.0.iter().filter(|statement| statement.effect == Effect::Allow)
     }
 
-    /// Whether it allows something to everyone, without a condition that names users or networks.
-    pub fn is_public(&self) -> bool {
-        self.allowing().any(|statement| {
+    fn public_statements(&self) -> impl Iterator<Item = &Statement> {
+        self.allowing().filter(|statement| {
             statement.principal.as_ref().is_some_and(|it| it.includes(None))
                 && !statement.conditions().any(|(name, key, values)| restricts(name, key, values))
         })
+    }
+
+    /// Whether it allows something to everyone, without a condition that names users or networks.
+    pub fn is_public(&self) -> bool {
+        self.public_statements().next().is_some()
+    }
+
+    /// The same for one action, without `s3:`, on any resource. A `Deny` may leave some open, so it does not count.
+    pub fn opens(&self, action: &str) -> bool {
+        let action = format!("s3:{}", action.to_lowercase());
+        let names_it = |all: &OneOrMany<String>| all.iter().any(|it| matches(&it.to_lowercase(), &action));
+        self.public_statements().any(|statement| selects(&statement.action, &statement.not_action, names_it))
     }
 
     /// Whether a statement allows something on this bucket or in it.
@@ -450,6 +461,19 @@ mod tests {
         assert_eq!(decide("PutObject", "b/k", "10.1.2.3"), None);
         assert_eq!(decide("GetObject", "b/k", "10.2.2.3"), Some(Effect::Deny));
         assert_eq!(decide("GetObject", "b/open", "::1"), Some(Effect::Allow));
+    }
+
+    #[test]
+    fn a_policy_opens_the_actions_that_it_allows_to_everyone() {
+        let opens = |rest: &str| {
+            let text = format!(r#"{{"Statement": {{"Effect": "Allow", "Resource": "*", {rest}}}}}"#);
+            ["GetObject", "PutObject"].map(|action| Policy::parse(&text).unwrap().opens(action))
+        };
+        assert_eq!(opens(r#""Principal": "*", "Action": "s3:get*""#), [true, false]);
+        assert_eq!(opens(r#""Principal": {"AWS": "*"}, "NotAction": "s3:GetObject""#), [false, true]);
+        assert_eq!(opens(r#""Principal": {"AWS": "ann"}, "Action": "*""#), [false, false]);
+        let local = r#""Principal": "*", "Action": "*", "Condition": {"IpAddress": {"aws:SourceIp": "10.1.0.0/16"}}"#;
+        assert_eq!(opens(local), [false, false]);
     }
 
     #[test]

@@ -149,8 +149,8 @@ impl Web {
             (Some(cluster), method, _) if !route.starts_with("/session") => {
                 let path = format!("{BASE}{route}{}", parts.uri.query().map(|it| format!("?{it}")).unwrap_or_default());
                 let header = |name: &str| Some((name.to_owned(), text(&parts, name)?.to_owned()));
-                let headers =
-                    ["content-type", "idempotency-key", "last-event-id"].into_iter().filter_map(header).collect();
+                let passed = ["cairn-precondition", "content-type", "idempotency-key", "last-event-id"];
+                let headers = passed.into_iter().filter_map(header).collect();
                 let call = Call::Http { method: method.to_owned(), path, headers };
                 let response = crate::tunnel::call(&self.manager, cluster, &caller, call, Buf::copy_from(&body)).await;
                 // A stream ends with its user.

@@ -30,6 +30,8 @@ impl Record for IntentRecord {}
 pub enum Outcome {
     /// The change was made.
     Done,
+    /// The same, with an effect that the request does not show.
+    Noted(String),
     /// It failed, and may have taken effect in whole or in part.
     Uncertain(String),
     /// Its arguments or the state of the cluster did not allow it.
@@ -43,14 +45,16 @@ impl Outcome {
     pub fn of(&self, request: &Audit) -> Audit {
         match self {
             Self::Done => request.clone(),
-            Self::Uncertain(how) | Self::Refused(how) | Self::Denied(how) => request.with_outcome(how),
+            Self::Noted(how) | Self::Uncertain(how) | Self::Refused(how) | Self::Denied(how) => {
+                request.with_outcome(how)
+            }
         }
     }
 
     /// Adds the event for a request to a batch.
     pub fn add_to(&self, batch: Batch, request: &Audit) -> Batch {
         let (severity, code) = match self {
-            Self::Done => (Severity::Info, AUDIT_DONE),
+            Self::Done | Self::Noted(_) => (Severity::Info, AUDIT_DONE),
             Self::Uncertain(_) => (Severity::Warning, AUDIT_UNCERTAIN),
             Self::Refused(_) => (Severity::Info, AUDIT_REFUSED),
             Self::Denied(_) => (Severity::Warning, AUDIT_DENIED),

@@ -64,7 +64,7 @@ pub struct AuditFields {
     pub body: String,
     /// The name of the volume that it addressed by its id.
     pub volume: Option<String>,
-    /// Why it did not succeed, for people.
+    /// Why it did not succeed, or an effect that the request does not show, for people.
     pub outcome: String,
 }
 

@@ -23,8 +23,14 @@ fn a_volume_lives_through_the_api_and_reads_as_on_the_command_line() {
         assert_eq!(api.get(&format!("/volumes/{name}")).expect(200), volume);
     }
 
+    let seen = api.get(&format!("/preconditions?path=/volumes/{}&fields=name,tags", volume["id"])).expect(200);
+    assert_eq!(seen["items"][0]["values"], json!({"name": "api life", "tags": {"a": "1", "b": "2"}}));
+    let as_seen = api.with_header("cairn-precondition", seen["items"][0]["precondition"].as_str().expect("text"));
     let change = json!({"name": "api-life", "iops_limit": 0, "tags": {"a": null, "api-life": ""}});
-    let changed = api.patch("/volumes/api%20life", change).expect(200);
+    let changed = as_seen.patch("/volumes/api%20life", change).expect(200);
+    as_seen.delete(&format!("/volumes/{}", volume["id"])).expect_problem(412, "changed");
+    api.get("/preconditions?path=/users&fields=name").expect_problem(403, "forbidden");
+    api.get("/preconditions?path=/events/stream&fields=name").expect_problem(400, "invalid");
     assert_eq!(changed["tags"], json!({"b": "2", "api-life": ""}));
     assert_eq!(cluster.json(&["volume", "list", "--tag", "api-life"]), Some(json!([changed])));
     assert_eq!(api.list("/volumes?tag=api-life"), [as_listed(&changed)]);
@@ -139,6 +145,9 @@ fn a_tag_limited_token_neither_sees_nor_touches_other_volumes() {
         assert!(!text.contains("red-") && !text.contains("\"red\""), "{path}: {text}");
     }
 
+    let hidden = blue.get(&format!("/preconditions?path=/volumes/{}&fields=name", other["id"])).expect(200);
+    assert_eq!(hidden["items"], json!([]));
+
     // Every operation, also those that are added later: it is refused, or it shows nothing of the others.
     for (method, route) in super::operations(&admin) {
         let path = route.replace("{volume}", &other["id"].to_string()).replace("{name}", "s").replace("{id}", &job);
@@ -153,7 +162,7 @@ fn a_tag_limited_token_neither_sees_nor_touches_other_volumes() {
         let reply = blue.send(&method, &path, (method != "GET").then(|| body.to_string()).as_deref());
         let expected = match (method.as_str(), &route["/api/v1/".len()..]) {
             ("GET", "volumes" | "snapshots" | "jobs" | "templates" | "trash") => 200,
-            ("POST", "volumes" | "snapshots") => 400,
+            ("POST", "volumes" | "snapshots") | ("GET", "preconditions") => 400,
             ("GET", "templates/{name}") => 404,
             ("POST", "volume-imports") => 400,
             ("GET", "volumes/{volume}/exports" | "volumes/{volume}/protection") => 403,

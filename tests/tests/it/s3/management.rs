@@ -109,11 +109,19 @@ fn settings_are_checked_and_applied_as_by_the_gateway(api: &Api, s3: &S3) {
         api.put(&policy, json!({"policy": json!({"Statement": [statement]}).to_string()}))
     };
     set("Allow", "other").expect_problem(400, "invalid");
-    assert_eq!(set("Allow", "files").expect(200)["policy_is_public"], true);
+    let public = set("Allow", "files").expect(200);
+    assert_eq!(["policy_is_public", "anyone_can_read", "anyone_can_write"].map(|it| &public[it]), [true, true, false]);
     s3.anonymous().get("/files/doc").ok();
+    let block = |is_on: bool| api.put(&format!("{BUCKET}/public-access"), json!({"blocked": is_on})).expect(200);
+    assert_eq!(block(true)["anyone_can_read"], false);
+    s3.anonymous().get("/files/doc").fails(403, "AccessDenied");
+    block(false);
     set("Deny", "files").expect(200);
     assert!(api.get(&object("doc", "")).expect_problem(409, "refused").contains("policy"));
     api.delete(&policy).expect(204);
+    let events = api.list("/events?code=API-1001&order=asc");
+    let notes = events.iter().filter_map(|it| it["text"].as_str()?.split_once(" made the bucket ")).map(|it| it.1);
+    assert_eq!(Vec::from_iter(notes), ["public: anyone can read", "private"].repeat(2));
     s3.anonymous().get("/files/doc").fails(403, "AccessDenied");
 
     api.patch(BUCKET, json!({"max_bytes": 1 << 20})).expect(200);
@@ -147,7 +155,10 @@ fn only_admins_reach_objects_and_their_keys(cluster: &Cluster, admin: &Api) {
     }
     for api in [&viewer, &operator, &admin.with_token(tagged["token"].as_str().expect("a token"))] {
         let of_bucket = "GET /objects, GET /object?key=doc, PUT /object?key=doc, DELETE /object?key=doc, \
-            POST /links?key=doc, GET /settings, PUT /policy, DELETE /policy, PUT /lifecycle, PUT /versioning, PATCH ";
+            POST /links?key=doc, GET /settings, PUT /policy, DELETE /policy, PUT /lifecycle, PUT /versioning, \
+            GET /object-details?key=doc, PATCH /object-details?key=doc, GET /folder?prefix=a/, \
+            DELETE /folder?prefix=a/, GET /archive, PUT /encryption, DELETE /encryption, PUT /object-lock, \
+            PUT /public-access, PATCH ";
         let of_bucket = of_bucket.split(", ").map(|request| request.replacen(' ', &format!(" {BUCKET}"), 1));
         let others = ["POST /s3/keys", "POST /s3/users", "POST /s3/users/ann/keys", "PATCH /s3/users/ann"];
         for request in of_bucket.chain(others.map(str::to_owned)) {
@@ -181,6 +192,58 @@ fn large_objects_go_in_parts_and_a_broken_upload_leaves_nothing(cluster: &Cluste
     s3.get("/files/cut").fails(404, "NoSuchKey");
 }
 
+fn folders_are_copied_whole_and_deleted_as_they_were_seen(cluster: &Cluster, api: &Api) {
+    let paths = ["tree", "tree.copy", "tree.tar"].map(|it| cluster.beside(it));
+    let [tree, copy, tar] = paths.each_ref().map(|path| path.to_str().expect("UTF-8"));
+    let long = format!("in é/{}", "n".repeat(120));
+    std::fs::create_dir_all(paths[0].join("in é")).expect("make a directory");
+    for name in ["a.txt", long.as_str()] {
+        std::fs::write(paths[0].join(name), name).expect("write");
+    }
+    upload(api, "dir-old/a", "", "x").expect(201);
+    assert_eq!(cluster.json(&["s3", "object", "upload", "files", "dir", tree, "-r"]).expect("upload")["objects"], 2);
+    cluster.cairn(&["s3", "object", "upload", "files", "dir", tree, "-r"]).must_fail("upload", 1, "--overwrite");
+    cluster.cairn(&["s3", "object", "download", "files", "dir/", copy, "-r"]).must_succeed("download");
+    assert_eq!(std::fs::read_to_string(paths[1].join(&long)).expect("read"), long);
+    std::fs::write(tar, api.get(&format!("{BUCKET}/archive?prefix=dir/")).text).expect("write");
+    assert_eq!(cluster.tool("tar", &["-xOf", tar], HANGS), format!("a.txt{long}"));
+
+    let (folder, details) = (format!("{BUCKET}/folder?prefix=dir/"), format!("{BUCKET}/object-details?key=dir/a.txt"));
+    api.patch(&details, json!({"tags": [{"key": "k", "value": "a, b"}]})).expect(204);
+    let shown = cluster.json(&["s3", "object", "show", "files", "dir/a.txt"]).expect("show");
+    assert_eq!((&shown["content_type"], &shown["tags"][0]["value"]), (&json!("text/plain"), &json!("a, b")));
+    assert_eq!(api.get(&details).expect(200), shown);
+
+    let seen = api.get(&folder).expect(200)["fingerprint"].as_str().expect("text").to_owned();
+    upload(api, "dir/../out", "", "x").expect(201);
+    api.delete(&format!("{folder}&fingerprint={seen}")).expect_problem(412, "changed");
+    api.delete(&object("dir/a.txt", "&etag=other")).expect_problem(412, "changed");
+    api.get(&format!("{BUCKET}/archive?prefix=dir/")).expect_problem(409, "refused");
+    cluster.cairn(&["s3", "object", "delete", "files", "dir/", "-y"]).must_fail("delete", 1, "--recursive");
+    assert_eq!(api.delete(&folder).expect(200)["objects"], 3);
+    assert_eq!(keys(api, "prefix=dir&recursive=true"), ["dir-old/a"]);
+    api.delete(&folder).expect_problem(404, "not_found");
+    assert_eq!(api.delete(&object("dir/a.txt", "")).header("cairn-deleted"), "0");
+    let purged = cluster.json(&["s3", "object", "delete", "files", "dir", "-r", "--versions", "-y"]).expect("delete");
+    assert_eq!(purged["objects"], 6);
+}
+
+fn a_bucket_encrypts_and_retains_its_new_objects(api: &Api) {
+    api.put(&format!("{BUCKET}/encryption"), json!({"algorithm": "AES256"})).expect(200);
+    let lock = json!({"mode": "governance", "days": 2});
+    assert_eq!(api.put(&format!("{BUCKET}/object-lock"), lock.clone()).expect(200)["object_lock"], lock);
+    upload(api, "held/a", "", "x").expect(201);
+    let details = format!("{BUCKET}/object-details?key=held/a");
+    api.patch(&details, json!({"legal_hold": true})).expect(204);
+    let shown = api.get(&details).expect(200);
+    let facts = json!([shown["encryption"]["algorithm"], shown["retention"]["mode"], shown["legal_hold"]]);
+    assert_eq!(facts, json!(["AES256", "governance", true]));
+    // The marker stays with the version that it hides.
+    api.delete(&object("held/a", "")).expect(204);
+    let refusal = api.delete(&format!("{BUCKET}/folder?prefix=held/&versions=true")).expect_problem(409, "refused");
+    assert!(refusal.starts_with("0 of 2 objects were deleted"), "{refusal}");
+}
+
 fn links_end_with_their_time_and_their_key(api: &Api, s3: &S3) {
     share(api, "doc", "", 7 * 86_400 + 1).expect_problem(400, "invalid");
     share(api, "absent", "", 60).expect_problem(404, "not_found");
@@ -211,6 +274,8 @@ fn admins_and_nobody_else_use_objects_through_the_api() {
     settings_are_checked_and_applied_as_by_the_gateway(&api, &s3);
     only_admins_reach_objects_and_their_keys(&cluster, &api);
     large_objects_go_in_parts_and_a_broken_upload_leaves_nothing(&cluster, &api, &s3);
+    folders_are_copied_whole_and_deleted_as_they_were_seen(&cluster, &api);
+    a_bucket_encrypts_and_retains_its_new_objects(&api);
     links_end_with_their_time_and_their_key(&api, &s3);
 
     assert!(cluster.stop_by_hand("s3").success());

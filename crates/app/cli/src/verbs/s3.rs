@@ -1,7 +1,9 @@
 //! `cairn s3`: the users, keys and buckets of the object store.
 
+mod folders;
 mod keys;
 mod objects;
+mod properties;
 mod serve;
 mod settings;
 

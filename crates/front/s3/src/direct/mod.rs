@@ -3,14 +3,23 @@
 //! They run in the caller's process, on a guest of the store, with the rights of the bucket's owner. So they need no S3
 //! key and no route to a gateway's HTTP port, and the bucket's policy, quotas and object lock apply.
 
+mod amazon;
+mod archive;
+mod folder;
 mod link;
 mod objects;
+mod properties;
+mod protection;
 mod rules;
 mod settings;
 mod upload;
 
+pub use amazon::AmazonLifecycle;
+pub use folder::{Folder, FolderDeletion, FolderSummary};
 pub use link::{Link, NewLink};
 pub use objects::{Download, ListQuery, ListedObject, ObjectName, Position};
+pub use properties::{ObjectChange, ObjectDetails, ObjectRetention};
+pub use protection::{Encryption, ObjectLock, PublicAccessBlock, RetentionMode};
 pub use rules::{Rule, RuleTag};
 pub use settings::Settings;
 pub use upload::{NewObject, StoredObject};
@@ -31,6 +40,8 @@ pub enum DirectError {
     NoGateway,
     #[error("an object with this key exists already")]
     Exists,
+    #[error("the object has been replaced since it was read, and stays")]
+    Changed,
     #[error("{0}")]
     NotFound(String),
     #[error("{0}")]
@@ -80,6 +91,7 @@ impl From<cairn_service::Error> for DirectError {
 }
 
 /// One bucket, as its owner sees it. Every method fails with [`DirectError`].
+#[derive(Clone)]
 pub struct BucketAccess {
     objects: Objects,
     bucket: String,

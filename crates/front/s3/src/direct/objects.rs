@@ -1,15 +1,16 @@
 //! Listing, reading and deleting objects.
 
 use super::{BucketAccess, DirectError, Result, check_key};
-use crate::call::set;
+use crate::call::{Call, set};
 use crate::ops::{self, delete, read};
 use bytes::Bytes;
+use cairn_objects::catalog::Bucket;
 use cairn_objects::model::Permission;
-use cairn_objects::{After, Entry, Kind, Listing};
+use cairn_objects::{After, Entry, Error, Kind, Listing};
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt};
 use hyper::HeaderMap;
-use s3s::dto::{DeleteObjectInput, GetObjectInput, HeadObjectInput};
+use s3s::dto::{ETag, GetObjectInput, HeadObjectInput, ObjectIdentifier};
 use serde::Serialize;
 use utoipa::ToSchema;
 
@@ -70,7 +71,7 @@ pub struct Download {
     pub body: BoxStream<'static, std::io::Result<Bytes>>,
 }
 
-fn describe(Entry { key, object, is_latest }: Entry, with_versions: bool) -> ListedObject {
+pub(super) fn describe(Entry { key, object, is_latest }: Entry, with_versions: bool) -> ListedObject {
     let content = object.as_ref().filter(|it| !it.is_delete_marker);
     ListedObject {
         key,
@@ -132,11 +133,29 @@ impl BucketAccess {
         })
     }
 
-    /// Deletes a version for good. Without one, a bucket that keeps versions gets a delete marker.
-    pub async fn delete(&self, ObjectName { key, version }: ObjectName) -> Result {
+    /// Deletes a version for good. Without one, a bucket that keeps versions gets a delete marker. With `etag`, an
+    /// object that has another one stays. Returns false if there is no such object or version.
+    pub async fn delete(&self, ObjectName { key, version }: ObjectName, etag: Option<String>) -> Result<bool> {
         check_key(&key)?;
-        let input = DeleteObjectInput { bucket: self.bucket.clone(), key, version_id: version, ..Default::default() };
-        delete::delete_object(&mut self.served_call().await?, input).await?;
-        Ok(())
+        let call = self.served_call().await?;
+        let (bucket, which) = (call.addressed_bucket(&self.bucket).await?, ops::which(version.as_deref())?);
+        match self.objects.get(&bucket, &key, which, false).await {
+            Ok(found) if version.is_some() || !found.object.is_delete_marker => {}
+            Ok(_) | Err(Error::NoSuchKey | Error::NoSuchVersion) => return Ok(false),
+            Err(error) => return Err(error.into()),
+        }
+        let e_tag = etag.map(|it| ETag::Strong(it.trim_matches('"').to_owned()));
+        let target = ObjectIdentifier { key, version_id: version, e_tag, size: None, last_modified_time: None };
+        remove(&call, &bucket, &target).await
+    }
+}
+
+/// Deletes an object if it meets the conditions of `target`. Returns false if it is gone already.
+pub(super) async fn remove(call: &Call, bucket: &Bucket, target: &ObjectIdentifier) -> Result<bool> {
+    match delete::delete(call, bucket, target).await.map_err(DirectError::from) {
+        Ok(removed) => Ok(removed.is_some()),
+        // S3 has one error for all conditions.
+        Err(DirectError::Exists) => Err(DirectError::Changed),
+        Err(error) => Err(error),
     }
 }

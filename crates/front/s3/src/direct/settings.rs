@@ -1,5 +1,6 @@
 //! The versioning, lifecycle rules and policy of a bucket. No gateway needs to run.
 
+use super::protection::{self, Encryption, ObjectLock, PublicAccessBlock};
 use super::{BucketAccess, Result, Rule};
 use crate::controls;
 use crate::documents::{self, POLICY};
@@ -21,6 +22,43 @@ pub struct Settings {
     pub policy: Option<String>,
     /// The policy allows something to everyone.
     pub policy_is_public: bool,
+    /// The encryption of new objects.
+    pub encryption: Option<Encryption>,
+    /// Its object lock, if it has one.
+    pub object_lock: Option<ObjectLock>,
+    /// What overrides a public policy or access control list.
+    #[schema(required = false)]
+    pub public_access_block: PublicAccessBlock,
+    /// Its policy or its access control list lets anyone read or list objects without a key.
+    #[schema(required = false)]
+    pub anyone_can_read: bool,
+    /// The same for writing or deleting objects.
+    #[schema(required = false)]
+    pub anyone_can_write: bool,
+}
+
+impl Settings {
+    /// What anyone can do without a key, if anything.
+    pub fn exposure(&self) -> Option<&'static str> {
+        let is_open = self.policy_is_public && !self.public_access_block.restrict_public_buckets;
+        match (self.anyone_can_read, self.anyone_can_write) {
+            (true, true) => Some("anyone can read and write"),
+            (true, false) => Some("anyone can read"),
+            (false, true) => Some("anyone can write"),
+            (false, false) => is_open.then_some("its policy allows something to everyone"),
+        }
+    }
+
+    /// What a change from `before` means for public access. It continues the sentence of an audit event.
+    pub fn exposure_note(&self, before: &Self) -> Option<String> {
+        match (before.exposure(), self.exposure()) {
+            (None, Some(now)) => Some(format!("made the bucket public: {now}")),
+            (Some(old), Some(now)) if old != now => Some(format!("changed the public access to the bucket: {now}")),
+            (Some(_), Some(now)) => Some(format!("left the bucket public: {now}")),
+            (Some(_), None) => Some("made the bucket private".to_owned()),
+            (None, None) => None,
+        }
+    }
 }
 
 impl BucketAccess {
@@ -28,11 +66,17 @@ impl BucketAccess {
     pub async fn settings(&self) -> Result<Settings> {
         let bucket = self.call().await?.find_bucket(&self.bucket).await?;
         let rules = documents::get::<BucketLifecycleConfiguration>(&bucket)?.unwrap_or_default().rules;
+        let (anyone_can_read, anyone_can_write) = protection::exposure(&bucket)?;
         Ok(Settings {
             versioning: bucket.versioning,
             lifecycle: rules.iter().map(Rule::from_s3).collect(),
             policy: bucket.documents.get(POLICY).cloned(),
             policy_is_public: controls::policy_of(&bucket)?.is_some_and(|policy| policy.is_public()),
+            encryption: Encryption::of(&bucket)?,
+            object_lock: ObjectLock::of(&bucket)?,
+            public_access_block: PublicAccessBlock::of(&bucket),
+            anyone_can_read,
+            anyone_can_write,
         })
     }
 

@@ -19,7 +19,8 @@ pub fn bypasses_governance(call: &Call, bucket: &Bucket, key: &str) -> bool {
         && call.require(bucket, "BypassGovernanceRetention", Some(key), call.has(bucket, None)).is_ok()
 }
 
-async fn delete(call: &Call, bucket: &Bucket, target: &ObjectIdentifier) -> Result<Option<Object>> {
+/// Returns the version that was removed or the marker that was added.
+pub async fn delete(call: &Call, bucket: &Bucket, target: &ObjectIdentifier) -> Result<Option<Object>> {
     let (key, version) = (&target.key, which(target.version_id.as_deref())?);
     // An access control list lets others add delete markers, but only the owner destroys versions.
     match target.version_id {

@@ -29,6 +29,11 @@ const RECORD_TIME_MAX: Duration = Duration::from_secs(2);
 
 static DENIALS: Mutex<Denials> = Mutex::new(Denials(BTreeMap::new()));
 
+/// What a change has done beyond what its request shows, as an extension of its response. It continues the sentence
+/// that describes the request, and names no secret and no key of an object.
+#[derive(Clone)]
+pub struct Note(pub String);
+
 /// Keeps callers who may change nothing from pushing the changes out of the event log. For each source it has the time
 /// at which its allowance is whole again, and the number of denials that were left out.
 struct Denials(BTreeMap<String, (u64, u64)>);
@@ -89,7 +94,9 @@ pub fn volume_name(core: &Core, parts: &Parts) -> Option<String> {
 pub fn end(intent: &Intent, revision: u64, response: &Response) -> Batch {
     let status = response.status();
     let outcome = match status {
-        _ if status.is_success() => Outcome::Done,
+        _ if status.is_success() => {
+            response.extensions().get::<Note>().map_or(Outcome::Done, |note| Outcome::Noted(note.0.clone()))
+        }
         _ if status.is_server_error() || response.extensions().get::<Partial>().is_some() => {
             Outcome::Uncertain(format!("failed with status {} and may have taken effect", status.as_u16()))
         }

@@ -44,14 +44,25 @@ fn complete_operation(method: &str, operation: &mut Value) {
     });
     if matches!(Rules::in_document(operation).login, Login::Begins | Login::NotNeeded) {
         operation["security"] = json!([]);
-    } else if method == "post" {
-        let mut parameters = operation["parameters"].as_array().cloned().unwrap_or_default();
-        parameters.push(json!({
-            "name": "Idempotency-Key",
-            "in": "header",
-            "description": "A repetition with the same key and credential within a day gets the first response.",
-            "schema": {"type": "string", "minLength": 1, "maxLength": 255},
-        }));
-        operation["parameters"] = parameters.into();
+        return;
     }
+    if method == "post" {
+        let description = "A repetition with the same key and credential within a day gets the first response.";
+        add_header(
+            operation,
+            "Idempotency-Key",
+            description,
+            json!({"type": "string", "minLength": 1, "maxLength": 255}),
+        );
+    }
+    if method != "get" {
+        let description = "Values from `GET /preconditions`. The answer is 412 if one of their objects has changed.";
+        add_header(operation, "Cairn-Precondition", description, json!({"type": "string"}));
+    }
+}
+
+fn add_header(operation: &mut Value, name: &str, description: &str, schema: Value) {
+    let mut parameters = operation["parameters"].as_array().cloned().unwrap_or_default();
+    parameters.push(json!({"name": name, "in": "header", "description": description, "schema": schema}));
+    operation["parameters"] = parameters.into();
 }

@@ -81,6 +81,9 @@ async fn admit(
         Some(upload) => upload.limit(streams::end_of(app.clone(), caller.clone(), revocations)).await,
         None => drop(revocations),
     }
+    if rules.is_dry_run(parts.uri.query().unwrap_or_default()) {
+        return Ok(handle(parts, body, next).await);
+    }
     *attempt = None;
     // In a task of its own, so that a client that disconnects cannot separate a change from its audit event.
     let task = tokio::spawn(change(app, caller, secret, parts, body, next));

@@ -10,6 +10,7 @@ pub(crate) mod guard;
 pub(crate) mod idempotency;
 pub(crate) mod members;
 pub mod page;
+pub(crate) mod precondition;
 pub mod problem;
 pub mod proxy;
 pub(crate) mod rules;

@@ -53,6 +53,9 @@ pub struct Rules {
     /// The fields of the body whose values are recorded. Any other field may hold a secret, so only its name is.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub recorded: Vec<String>,
+    /// The query parameter that makes a request a dry run, which is not audited as a change.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub dry_run: Option<String>,
     /// The verb and the object with which the console words its audit event, where the path would give poor ones.
     /// `$1` stands for the first name in the path.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -102,6 +105,7 @@ impl Rules {
         subject: None,
         is_upload: false,
         recorded: Vec::new(),
+        dry_run: None,
         deed: None,
     };
 
@@ -133,6 +137,20 @@ impl Rules {
     pub fn records(mut self, fields: &str) -> Self {
         self.recorded.extend(fields.split_whitespace().map(str::to_owned));
         self
+    }
+
+    pub fn dry_run(self, parameter: &str) -> Self {
+        Self { dry_run: Some(parameter.to_owned()), ..self }
+    }
+
+    /// True for a query with which the route changes nothing: its parameter is `true`, or a size, and appears once.
+    pub fn is_dry_run(&self, query: &str) -> bool {
+        let Some(parameter) = &self.dry_run else { return false };
+        let mut given = url::form_urlencoded::parse(query.as_bytes()).filter(|(name, _)| **name == **parameter);
+        match (given.next(), given.next()) {
+            (Some((_, value)), None) => value == "true" || value.parse::<u64>().is_ok(),
+            _ => false,
+        }
     }
 
     pub fn deed(self, verb: &str, object: &str) -> Self {
@@ -190,6 +208,23 @@ mod tests {
                     assert!(known.contains(&name) && !is_secret, "{path}: {name}");
                 }
             }
+        }
+    }
+
+    #[test]
+    fn each_dry_run_of_a_change_is_declared_and_nothing_else_counts_as_one() {
+        let document = routes::openapi();
+        for (path, operations) in document["paths"].as_object().unwrap() {
+            for (_, operation) in operations.as_object().unwrap().iter().filter(|(method, _)| *method != "get") {
+                let mut names = operation["parameters"].as_array().into_iter().flatten().map(|it| it["name"].as_str());
+                let parameter = names.find_map(|name| name.filter(|name| name.starts_with("dry_run")));
+                assert_eq!(Rules::in_document(operation).dry_run.as_deref(), parameter, "{path}");
+            }
+        }
+        let rules = Rules::NONE.dry_run("dry_run");
+        assert!(rules.is_dry_run("name=a&dry_run=true") && !Rules::NONE.is_dry_run("dry_run=true"));
+        for query in ["", "dry_run=false", "dry_run=", "name=dry_run%3Dtrue", "dry_run=true&dry_run=false"] {
+            assert!(!rules.is_dry_run(query), "{query}");
         }
     }
 

@@ -230,7 +230,7 @@ struct DryRun {
 /// Replaces the settings of a backup policy. A shorter retention applies to a volume after its next backup.
 #[utoipa::path(put, path = "/backup-policies/{name}", tag = "backups", params(("name" = String, Path), DryRun),
     request_body = BackupPolicy, responses((status = 200, body = BackupPolicyInfo)),
-    extensions(("x-cairn" = json!(Rules::NONE
+    extensions(("x-cairn" = json!(Rules::NONE.dry_run("dry_run")
         .records("all at every_seconds full_every keep name tags target templates time_zone verify_every_seconds")))))]
 async fn replace_backup_policy(
     _: Admin,

@@ -183,7 +183,7 @@ fn body_size(parts: &Parts) -> ApiResult<Option<u64>> {
     params(ImportQuery, ("tag" = Option<Vec<String>>, Query, description = "A tag, as `KEY=VALUE`; may be repeated.")),
     request_body(content = inline(ImageBytes), content_type = "application/octet-stream"),
     responses((status = 201, body = Volume), (status = 204, description = "The dry run has found no obstacle")),
-    extensions(("x-cairn" = json!(Rules::NONE.scoped().upload().deed("import", "a volume")))))]
+    extensions(("x-cairn" = json!(Rules::NONE.scoped().upload().dry_run("dry_run").deed("import", "a volume")))))]
 async fn import_volume(
     Operator(caller): Operator,
     app: App,

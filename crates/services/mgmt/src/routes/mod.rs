@@ -29,9 +29,11 @@ mod nodes;
 pub(crate) mod nvme;
 mod peers;
 pub(crate) mod policies;
+mod preconditions;
 pub(crate) mod replication;
 mod retention;
 mod s3;
+mod s3_folders;
 pub(crate) mod s3_objects;
 mod s3_settings;
 mod server_changes;
@@ -50,7 +52,7 @@ mod volume_list;
 mod volume_relations;
 mod volumes;
 
-use crate::http::{document, guard::guard, members, proxy};
+use crate::http::{document, guard::guard, members, precondition, proxy};
 use crate::prelude::*;
 use axum::Router;
 use axum::body::Bytes;
@@ -67,6 +69,7 @@ fn api() -> OpenApiRouter<App> {
     let areas: &[fn() -> OpenApiRouter<App>] = &[
         session::routes,
         cluster::routes,
+        preconditions::routes,
         servers::routes,
         drives::routes,
         hosts::routes,
@@ -112,6 +115,7 @@ fn api() -> OpenApiRouter<App> {
         nfs::routes,
         s3::routes,
         s3_objects::routes,
+        s3_folders::routes,
         s3_settings::routes,
     ];
     OpenApiRouter::new().nest(BASE, areas.iter().fold(OpenApiRouter::new(), |all, area| all.merge(area())))
@@ -131,7 +135,9 @@ pub(crate) fn router(app: &App) -> Router {
     let (api, routes) = api().split_for_parts();
     let document = Bytes::from(document::complete(&routes).to_string());
     let document = move || std::future::ready(([(header::CONTENT_TYPE, "application/json")], document.clone()));
-    api.route_layer(from_fn_with_state(app.clone(), members::dispatch))
+    let api = api.route_layer(from_fn_with_state(app.clone(), members::dispatch));
+    let reads: Router = api.clone().route_layer(from_fn_with_state(app.clone(), guard)).with_state(app.clone());
+    api.route_layer(from_fn_with_state(precondition::Reader(reads), precondition::check))
         .merge(metrics::root_routes())
         .route_layer(from_fn_with_state(app.clone(), guard))
         .route(&format!("{BASE}/openapi.json"), axum::routing::get(document))

@@ -59,7 +59,7 @@ async fn get_policy(_: Viewer, app: App, Path(name): Path<String>) -> ApiResult<
 /// Replaces the settings of a policy. Snapshots that they no longer keep are deleted at once.
 #[utoipa::path(put, path = "/policies/{name}", tag = "policies", params(("name" = String, Path), DryRun),
     request_body = Policy, responses((status = 200, body = PolicyInfo)),
-    extensions(("x-cairn" = json!(Rules::NONE.for_members()
+    extensions(("x-cairn" = json!(Rules::NONE.for_members().dry_run("dry_run")
         .records("at copy default every_seconds keep name tags templates time_zone")))))]
 async fn replace_policy(
     _: Operator,

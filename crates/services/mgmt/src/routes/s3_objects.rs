@@ -8,6 +8,7 @@ use crate::http::server::Peer;
 use crate::http::upload::Upload;
 use crate::http::{audit, auth, proxy};
 use crate::prelude::*;
+use axum::Extension;
 use axum::body::Body;
 use axum::extract::{FromRequestParts, OriginalUri};
 use axum::http::request::Parts;
@@ -17,7 +18,8 @@ use cairn_admin::audit::{Audit, Outcome};
 use cairn_client::ClientConfig;
 use cairn_objects::{Node, Objects};
 use cairn_s3::direct::{
-    BucketAccess, DirectError, Download, Link, ListQuery, ListedObject, NewLink, NewObject, ObjectName, StoredObject,
+    BucketAccess, DirectError, Download, Link, ListQuery, ListedObject, NewLink, NewObject, ObjectChange,
+    ObjectDetails, ObjectName, StoredObject,
 };
 use cairn_service::{Batch, Local};
 use futures::StreamExt;
@@ -33,6 +35,7 @@ pub fn routes() -> OpenApiRouter<App> {
     OpenApiRouter::new()
         .routes(routes!(list_s3_objects))
         .routes(routes!(download_s3_object, upload_s3_object, delete_s3_object))
+        .routes(routes!(get_s3_object_details, update_s3_object))
         .routes(routes!(share_s3_object))
 }
 
@@ -82,7 +85,7 @@ impl FromRequestParts<App> for AdminBucket {
 
 impl AdminBucket {
     /// Records a read. Its result reaches the caller only after that.
-    async fn audited<T>(&self, app: &App, result: Result<T, DirectError>) -> ApiResult<T> {
+    pub async fn audited<T>(&self, app: &App, result: Result<T, DirectError>) -> ApiResult<T> {
         let refusal = result.as_ref().err().map(|error| Outcome::Refused(format!("was refused or failed: {error}")));
         let outcome = refusal.unwrap_or(Outcome::Done);
         tracing::info!("audit: {}", outcome.of(&self.request));
@@ -97,6 +100,7 @@ impl From<DirectError> for Problem {
         match error {
             DirectError::NoGateway => Self::new(StatusCode::CONFLICT, "no_gateway", detail),
             DirectError::Exists => Self::exists(detail),
+            DirectError::Changed => Self::changed(detail),
             DirectError::NotFound(_) => Self::not_found(detail),
             DirectError::Invalid(_) => Self::invalid(detail),
             DirectError::Refused(_) => Self::refused(detail),
@@ -111,7 +115,7 @@ impl From<DirectError> for Problem {
 #[derive(ToSchema)]
 #[schema(value_type = String, format = Binary)]
 #[expect(dead_code, reason = "it only describes a body")]
-struct ObjectBytes(Vec<u8>);
+pub(super) struct ObjectBytes(Vec<u8>);
 
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
@@ -133,6 +137,18 @@ struct ObjectQuery {
     key: String,
     /// The id of a version.
     version: Option<String>,
+}
+
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+struct DeletionQuery {
+    /// The key of the object.
+    key: String,
+    /// The id of a version.
+    version: Option<String>,
+    /// The object must have this ETag, or with `*` any. Otherwise the answer is 412, or 404 if there is no object.
+    etag: Option<String>,
 }
 
 #[derive(Deserialize, IntoParams)]
@@ -163,7 +179,7 @@ struct UploadQuery {
 
 /// Takes a place among the transfers. The link to a manager carries no large bodies, and drops the headers that keep a
 /// browser from running a download.
-fn admit(parts: &Parts) -> ApiResult<SemaphorePermit<'static>> {
+pub(super) fn admit(parts: &Parts) -> ApiResult<SemaphorePermit<'static>> {
     if parts.extensions.get::<Peer>().is_none() {
         return Err(Problem::refused(
             "objects do not pass through a manager; use the cluster's own management service",
@@ -238,7 +254,8 @@ async fn download_s3_object(
 #[utoipa::path(put, path = "/s3/buckets/{name}/object", tag = "s3", params(("name" = String, Path), UploadQuery),
     request_body(content = inline(ObjectBytes), content_type = "application/octet-stream"),
     responses((status = 201, body = StoredObject), (status = 204, description = "The dry run has found no obstacle")),
-    extensions(("x-cairn" = json!(Rules::NONE.upload().deed("upload", "an object to S3 bucket $1")))))]
+    extensions(("x-cairn" = json!(Rules::NONE.upload().dry_run("dry_run_size")
+        .deed("upload", "an object to S3 bucket $1")))))]
 async fn upload_s3_object(
     bucket: AdminBucket,
     parts: Parts,
@@ -261,14 +278,50 @@ async fn upload_s3_object(
 }
 
 /// Deletes an object, or one version for good. A bucket that keeps versions otherwise gets a delete marker.
-#[utoipa::path(delete, path = "/s3/buckets/{name}/object", tag = "s3", params(("name" = String, Path), ObjectQuery),
+///
+/// The header `Cairn-Deleted` of the response is 1, or 0 if there was no such object.
+#[utoipa::path(delete, path = "/s3/buckets/{name}/object", tag = "s3", params(("name" = String, Path), DeletionQuery),
     responses((status = 204)),
     extensions(("x-cairn" = json!(Rules::NONE.deed("delete", "an object in S3 bucket $1")))))]
 async fn delete_s3_object(
     bucket: AdminBucket,
+    Query(DeletionQuery { key, version, etag }): Query<DeletionQuery>,
+) -> ApiResult<Response> {
+    let must_exist = etag.is_some();
+    if bucket.access.delete(ObjectName { key, version }, etag).await? {
+        return Ok((StatusCode::NO_CONTENT, [("cairn-deleted", "1")], ()).into_response());
+    }
+    if must_exist {
+        return Err(Problem::not_found("there is no such object, so nothing was deleted"));
+    }
+    let note = Extension(audit::Note("matched nothing".to_owned()));
+    Ok((StatusCode::NO_CONTENT, [("cairn-deleted", "0")], note, ()).into_response())
+}
+
+/// Shows the type, tags, encryption and retention of an object. It needs the role admin, and is audited.
+#[utoipa::path(get, path = "/s3/buckets/{name}/object-details", tag = "s3",
+    params(("name" = String, Path), ObjectQuery), responses((status = 200, body = ObjectDetails)),
+    extensions(("x-cairn" = json!(Rules::NONE.deed("read", "the details of an object in S3 bucket $1")))))]
+async fn get_s3_object_details(
+    bucket: AdminBucket,
+    app: App,
     Query(ObjectQuery { key, version }): Query<ObjectQuery>,
+) -> ApiResult<Json<ObjectDetails>> {
+    let details = bucket.access.details(ObjectName { key, version }).await;
+    bucket.audited(&app, details).await.map(Json)
+}
+
+/// Changes the tags, the retention or the legal hold of an object.
+#[utoipa::path(patch, path = "/s3/buckets/{name}/object-details", tag = "s3",
+    params(("name" = String, Path), ObjectQuery), request_body = ObjectChange, responses((status = 204)),
+    extensions(("x-cairn" = json!(Rules::NONE.records("legal_hold retention")
+        .deed("change", "an object in S3 bucket $1")))))]
+async fn update_s3_object(
+    bucket: AdminBucket,
+    Query(ObjectQuery { key, version }): Query<ObjectQuery>,
+    Json(change): Json<ObjectChange>,
 ) -> ApiResult<StatusCode> {
-    bucket.access.delete(ObjectName { key, version }).await?;
+    bucket.access.change(ObjectName { key, version }, change).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 

@@ -1,6 +1,6 @@
 //! `cairn s3 object …`: the content of a bucket, with the rights of its owner.
 
-use super::{size_text, time_text};
+use super::{folders, properties, size_text, time_text};
 use crate::context::{Context, block_on_config};
 use crate::exit::usage;
 use crate::report::Report;
@@ -16,6 +16,7 @@ use cairn_types::text::escape;
 use cairn_wire::mds::{MdsError, SessionKind};
 use clap::{Args, Subcommand};
 use futures::{AsyncRead, AsyncWriteExt, TryStreamExt};
+use serde_json::json;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
@@ -28,7 +29,7 @@ type Input = Pin<Box<dyn AsyncRead + Send>>;
 #[derive(Args, Debug)]
 pub struct ObjectArgs {
     /// The name of the bucket.
-    bucket: String,
+    pub(super) bucket: String,
     /// The key of the object.
     key: String,
     /// The id of a version, as `list --versions` shows it.
@@ -57,15 +58,20 @@ pub enum ObjectCommand {
         #[arg(long, value_name = "COUNT", default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
         limit: u32,
     },
-    /// Shows the size and the time of an object.
+    /// Shows the size, type, tags, encryption and retention of an object.
     #[command(add = Facts::READS)]
-    Show {
-        /// The name of the bucket.
-        bucket: String,
-        /// The key of the object.
-        key: String,
+    Show(ObjectArgs),
+    /// Changes the tags, the retention or the legal hold of an object.
+    #[command(add = Facts::changes("PATCH /s3/buckets/{name}/object-details"))]
+    Set {
+        /// The object.
+        #[command(flatten)]
+        object: ObjectArgs,
+        /// The change.
+        #[command(flatten)]
+        change: properties::ChangeArgs,
     },
-    /// Stores a file as an object.
+    /// Stores a file as an object, or a directory as a folder.
     #[command(add = Facts::changes("PUT /s3/buckets/{name}/object"))]
     Upload {
         /// The name of the bucket.
@@ -80,8 +86,11 @@ pub enum ObjectCommand {
         /// Replaces an object that has this key.
         #[arg(long)]
         overwrite: bool,
+        /// Stores all files below the directory FILE in the folder KEY.
+        #[arg(long, short)]
+        recursive: bool,
     },
-    /// Writes an object to a new file.
+    /// Writes an object to a new file, or a folder to a directory.
     #[command(add = Facts::changes("GET /s3/buckets/{name}/object").data_if(file_is_dash))]
     Download {
         /// The object.
@@ -89,6 +98,9 @@ pub enum ObjectCommand {
         object: ObjectArgs,
         /// The file, or - for the standard output.
         file: PathBuf,
+        /// Writes all objects below the folder KEY into the directory FILE. No file is replaced.
+        #[arg(long, short, conflicts_with = "version_id")]
+        recursive: bool,
     },
     /// Prints a URL with which anyone can download an object until it expires.
     #[command(add = Facts::changes("POST /s3/buckets/{name}/links"))]
@@ -109,6 +121,12 @@ pub enum ObjectCommand {
         /// The object.
         #[command(flatten)]
         object: ObjectArgs,
+        /// Deletes all objects below the folder KEY.
+        #[arg(long, short, conflicts_with = "version_id")]
+        recursive: bool,
+        /// Deletes all their versions and delete markers for good.
+        #[arg(long, requires = "recursive")]
+        versions: bool,
         /// Does not ask for confirmation.
         #[arg(long, short)]
         yes: bool,
@@ -116,7 +134,7 @@ pub enum ObjectCommand {
 }
 
 impl ObjectArgs {
-    fn name(&self) -> ObjectName {
+    pub(super) fn name(&self) -> ObjectName {
         ObjectName { key: self.key.clone(), version: self.version_id.clone() }
     }
 }
@@ -141,15 +159,15 @@ pub fn run(context: &Context, command: &ObjectCommand) -> Result<Report> {
             let query = ListQuery { prefix, is_recursive: *recursive, with_versions: *versions, after: None, limit };
             Ok(Report::new(with_bucket(context, bucket, async |it| list(&it, query).await)?, print_objects))
         }
-        ObjectCommand::Show { bucket, key } => {
-            let query =
-                ListQuery { prefix: key.clone(), is_recursive: true, with_versions: false, after: None, limit: 1 };
-            let (first, _) = with_bucket(context, bucket, async |it| Ok(it.list(query).await?))?;
-            let object = first.into_iter().find(|it| it.key == *key);
-            let object = object.with_context(|| format!("bucket {} has no object {}", escape(bucket), escape(key)))?;
-            Ok(Report::new(object, |it| print_objects(vec![it])))
+        ObjectCommand::Show(object) => properties::show(context, object),
+        ObjectCommand::Set { object, change } => properties::set(context, object, change),
+        ObjectCommand::Upload { bucket, key, file, content_type, overwrite, recursive: true } => {
+            folders::upload(context, bucket, key, file, content_type.as_deref(), *overwrite)
         }
-        ObjectCommand::Upload { bucket, key, file, content_type, overwrite } => {
+        ObjectCommand::Upload { bucket, key, file, content_type, overwrite, recursive: false } => {
+            if file != Path::new("-") && file.is_dir() {
+                bail!("{} is a directory; upload it with --recursive", file.display());
+            }
             let (input, size) = open(file).with_context(|| format!("read {}", file.display()))?;
             let new = NewObject { key: key.clone(), size, content_type: content_type.clone(), overwrite: *overwrite };
             let stored = with_bucket(context, bucket, async |it| match it.upload(new, input).await {
@@ -158,7 +176,10 @@ pub fn run(context: &Context, command: &ObjectCommand) -> Result<Report> {
             });
             Ok(Report::new(stored?, |it| println!("uploaded {}", escape(&it.key))))
         }
-        ObjectCommand::Download { object, file } => download(context, object, file).map(Report::from),
+        ObjectCommand::Download { object, file, recursive: true } => {
+            folders::download(context, &object.bucket, &object.key, file)
+        }
+        ObjectCommand::Download { object, file, recursive: false } => download(context, object, file).map(Report::from),
         ObjectCommand::Share { object, expires_in, endpoint } => {
             let new = NewLink { expires_in_seconds: *expires_in, endpoint: endpoint.clone() };
             let link = with_bucket(context, &object.bucket, async |it| Ok(it.share(object.name(), new).await?))?;
@@ -171,16 +192,41 @@ pub fn run(context: &Context, command: &ObjectCommand) -> Result<Report> {
                 );
             }))
         }
-        ObjectCommand::Delete { object, yes } => {
-            let version = object.version_id.as_ref().map(|id| format!("version {id} of ")).unwrap_or_default();
-            let question = format!("Delete {version}{} in bucket {}?", object.key, object.bucket);
-            match if *yes { Some(true) } else { crate::confirm::ask(&question)? } {
-                Some(true) => {
-                    with_bucket(context, &object.bucket, async |it| Ok(it.delete(object.name()).await?.into()))
-                }
-                Some(false) => bail!("nothing was deleted"),
-                None => Err(usage("this deletes an object; confirm with --yes")),
-            }
+        ObjectCommand::Delete { object, recursive: true, versions, yes } => {
+            folders::delete(context, &object.bucket, &object.key, *versions, *yes)
+        }
+        ObjectCommand::Delete { object, yes, .. } => delete(context, object, *yes),
+    }
+}
+
+/// Asks unless `yes` is given. `what` is what would be deleted.
+pub(super) fn confirm_deletion(what: &str, yes: bool) -> Result<()> {
+    match if yes { Some(true) } else { crate::confirm::ask(&format!("Delete {what}?"))? } {
+        Some(true) => Ok(()),
+        Some(false) => bail!("nothing was deleted"),
+        None => Err(usage(format!("this deletes {}; confirm with --yes", escape(what)))),
+    }
+}
+
+fn delete(context: &Context, object: &ObjectArgs, yes: bool) -> Result<Report> {
+    let version = object.version_id.as_ref().map(|id| format!("version {id} of ")).unwrap_or_default();
+    let what = format!("{version}{} in bucket {}", object.key, object.bucket);
+    confirm_deletion(&what, yes)?;
+    let (is_deleted, is_folder) = with_bucket(context, &object.bucket, async |it| {
+        let is_deleted = it.delete(object.name(), None).await?;
+        let prefix = folders::prefix_of(&object.key);
+        let below = ListQuery { prefix, is_recursive: true, with_versions: false, after: None, limit: 1 };
+        let may_be_folder = object.version_id.is_none() && (!is_deleted || object.key.ends_with('/'));
+        Ok((is_deleted, may_be_folder && it.list(below).await.is_ok_and(|(first, _)| !first.is_empty())))
+    })?;
+    let (what, report) = (escape(&what), Report::json(json!({"ok": true, "deleted": u8::from(is_deleted)})));
+    match (is_deleted, is_folder) {
+        (true, false) => Ok(report),
+        (true, true) => Ok(report.notes(["note: the objects in that folder stay; --recursive deletes them".into()])),
+        (false, true) => bail!("{what} is a folder, and nothing was deleted; delete its objects with --recursive"),
+        (false, false) => {
+            cairn_command::audit::note("matched nothing".to_owned());
+            Ok(report.notes([format!("note: there is no {what}, so nothing was deleted")]))
         }
     }
 }
@@ -201,7 +247,7 @@ async fn list(bucket: &BucketAccess, query: ListQuery) -> Result<Vec<ListedObjec
 }
 
 /// The bytes of a file, and their number if it is a regular one.
-fn open(path: &Path) -> std::io::Result<(Input, Option<u64>)> {
+pub(super) fn open(path: &Path) -> std::io::Result<(Input, Option<u64>)> {
     if path == Path::new("-") {
         return Ok((Box::pin(Unblock::new(std::io::stdin())), None));
     }
@@ -215,22 +261,30 @@ fn open(path: &Path) -> std::io::Result<(Input, Option<u64>)> {
 }
 
 fn download(context: &Context, object: &ObjectArgs, path: &Path) -> Result<()> {
-    let copy = |output: Box<dyn std::io::Write + Send>| {
-        with_bucket(context, &object.bucket, async |it| {
-            let (mut body, mut output) =
-                (it.download(object.name(), &Default::default()).await?.body, Unblock::new(output));
-            while let Some(bytes) = body.try_next().await.context("read the object")? {
-                output.write_all(&bytes).await.context("write the file")?;
-            }
-            output.flush().await.context("write the file")
-        })
-    };
-    if path == Path::new("-") {
-        return copy(Box::new(std::io::stdout()));
+    with_bucket(context, &object.bucket, async |it| {
+        if path == Path::new("-") {
+            return copy(&it, object.name(), Box::new(std::io::stdout())).await;
+        }
+        save(&it, object.name(), path).await
+    })
+}
+
+async fn copy(bucket: &BucketAccess, name: ObjectName, output: Box<dyn std::io::Write + Send>) -> Result<()> {
+    let (mut body, mut output) = (bucket.download(name, &Default::default()).await?.body, Unblock::new(output));
+    while let Some(bytes) = body.try_next().await.context("read the object")? {
+        output.write_all(&bytes).await.context("write the file")?;
     }
+    output.flush().await.context("write the file")
+}
+
+/// Writes an object to a new file, which is whole or absent afterwards.
+pub(super) async fn save(bucket: &BucketAccess, name: ObjectName, path: &Path) -> Result<()> {
     let file = File::create_new(path).with_context(|| format!("create {}", path.display()))?;
-    let outcome = copy(Box::new(file.try_clone()?)).and_then(|()| file.sync_all().context("write the file"));
-    outcome.inspect_err(|_| drop(std::fs::remove_file(path)))
+    let write = async move {
+        copy(bucket, name, Box::new(file.try_clone()?)).await?;
+        blocking::unblock(move || file.sync_all()).await.context("write the file")
+    };
+    write.await.inspect_err(|_| drop(std::fs::remove_file(path)))
 }
 
 fn print_objects(all: Vec<ListedObject>) {

@@ -1,13 +1,16 @@
-//! The commands for the versioning, lifecycle rules and policy of a bucket.
+//! The commands for the settings of a bucket.
 
 use super::objects::with_bucket;
+use super::properties::{encryption_text, mode_text};
 use super::{keys, print_fields, versioning_text};
 use crate::context::Context;
 use crate::exit::usage;
 use crate::report::Report;
-use anyhow::Result;
+use anyhow::{Result, bail};
 use cairn_command::facts::Facts;
-use cairn_s3::direct::{Rule, Settings};
+use cairn_s3::direct::{
+    AmazonLifecycle, BucketAccess, DirectError, Encryption, ObjectLock, RetentionMode, Rule, Settings,
+};
 use cairn_types::text::escape;
 use clap::{Args, Subcommand};
 use std::path::PathBuf;
@@ -28,7 +31,7 @@ pub struct DocumentArgs {
 /// Commands for the settings of a bucket.
 #[derive(Subcommand, Debug)]
 pub enum SettingsCommand {
-    /// Shows the versioning, lifecycle rules and policy of a bucket.
+    /// Shows the versioning, lifecycle rules, policy, encryption, object lock and public access of a bucket.
     #[command(add = Facts::READS)]
     GetConfig {
         /// The name of the bucket.
@@ -43,12 +46,48 @@ pub enum SettingsCommand {
         #[arg(value_parser = ["enabled", "suspended"])]
         state: String,
     },
-    /// Replaces the lifecycle rules of a bucket by a list such as `[{"prefix": "logs/", "expire_days": 30}]`.
+    /// Replaces the lifecycle rules of a bucket by Amazon's JSON, or by `[{"prefix": "logs/", "expire_days": 30}]`.
     #[command(add = Facts::changes("PUT /s3/buckets/{name}/lifecycle"))]
     SetLifecycle(DocumentArgs),
     /// Replaces the policy of a bucket.
     #[command(add = Facts::changes("PUT /s3/buckets/{name}/policy"))]
     SetPolicy(DocumentArgs),
+    /// Sets the encryption of the new objects of a bucket.
+    #[command(add = Facts::changes("PUT /s3/buckets/{name}/encryption"))]
+    SetEncryption {
+        /// The name of the bucket.
+        bucket: String,
+        /// AES256 uses the root key of the store, and aws:kms a master key.
+        #[arg(value_parser = ["none", "AES256", "aws:kms"])]
+        algorithm: String,
+        /// The master key for aws:kms. Default: the key named default.
+        #[arg(long, value_name = "NAME")]
+        key: Option<String>,
+    },
+    /// Enables object lock for good, and sets the retention of new objects. The bucket must keep versions.
+    #[command(add = Facts::changes("PUT /s3/buckets/{name}/object-lock"))]
+    SetObjectLock {
+        /// The name of the bucket.
+        bucket: String,
+        /// The mode of that retention. Without it, new objects get none.
+        #[arg(long, value_parser = ["governance", "compliance"], requires = "days")]
+        mode: Option<String>,
+        /// Its length.
+        #[arg(long, value_name = "COUNT", requires = "mode")]
+        days: Option<i32>,
+        /// Does not ask for confirmation.
+        #[arg(long, short)]
+        yes: bool,
+    },
+    /// Blocks all public access to a bucket, or leaves it to its policy and its access control lists.
+    #[command(add = Facts::changes("PUT /s3/buckets/{name}/public-access"))]
+    SetPublicAccess {
+        /// The name of the bucket.
+        bucket: String,
+        /// The new state.
+        #[arg(value_parser = ["blocked", "allowed"])]
+        state: String,
+    },
 }
 
 pub fn run(context: &Context, command: &SettingsCommand) -> Result<Report> {
@@ -59,23 +98,84 @@ pub fn run(context: &Context, command: &SettingsCommand) -> Result<Report> {
             with_bucket(context, bucket, async |it| Ok(it.set_versioning(state == "enabled").await?))
         }
         SettingsCommand::SetLifecycle(args) => {
-            let rules = serde_json::from_str::<Vec<Rule>>(read(args)?.as_deref().unwrap_or("[]"));
-            let rules = rules.map_err(|error| usage(format!("the file is not a list of lifecycle rules: {error}")))?;
+            let rules = parse_rules(read(args)?.as_deref().unwrap_or("[]"))?;
             with_bucket(context, &args.bucket, async |it| Ok(it.set_lifecycle(&rules).await?))
         }
         SettingsCommand::SetPolicy(args) => {
             let policy = read(args)?;
-            with_bucket(context, &args.bucket, async |it| Ok(it.set_policy(policy).await?))
+            change_access(context, &args.bucket, async |it| it.set_policy(policy).await)
+        }
+        SettingsCommand::SetEncryption { algorithm, key: Some(_), .. } if algorithm != "aws:kms" => {
+            Err(usage("--key is for aws:kms"))
+        }
+        SettingsCommand::SetEncryption { bucket, algorithm, key } => {
+            let encryption =
+                (algorithm != "none").then(|| Encryption { algorithm: algorithm.clone(), key: key.clone() });
+            with_bucket(context, bucket, async |it| Ok(it.set_encryption(encryption).await?))
+        }
+        SettingsCommand::SetObjectLock { bucket, mode, days, yes } => {
+            confirm_lock(bucket, *yes)?;
+            let mode_of =
+                |text: &str| if text == "compliance" { RetentionMode::Compliance } else { RetentionMode::Governance };
+            let lock = ObjectLock { mode: mode.as_deref().map(mode_of), days: *days };
+            with_bucket(context, bucket, async |it| Ok(it.set_object_lock(lock).await?))
+        }
+        SettingsCommand::SetPublicAccess { bucket, state } => {
+            change_access(context, bucket, async |it| it.block_public_access(state == "blocked").await)
         }
     }?;
-    if settings.policy_is_public {
-        eprintln!("warning: the policy of this bucket allows something to everyone");
+    let warning = settings.exposure().map(|what| format!("this bucket is public: {what}"));
+    Ok(Report::new(settings, print).remarks("warning", warning))
+}
+
+/// Makes a change, and tells the audit log what it means for public access.
+fn change_access(
+    context: &Context,
+    bucket: &str,
+    change: impl AsyncFnOnce(BucketAccess) -> Result<Settings, DirectError>,
+) -> Result<Settings> {
+    with_bucket(context, bucket, async |it| {
+        let before = it.settings().await?;
+        let after = change(it).await?;
+        after.exposure_note(&before).into_iter().for_each(cairn_command::audit::note);
+        Ok(after)
+    })
+}
+
+fn confirm_lock(bucket: &str, yes: bool) -> Result<()> {
+    let question = format!("Object lock cannot be switched off again. Set it for bucket {bucket}?");
+    match if yes { Some(true) } else { crate::confirm::ask(&question)? } {
+        Some(true) => Ok(()),
+        Some(false) => bail!("nothing was changed"),
+        None => Err(usage("object lock cannot be switched off again; confirm with --yes")),
     }
-    Ok(Report::new(settings, print))
+}
+
+/// An object is Amazon's form, and a list is ours.
+fn parse_rules(text: &str) -> Result<Vec<Rule>> {
+    let text = text.trim_start_matches('\u{feff}').trim_start();
+    let malformed = |why: String| usage(format!("the file is not a list of lifecycle rules: {why}"));
+    if !text.starts_with('{') {
+        return serde_json::from_str::<Vec<Rule>>(text).map_err(|error| malformed(error.to_string()));
+    }
+    let amazon = serde_json::from_str::<AmazonLifecycle>(text).map_err(|error| malformed(error.to_string()))?;
+    amazon.into_rules().map_err(|error| malformed(error.to_string()))
 }
 
 fn print(settings: Settings) {
-    print_fields([("versioning", versioning_text(settings.versioning))]);
+    let lock = match &settings.object_lock {
+        Some(ObjectLock { mode: Some(mode), days: Some(days) }) => format!("{} for {days} day(s)", mode_text(*mode)),
+        Some(_) => "on, without a default retention".to_owned(),
+        None => "off".to_owned(),
+    };
+    let block = &settings.public_access_block;
+    let is_blocked = block.restrict_public_buckets && block.ignore_public_acls;
+    print_fields([
+        ("versioning", versioning_text(settings.versioning)),
+        ("encryption", encryption_text(settings.encryption.as_ref())),
+        ("object lock", lock),
+        ("public", settings.exposure().unwrap_or(if is_blocked { "blocked" } else { "no" }).to_owned()),
+    ]);
     for rule in &settings.lifecycle {
         let mut fields = serde_json::to_value(rule).expect("a rule is JSON");
         fields.as_object_mut().into_iter().for_each(|all| all.retain(|_, it| !it.is_null() && *it != false));
@@ -83,4 +183,42 @@ fn print(settings: Settings) {
     }
     let policy = settings.policy.and_then(|text| text.parse::<serde_json::Value>().ok());
     print_fields([("policy", policy.map_or_else(|| "-".to_owned(), |it| escape(&it.to_string()).to_string()))]);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn amazon(rule: &str) -> Result<Vec<Rule>> {
+        parse_rules(&format!(r#" {{"TransitionDefaultMinimumObjectSize": "a", "Rules": [{{{rule}}}]}}"#))
+    }
+
+    #[test]
+    fn the_lifecycle_rules_of_amazon_are_read_like_ours() {
+        let theirs = amazon(
+            r#""ID": "r", "Status": "Disabled", "Expiration": {"Date": "2031-01-31T00:00:00+00:00"}, "Transitions": [],
+            "Filter": {"And": {"Prefix": "a/", "Tags": [{"Key": "k", "Value": "v"}], "ObjectSizeLessThan": 9}},
+            "NoncurrentVersionExpiration": {"NoncurrentDays": 7, "NewerNoncurrentVersions": 2},
+            "AbortIncompleteMultipartUpload": {"DaysAfterInitiation": 1}"#,
+        );
+        let ours = parse_rules(
+            r#"[{"id": "r", "disabled": true, "expire_date": 1927584000, "prefix": "a/", "smaller_than": 9,
+            "tags": [{"key": "k", "value": "v"}], "noncurrent_days": 7, "keep_noncurrent": 2, "abort_upload_days": 1}]"#,
+        );
+        assert_eq!(theirs.unwrap(), ours.unwrap());
+        let old = amazon(r#""Status": "Enabled", "Prefix": "logs/", "Expiration": {"Days": 30}"#);
+        assert_eq!(old.unwrap(), parse_rules(r#"[{"prefix": "logs/", "expire_days": 30}]"#).unwrap());
+    }
+
+    #[test]
+    fn a_rule_of_amazon_is_refused_rather_than_widened() {
+        for rest in [
+            r#""filter": {"Prefix": "a/"}"#,
+            r#""Filter": {"Tags": [{"Key": "k", "Value": "v"}]}"#,
+            r#""Prefix": "a/", "Filter": {"Prefix": ""}"#,
+            r#""Transitions": [{"Days": 1, "StorageClass": "GLACIER"}]"#,
+        ] {
+            assert!(amazon(&format!(r#""Status": "Enabled", "Expiration": {{"Days": 1}}, {rest}"#)).is_err(), "{rest}");
+        }
+    }
 }
