@@ -3,6 +3,17 @@ import hooks from "eslint-plugin-react-hooks";
 import globals from "globals";
 import typescript from "typescript-eslint";
 
+const MARKUP = {
+  selector: "JSXAttribute[name.name='dangerouslySetInnerHTML'], MemberExpression[property.name='innerHTML']",
+  message: "Names come from users and must stay text.",
+};
+const UNSEEN = {
+  selector:
+    "JSXOpeningElement[name.name=/^(Action|Bulk)Dialog$/]:has(JSXAttribute[name.name='loses'])" +
+    ":not(:has(JSXAttribute[name.name='seen']))",
+  message: "A destructive dialog says with `seen` what it applies to.",
+};
+
 export default typescript.config(
   { ignores: ["dist", "generated"] },
   js.configs.recommended,
@@ -10,16 +21,10 @@ export default typescript.config(
     files: ["src/**/*.{ts,tsx}"],
     // The rules that need types would check the whole program a second time, after tsc.
     extends: [typescript.configs.strict, hooks.configs["recommended-latest"]],
-    rules: {
-      "no-restricted-syntax": [
-        "error",
-        {
-          selector: "JSXAttribute[name.name='dangerouslySetInnerHTML'], MemberExpression[property.name='innerHTML']",
-          message: "Names come from users and must stay text.",
-        },
-      ],
-    },
+    rules: { "no-restricted-syntax": ["error", MARKUP, UNSEEN] },
   },
+  // The dialogs of high availability send no precondition.
+  { files: ["src/pages/Ha.tsx"], rules: { "no-restricted-syntax": ["error", MARKUP] } },
   // The tests pass functions to the browser, so they see both sets of globals.
   { files: ["**/*.js"], languageOptions: { globals: { ...globals.node, ...globals.browser } } },
   { rules: { eqeqeq: ["error", "smart"], "max-lines": ["error", 1000] } },

@@ -8,7 +8,7 @@ export interface AuditSentence {
   text: string;
   /** From where, and with which token. */
   origin: string;
-  /** Why it did not succeed, as the server says it. */
+  /** Why it did not succeed, or what else it did, as the server says it. */
   outcome: string;
 }
 
@@ -165,6 +165,10 @@ function ofRequest({ method, target, body, volume }: AuditFields, format: Format
   const deed = declaredDeed(method, segments, deeds) ?? deedOfPath(method, segments, fields);
   if (method === "DELETE" && segments.length === 2 && fields.get("trash") === "true" && fields.delete("trash")) {
     Object.assign(deed, { verb: "move", object: `${deed.object} to the trash` });
+  }
+  // Only a dry run that was denied is recorded, and those of release 0.3.0.
+  if (fields.has("dry_run_size") || (fields.get("dry_run") === "true" && fields.delete("dry_run"))) {
+    deed.verb = `check whether they could ${deed.verb}`;
   }
   const details = [...fields].flatMap(([key, value]) => detailsOf(key, value, format));
   return { ...deed, details };

@@ -119,7 +119,25 @@ export function parseCount(text: string): number | undefined {
   return /^\d{1,15}$/.test(text.trim()) ? Number(text) : undefined;
 }
 
-/** The items of a comma-separated list. */
+/** An item in double quotes, or `KEY="VALUE"`, or else the text up to the next comma. */
+const LIST_ITEM = /\s*([^,"=]*=)?("(?:[^"\\]|\\.)*")\s*(?:,|$)|([^,]*)(?:,|$)/g;
+
+/** The items of a comma-separated list. In quotes, an item keeps its commas and its outer spaces. */
 export function parseList(text: string): string[] {
-  return text.split(",").flatMap((item) => item.trim() || []);
+  return [...text.matchAll(LIST_ITEM)].flatMap(([, key = "", quoted, plain = ""]) => {
+    return (quoted === undefined ? plain.trim() : key + unquoted(quoted)) || [];
+  });
+}
+
+function unquoted(text: string): string {
+  try {
+    return JSON.parse(text) as string;
+  } catch {
+    return text.slice(1, -1);
+  }
+}
+
+/** A list as text that `parseList` reads back. */
+export function listText(items: readonly string[] | null | undefined): string {
+  return (items ?? []).map((item) => (/^\s|\s$|[,"\p{Cc}]/u.test(item) ? JSON.stringify(item) : item)).join(", ");
 }

@@ -3,6 +3,7 @@
 import { Link } from "wouter";
 import { type Schemas, api, call } from "../api/client";
 import { clientUrl, useClients } from "../api/queries";
+import { seenAt } from "../api/seen";
 import { Performance } from "../charts/Performance";
 import { useRateColumns } from "../charts/rates";
 import { useParameter } from "../lib/browser";
@@ -95,8 +96,9 @@ function Revoke({ client: { id, host, purpose, leases } }: { client: Client }) {
       submit="Revoke"
       loses={`Writes that it has not flushed may be lost. All its I/O fails until it is restarted, and it gives up ${plural(leases, "lease")}.`}
       command={cairn("client delete", [id])}
-      run={async () => {
-        const revoked = await call(api.DELETE("/clients/{id}", { params: { path: { id } } }));
+      seen={seenAt("/clients", { id, host, purpose }, "id", "host", "purpose")}
+      run={async (headers) => {
+        const revoked = await call(api.DELETE("/clients/{id}", { params: { path: { id } }, headers }));
         const missed = revoked.unreachable_servers.map((server) => `CS#${server}`).join(", ");
         if (location.pathname === ROOT + clientUrl(id)) navigate("/clients", { replace: true });
         return `Revoked CL#${id}.${missed && ` These disks are unreachable and have not fenced it: ${missed}.`}`;

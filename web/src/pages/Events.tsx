@@ -52,11 +52,16 @@ function columnsOf(audit: boolean, deeds: Deeds): Columns<Event> {
 }
 
 function Change({ event, deeds }: { event: Event; deeds: Deeds }) {
-  const { text, origin, outcome } = auditSentence(event.audit ?? event.text, event.code === DONE, quantity, deeds);
+  const isDone = event.code === DONE;
+  const { text, origin, outcome } = auditSentence(event.audit ?? event.text, isDone, quantity, deeds);
   return (
     <>
       <p>{text}</p>
-      {outcome && <p className="failure">{sentence(outcome)}</p>}
+      {outcome && (
+        <p className={isDone ? undefined : "failure"}>
+          {isDone ? <strong>{sentence(outcome)}</strong> : sentence(outcome)}
+        </p>
+      )}
       <details className="record">
         <summary>{origin ? `Recorded ${origin}` : "Record"}</summary>
         <code>{event.text}</code>

@@ -102,7 +102,8 @@ function Counts({ cluster }: { cluster: Cluster }) {
   );
 }
 
-function Capacity({ cluster: { used, capacity, provisioned, stripes } }: { cluster: Cluster }) {
+function Capacity({ cluster }: { cluster: Cluster }) {
+  const { used, capacity, stripes } = cluster;
   const read = () => call(api.GET("/metrics/forecast"));
   const query = useLive(["forecast"], ["servers"], read, { refetchInterval: FORECAST_PERIOD_MS });
   const forecast = query.data;
@@ -133,8 +134,8 @@ function Capacity({ cluster: { used, capacity, provisioned, stripes } }: { clust
           "Free for data": <span title="After replication and the reserve">{bytes(forecast?.allocatable_bytes)}</span>,
           "Raw free": bytes(Math.max(0, capacity - used)),
           Provisioned: (
-            <span title="The sum of the sizes of all volumes, including those of the S3 store">
-              {bytes(provisioned)}
+            <span title="The sum of the sizes in the list of volumes">
+              {bytes(cluster.provisioned_listed ?? cluster.provisioned)}
             </span>
           ),
         }}

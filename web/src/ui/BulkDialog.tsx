@@ -1,12 +1,16 @@
 // One action on several things. Each gets a request of its own, so a failure does not stop the others.
 
-import { type ReactNode, useState } from "react";
+import { type ReactNode, createContext, useContext, useState } from "react";
 import { messageOf } from "../api/client";
+import { type Precondition, type Seen, inTurn, isChange, reread, useOnce } from "../api/seen";
 import { count, plural, sentence } from "../lib/format";
 import { ActionDialog, Dialog, openDialog } from "./dialogs";
 import { Notice } from "./display";
+import { Skeleton } from "./layout";
+import type { Item } from "./selection";
 
-const REQUESTS_IN_FLIGHT_MAX = 4;
+/** The selected items that have changed since, and are not part of the action. */
+const LeftOut = createContext<Item[]>([]);
 
 interface BulkProps<T> {
   title: string;
@@ -18,7 +22,9 @@ interface BulkProps<T> {
   items: T[];
   command: (item: T) => string;
   /** Makes the request for one item, and returns its warnings. */
-  run: (item: T) => Promise<string[] | undefined>;
+  run: (item: T, headers: Precondition) => Promise<string[] | undefined>;
+  /** What the person saw of an item. Its request fails once that has changed. */
+  seen?: (item: T) => Seen;
   /** Gets the items for which it has succeeded. */
   onDone: (items: T[]) => void;
   loses?: ReactNode;
@@ -33,22 +39,19 @@ interface Outcome<T> {
   warnings: string[];
 }
 
-export function BulkDialog<T extends { id: number; name: string }>(props: BulkProps<T>) {
-  const { noun, done, items, command, run, onDone, children, ...dialog } = props;
+export function BulkDialog<T extends Item>(props: BulkProps<T>) {
+  const { noun, done, items, command, run, seen, onDone, children, ...dialog } = props;
   const [finished, setFinished] = useState<number>();
   const runAll = async () => {
-    const outcomes: Outcome<T>[] = [];
-    const queue = items.entries();
-    const work = async () => {
-      for (const [index, item] of queue) {
-        outcomes[index] = await run(item).then(
-          (warnings) => ({ item, warnings: warnings ?? [] }),
-          (error: unknown) => ({ item, failure: messageOf(error), warnings: [] }),
-        );
+    const outcomes = await inTurn(items, async (item): Promise<Outcome<T>> => {
+      try {
+        return { item, warnings: (await run(item, seen ? await reread(seen(item)) : {})) ?? [] };
+      } catch (error) {
+        return { item, failure: messageOf(error), warnings: [] };
+      } finally {
         setFinished((number = 0) => number + 1);
       }
-    };
-    await Promise.all(Array.from({ length: REQUESTS_IN_FLIGHT_MAX }, work));
+    });
     const succeeded = outcomes.filter(({ failure }) => !failure).map(({ item }) => item);
     onDone(succeeded);
     const share = succeeded.length < items.length ? `${count(succeeded.length)} of ` : "";
@@ -70,17 +73,64 @@ export function BulkDialog<T extends { id: number; name: string }>(props: BulkPr
   );
 }
 
-export function Names({ items }: { items: { id: number; name: string }[] }) {
+interface RereadProps<T> {
+  items: T[];
+  seen: (item: T) => Seen;
+  /** Gets the items that have changed. */
+  onChanged: (items: T[]) => void;
+  /** The dialog for the others. */
+  dialog: (items: T[]) => ReactNode;
+}
+
+/** Reads the selected items again before their dialog opens, and leaves out those that have changed. */
+export function Reread<T extends Item>({ items, seen, onChanged, dialog }: RereadProps<T>) {
+  const { data: changed, error } = useOnce(async () => {
+    const found = await inTurn(items, (item) =>
+      reread(seen(item)).then(
+        (): T[] => [],
+        (failure: unknown): T[] => {
+          if (isChange(failure)) return [item];
+          throw failure;
+        },
+      ),
+    );
+    const all = ([] as T[]).concat(...found);
+    onChanged(all);
+    return all;
+  });
+  const same = items.filter((item) => !changed?.includes(item));
+  if (changed && same.length > 0) return <LeftOut value={changed}>{dialog(same)}</LeftOut>;
   return (
-    <ul className="names" aria-label="Selected" tabIndex={0}>
-      {items.map(({ id, name }) => (
-        <li key={id}>{name}</li>
-      ))}
-    </ul>
+    <Dialog title={changed ? "Nothing is left of the selection" : "Reading the selection"}>
+      {changed && <Changed items={changed} />}
+      {!changed && (error ? <Notice tone="bad">{messageOf(error)}</Notice> : <Skeleton />)}
+    </Dialog>
   );
 }
 
-function Report(props: { title: string; result: string; outcomes: Outcome<{ id: number; name: string }>[] }) {
+function Changed({ items }: { items: Item[] }) {
+  return (
+    <Notice tone="warn">
+      Changed or gone since you selected them, and left out: {items.map(({ name }) => name).join(", ")}
+    </Notice>
+  );
+}
+
+export function Names({ items }: { items: Item[] }) {
+  const leftOut = useContext(LeftOut);
+  return (
+    <>
+      <ul className="names" aria-label="Selected" tabIndex={0}>
+        {items.map(({ id, name }) => (
+          <li key={id}>{name}</li>
+        ))}
+      </ul>
+      {leftOut.length > 0 && <Changed items={leftOut} />}
+    </>
+  );
+}
+
+function Report(props: { title: string; result: string; outcomes: Outcome<Item>[] }) {
   const list = (tone: "bad" | "warn", label: string, textOf: (outcome: Outcome<unknown>) => string | undefined) => {
     const rows = props.outcomes.filter(textOf);
     return (

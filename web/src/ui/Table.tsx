@@ -33,7 +33,7 @@ interface TableProps<T> {
   rowKey: (row: T) => Key;
   rowClass?: (row: T) => string | undefined;
   empty: ReactNode;
-  /** On a phone, a row becomes a block without headings, and its prose gets the whole width. */
+  /** On a phone every row becomes a block, so that nothing is off screen. With this, its values get no headings. */
   stacked?: boolean;
 }
 
@@ -43,7 +43,7 @@ export function Table<T>({ label, columns: all, rows, rowKey, rowClass, empty, s
   const columns = all.filter((column) => column !== false);
   return (
     <>
-      <div className={stacked ? "scroll stacked" : "scroll"}>
+      <div className={stacked ? "scroll stacked" : "scroll stacked labelled"}>
         <table aria-label={label} style={{ minWidth: widthOf(columns) }} onKeyDown={moveBetweenRows}>
           <Head columns={columns} />
           <tbody>
@@ -154,7 +154,7 @@ function Head<T>({ columns }: { columns: Column<T>[] }) {
 
 function cells<T>(columns: Column<T>[], row: T): ReactNode {
   return columns.map(({ title, kind, cell }) => (
-    <td key={title} className={kind} onMouseEnter={kind ? undefined : revealClippedText}>
+    <td key={title} className={kind} data-label={title} onMouseEnter={kind ? undefined : revealClippedText}>
       {cell(row)}
     </td>
   ));

@@ -1,7 +1,9 @@
 // Actions: a button opens a dialog, which shows the equivalent command, makes the request and reports the result.
 
+import { useQuery } from "@tanstack/react-query";
 import { type FormEvent, Fragment, type ReactNode, useEffect, useId, useRef, useState } from "react";
-import { messageOf, refresh } from "../api/client";
+import { live, messageOf, refresh, useError } from "../api/client";
+import { type Precondition, type Seen, isChange, reread } from "../api/seen";
 import { type Role, useMay } from "../api/session";
 import { Store, useStore } from "../lib/store";
 import { Button, type ButtonProps, classes } from "./Button";
@@ -96,8 +98,12 @@ interface ActionDialogProps {
   submit: string;
   /** The command that does the same. */
   command: string;
-  /** Makes the request and returns a sentence about the result, if it does not open another dialog. */
-  run: () => Promise<string | undefined>;
+  /** Makes the request with the headers of `seen`, and returns a sentence about it unless it opens another dialog. */
+  run: (headers: Precondition) => Promise<string | undefined>;
+  /** What the action applies to, as the page showed it. It is refused once that has changed. */
+  seen?: Seen | Seen[] | false;
+  /** The values of a form that edits something. It cannot be saved while they are those that it opened with. */
+  edits?: unknown;
   /** What will be lost. It makes the action a destructive one. */
   loses?: ReactNode;
   /** A word that the user must type first. */
@@ -107,21 +113,37 @@ interface ActionDialogProps {
   children?: ReactNode;
 }
 
+/** Reads the things when the dialog opens. `change` says so if they are no longer as they were seen. */
+function useChange(seen: ActionDialogProps["seen"]): { change: string | false; isReading: boolean } {
+  const read = async (): Promise<Precondition> => (seen ? reread(seen) : {});
+  const query = useQuery({ ...live(["seen", seen], [], read, { enabled: Boolean(seen) }), gcTime: 0, staleTime: 0 });
+  const error = useError(query);
+  return { change: Boolean(seen) && isChange(error) && messageOf(error), isReading: query.isLoading };
+}
+
 export function ActionDialog(props: ActionDialogProps) {
-  const { title, submit, command, run, loses, confirmWord, children } = props;
+  const { title, submit, command, run, seen, edits, loses, confirmWord, children } = props;
   const id = useId();
   const [typed, setTyped] = useState("");
   const [isRunning, setRunning] = useState(false);
   const [error, setError] = useState<string>();
   const isConfirmed = confirmWord === undefined || typed === confirmWord;
-  const blocked = isRunning ? "Working…" : props.blocked || (!isConfirmed && "Type the confirmation first.");
+  const [unedited] = useState(JSON.stringify(edits));
+  const { change, isReading } = useChange(seen);
+  const obstacle =
+    (change && "It has changed.") ||
+    props.blocked ||
+    (edits !== undefined && JSON.stringify(edits) === unedited && "Nothing is changed yet.") ||
+    (!isConfirmed && "Type the confirmation first.");
+  const blocked = isRunning ? "Working…" : obstacle;
+  const problem = (!isRunning && change) || error;
 
   const carryOut = async () => {
     const dialog = current.get();
     setRunning(true);
     setError(undefined);
     try {
-      const result = await run();
+      const result = await run(seen ? await reread(seen) : {});
       if (current.get() === dialog) closeDialog();
       if (result) toast(result);
     } catch (failure) {
@@ -134,7 +156,7 @@ export function ActionDialog(props: ActionDialogProps) {
 
   const footer = (
     <>
-      <span id={id} className="muted">
+      <span id={id} className="muted" aria-busy={isReading || undefined}>
         {blocked}
       </span>
       <Button onClick={closeDialog}>{isRunning ? "Close" : "Cancel"}</Button>
@@ -163,9 +185,9 @@ export function ActionDialog(props: ActionDialogProps) {
         <p className="caption">The same on the command line</p>
         <Copyable text={command} />
       </div>
-      {error && (
+      {problem && (
         <div role="alert" className="notice bad" ref={(element) => element?.scrollIntoView({ block: "center" })}>
-          {error}
+          {problem}
         </div>
       )}
     </Dialog>

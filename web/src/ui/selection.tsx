@@ -10,8 +10,8 @@ import type { Column } from "./Table";
 /** Each selected row costs a request. */
 export const SELECTED_MAX = 1000;
 
-interface Item {
-  id: number;
+export interface Item {
+  id: number | string;
   name: string;
 }
 

@@ -1,7 +1,9 @@
 // The OpenID Connect provider, and the roles of its groups.
 
 import { useId } from "react";
+import { Link } from "wouter";
 import { ApiError, type Schemas, api, call, useLive } from "../../api/client";
+import { seenAt } from "../../api/seen";
 import { ROLES, type Role } from "../../api/session";
 import { REDIRECT_URI } from "../../api/sso";
 import { cairn } from "../../lib/command";
@@ -33,7 +35,7 @@ export function SingleSignOn() {
   const actions = query.data !== undefined && (
     <>
       {query.data && (
-        <Action needs="admin" danger dialog={<SwitchOff />}>
+        <Action needs="admin" danger dialog={<SwitchOff sso={query.data} />}>
           Switch off
         </Action>
       )}
@@ -71,9 +73,17 @@ function Settings({ sso }: { sso: Sso }) {
         "Redirect URI": REDIRECT_URI,
         "Name claim": sso.name_claim,
         "Groups claim": sso.groups_claim,
+        Scopes: sso.exact_scopes
+          ? ["openid", ...sso.scopes].join(" ")
+          : `${["openid", ...sso.scopes].join(" ")}, and profile, email and groups if offered`,
         [GROUPS.admin]: groups("admin"),
         [GROUPS.operator]: groups("operator"),
         [GROUPS.viewer]: groups("viewer"),
+        Refusals: (
+          <>
+            The <Link href="/audit">audit log</Link> has the groups that arrived with each refused login.
+          </>
+        ),
       }}
     </Facts>
   );
@@ -96,6 +106,7 @@ function Edit({ before }: { before: Sso | null }) {
   const [label, scopes] = [useField(before?.label ?? ""), useField(before?.scopes.join(" ") ?? "")];
   const [nameClaim, groupsClaim] = [useField(before?.name_claim ?? ""), useField(before?.groups_claim ?? "")];
   const [certificate, endSessions] = [useField(before?.ca_certificate ?? ""), useField(false)];
+  const exactScopes = useField(before?.exact_scopes ?? false);
   const groups = {
     viewer: useField(before?.viewer_groups.join("\n") ?? ""),
     operator: useField(before?.operator_groups.join("\n") ?? ""),
@@ -109,7 +120,9 @@ function Edit({ before }: { before: Sso | null }) {
     label: label.value,
     name_claim: nameClaim.value,
     groups_claim: groupsClaim.value,
-    scopes: scopes.value.split(/[\s,]+/).filter(Boolean),
+    scopes: scopes.value === before?.scopes.join(" ") ? before.scopes : scopes.value.split(/[\s,]+/).filter(Boolean),
+    // A cluster of release 0.3.0 lacks the setting.
+    exact_scopes: before && before.exact_scopes === undefined ? undefined : exactScopes.value,
     admin_groups: lines(groups.admin),
     operator_groups: lines(groups.operator),
     viewer_groups: lines(groups.viewer),
@@ -137,11 +150,14 @@ function Edit({ before }: { before: Sso | null }) {
         "name-claim": nameClaim.value,
         "groups-claim": groupsClaim.value,
         scope: body.scopes,
+        [`exact-scopes=${exactScopes.value}`]: exactScopes.value || before?.exact_scopes || body.scopes.length > 0,
         "ca-file": certificate.value && "FILE",
         "end-sessions": endSessions.value,
       })}
-      run={async () => {
-        await call(api.PATCH("/sso", { body }));
+      seen={before !== null && { path: "/sso", values: before }}
+      edits={body}
+      run={async (headers) => {
+        await call(api.PATCH("/sso", { body, headers }));
         return "Saved the settings of single sign-on.";
       }}
     >
@@ -161,8 +177,9 @@ function Edit({ before }: { before: Sso | null }) {
         <div className="stack">
           <Fields>
             <TextField label="Name on the login page" placeholder="single sign-on" {...label} />
-            <TextField label="Further scopes" {...scopes} />
+            <TextField label="Scopes" hint="Separated by spaces" {...scopes} />
           </Fields>
+          <Checkbox label="Ask only for these, and do not add profile, email and groups" {...exactScopes} />
           <Fields>
             <TextField label="Name claim" placeholder="preferred_username" {...nameClaim} />
             <TextField label="Groups claim" placeholder="groups" {...groupsClaim} />
@@ -175,15 +192,16 @@ function Edit({ before }: { before: Sso | null }) {
   );
 }
 
-function SwitchOff() {
+function SwitchOff({ sso }: { sso: Sso }) {
   return (
     <ActionDialog
       title="Switch single sign-on off"
       submit="Switch off"
       loses="The settings are deleted, and the sessions of all who came from the provider end."
       command={cairn("sso delete")}
-      run={async () => {
-        await call(api.DELETE("/sso"));
+      seen={seenAt("/sso", sso, "issuer", "client_id")}
+      run={async (headers) => {
+        await call(api.DELETE("/sso", { headers }));
         return "Single sign-on is off.";
       }}
     />

@@ -2,6 +2,7 @@
 
 import { useContext } from "react";
 import { type Schemas, api, call, everything, useLive } from "../../api/client";
+import { seenAt } from "../../api/seen";
 import { type Role, SessionContext } from "../../api/session";
 import { cairn } from "../../lib/command";
 import { parseList } from "../../lib/format";
@@ -149,8 +150,9 @@ function DeleteToken({ token: { id, name } }: { token: Token }) {
       submit="Delete"
       loses={`Programs that use this token lose access at once.${isOwn ? " You logged in with a token of this name, so you may be logged out." : ""}`}
       command={cairn("token delete", [id])}
-      run={async () => {
-        await call(api.DELETE("/tokens/{id}", { params: { path: { id } } }));
+      seen={seenAt("/tokens", { id, name }, "id", "name")}
+      run={async (headers) => {
+        await call(api.DELETE("/tokens/{id}", { params: { path: { id } }, headers }));
         return `Deleted token ${name}.`;
       }}
     />

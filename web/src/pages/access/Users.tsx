@@ -2,6 +2,7 @@
 
 import { useContext } from "react";
 import { type Schemas, api, call } from "../../api/client";
+import { seenAt } from "../../api/seen";
 import { type Role, SessionContext } from "../../api/session";
 import { cairn } from "../../lib/command";
 import { Action, ActionDialog } from "../../ui/dialogs";
@@ -44,7 +45,7 @@ export function Users() {
             danger
             label={`Delete ${user.name}`}
             blocked={user.name === self && "You are logged in as this user."}
-            dialog={<DeleteUser name={user.name} />}
+            dialog={<DeleteUser user={user} />}
           >
             Delete
           </Action>
@@ -155,15 +156,17 @@ export function ChangeOwnPassword({ user }: { user: string }) {
   );
 }
 
-function DeleteUser({ name }: { name: string }) {
+function DeleteUser({ user }: { user: User }) {
+  const { name } = user;
   return (
     <ActionDialog
       title={`Delete user ${name}`}
       submit="Delete"
       loses="The user’s sessions end, and the user’s tokens stop working. Programs that use them will fail."
       command={cairn("user delete", [name])}
-      run={async () => {
-        await call(api.DELETE("/users/{name}", { params: { path: { name } } }));
+      seen={seenAt("/users", user, "name", "role", "created_ns")}
+      run={async (headers) => {
+        await call(api.DELETE("/users/{name}", { params: { path: { name } }, headers }));
         return `Deleted user ${name}.`;
       }}
     />

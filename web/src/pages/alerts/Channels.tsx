@@ -1,8 +1,9 @@
 // Where alerts are sent: mail, Slack and webhooks.
 
 import { type Schemas, api, call, everything, useLive } from "../../api/client";
+import { seenAt } from "../../api/seen";
 import { cairn } from "../../lib/command";
-import { parseCount, parseList, sentence } from "../../lib/format";
+import { listText, parseCount, parseList, sentence } from "../../lib/format";
 import { Action, ActionDialog } from "../../ui/dialogs";
 import { Status, When } from "../../ui/display";
 import { Checkbox, Fields, SelectField, TextField, useField } from "../../ui/fields";
@@ -98,7 +99,7 @@ export function Channels() {
 /** Fields for the destination of a mail channel. The server never returns a secret, so an empty one stays as it is. */
 function useMail(channel?: Channel) {
   const [server, port] = [useField(channel?.server ?? ""), useField(String(channel?.port ?? ""))];
-  const [from, to] = [useField(channel?.from ?? ""), useField(channel?.to.join(", ") ?? "")];
+  const [from, to] = [useField(channel?.from ?? ""), useField(listText(channel?.to))];
   const [username, password] = [useField(channel?.username ?? ""), useField("")];
   const security = useField<Schemas["MailSecurity"]>(channel?.security ?? "starttls");
   const body = {
@@ -180,6 +181,9 @@ function useHook(kind: Channel["kind"], channel?: Channel) {
   };
 }
 
+const seenChannel = (channel: Channel) =>
+  seenAt("/channels", channel, "name", "destination", "enabled", "min_severity", "from", "to", "security", "username");
+
 function EditChannel({ channel }: { channel?: Channel }) {
   const nameField = useField(channel?.name ?? "");
   const kind = useField<Channel["kind"]>(channel?.kind ?? "mail");
@@ -189,6 +193,7 @@ function EditChannel({ channel }: { channel?: Channel }) {
   const destination = kind.value === "mail" ? mail : hook;
   const name = nameField.value;
   const options = { ...destination.options, "min-severity": severity.value.replace("_", "-") };
+  const body = { ...destination.body, min_severity: severity.value, enabled: enabled.value };
   const isToggled = channel !== undefined && enabled.value !== channel.enabled;
   return (
     <ActionDialog
@@ -200,9 +205,10 @@ function EditChannel({ channel }: { channel?: Channel }) {
           ? cairn("alert channel set", [name], { ...options, enabled: isToggled && String(enabled.value) })
           : cairn("alert channel create", [name || "NAME", kind.value], options)
       }
-      run={async () => {
-        const body = { ...destination.body, min_severity: severity.value, enabled: enabled.value };
-        if (channel) await call(api.PATCH("/channels/{name}", { params: { path: { name } }, body }));
+      seen={channel && seenChannel(channel)}
+      edits={channel && body}
+      run={async (headers) => {
+        if (channel) await call(api.PATCH("/channels/{name}", { params: { path: { name } }, body, headers }));
         else await call(api.POST("/channels", { body: { name, kind: kind.value, ...body } }));
         return `Saved channel ${name}.`;
       }}
@@ -237,15 +243,17 @@ function TestChannel({ channel: { name, destination } }: { channel: Channel }) {
   );
 }
 
-function DeleteChannel({ channel: { name, destination } }: { channel: Channel }) {
+function DeleteChannel({ channel }: { channel: Channel }) {
+  const { name, destination } = channel;
   return (
     <ActionDialog
       title={`Delete channel ${name}`}
       submit="Delete"
       loses={`Alerts are no longer sent to ${destination}. The channel’s settings and credentials are erased.`}
       command={cairn("alert channel delete", [name])}
-      run={async () => {
-        await call(api.DELETE("/channels/{name}", { params: { path: { name } } }));
+      seen={seenChannel(channel)}
+      run={async (headers) => {
+        await call(api.DELETE("/channels/{name}", { params: { path: { name } }, headers }));
         return `Deleted channel ${name}.`;
       }}
     />

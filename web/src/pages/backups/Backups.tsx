@@ -4,6 +4,7 @@ import { useQuery } from "@tanstack/react-query";
 import { useState } from "react";
 import { type Schemas, api, call, live } from "../../api/client";
 import { useJobs } from "../../api/queries";
+import { route, seenAt } from "../../api/seen";
 import { setParameters, useParameter } from "../../lib/browser";
 import { cairn } from "../../lib/command";
 import { bytes, capitalize, parseList, plural, sentence } from "../../lib/format";
@@ -250,7 +251,7 @@ function Verify({ target, backup: { id, data_bytes } }: Subject) {
 }
 
 function Protect({ target, backup: { id, protected: isProtected } }: Subject) {
-  const [route, params] = ["/backup-targets/{name}/backups/{id}/protection", { path: { name: target, id } }] as const;
+  const [path, params] = ["/backup-targets/{name}/backups/{id}/protection", { path: { name: target, id } }] as const;
   const verb = isProtected ? "Unprotect" : "Protect";
   return (
     <ActionDialog
@@ -258,7 +259,7 @@ function Protect({ target, backup: { id, protected: isProtected } }: Subject) {
       submit={verb}
       command={cairn(`backup ${verb.toLowerCase()}`, [id], { target })}
       run={async () => {
-        await (isProtected ? call(api.DELETE(route, { params })) : call(api.PUT(route, { params })));
+        await (isProtected ? call(api.DELETE(path, { params })) : call(api.PUT(path, { params })));
         return isProtected ? "The backup is no longer protected." : "The backup is protected.";
       }}
     >
@@ -267,7 +268,9 @@ function Protect({ target, backup: { id, protected: isProtected } }: Subject) {
   );
 }
 
-function Delete({ target, backup: { id, own, cluster } }: Subject) {
+function Delete({ target, backup }: Subject) {
+  const { id, own, cluster } = backup;
+  const filter = own && backup.volume_id ? `?volume_id=${backup.volume_id}` : "";
   const params = { path: { name: target, id }, query: { foreign: !own } };
   return (
     <ActionDialog
@@ -276,8 +279,9 @@ function Delete({ target, backup: { id, own, cluster } }: Subject) {
       loses={`This backup${own ? "" : ` of the other cluster ${cluster}`} is lost for good. All others stay complete.`}
       confirmWord={own ? undefined : cluster}
       command={cairn("backup delete", [id], { target, foreign: !own })}
-      run={async () => {
-        await call(api.DELETE("/backup-targets/{name}/backups/{id}", { params }));
+      seen={seenAt(route`/backup-targets/${target}/backups` + filter, backup, "id", "own", "protected")}
+      run={async (headers) => {
+        await call(api.DELETE("/backup-targets/{name}/backups/{id}", { params, headers }));
         return "Started to delete the backup.";
       }}
     />

@@ -3,6 +3,7 @@
 import { useQuery } from "@tanstack/react-query";
 import { useState } from "react";
 import { type Schemas, api, call, everything, live } from "../../api/client";
+import { seenAt } from "../../api/seen";
 import { cairn } from "../../lib/command";
 import { parseCount, plural } from "../../lib/format";
 import { Action, ActionDialog } from "../../ui/dialogs";
@@ -23,7 +24,7 @@ function columnsOf(targets: string[]): Columns<Row> {
     actionsColumn<Row>("admin", ({ policy }) => ({
       Run: <Run name={policy.name} />,
       Edit: <Edit targets={targets} policy={policy} />,
-      Delete: <Delete name={policy.name} />,
+      Delete: <Delete policy={policy} />,
     })),
   ];
 }
@@ -53,6 +54,8 @@ export function BackupPolicies({ targets }: { targets: string[] }) {
     </Panel>
   );
 }
+
+const seenPolicy = (policy: Policy) => seenAt("/backup-policies", { policy }, "policy");
 
 function describeImpact(impact: Row["impact"]): string | undefined {
   if (impact?.error) return `It may delete backups, which could not be counted: ${impact.error}.`;
@@ -93,7 +96,9 @@ function Edit({ targets, policy }: { targets: string[]; policy?: Policy }) {
       blocked={form.problem || fullError || verifyError}
       loses={warning}
       command={cairn(policy ? "backup policy set" : "backup policy create", [body.name || "NAME"], options)}
-      run={async () => {
+      seen={policy && seenPolicy(policy)}
+      edits={policy && body}
+      run={async (headers) => {
         const path = { name: body.name };
         if (policy && !warning) {
           const params = { path, query: { dry_run: true } };
@@ -104,7 +109,7 @@ function Edit({ targets, policy }: { targets: string[]; policy?: Policy }) {
           }
         }
         const { impact } = await (policy
-          ? call(api.PUT("/backup-policies/{name}", { params: { path }, body }))
+          ? call(api.PUT("/backup-policies/{name}", { params: { path }, body, headers }))
           : call(api.POST("/backup-policies", { body })));
         return `Saved backup policy ${body.name}. ${describeImpact(impact) ?? ""}`.trim();
       }}
@@ -135,15 +140,17 @@ function Run({ name }: { name: string }) {
   );
 }
 
-function Delete({ name }: { name: string }) {
+function Delete({ policy }: { policy: Policy }) {
+  const { name } = policy;
   return (
     <ActionDialog
       title={`Delete backup policy ${name}`}
       submit="Delete"
       loses="Its volumes get no more backups from it. The existing ones stay."
       command={cairn("backup policy delete", [name])}
-      run={async () => {
-        await call(api.DELETE("/backup-policies/{name}", { params: { path: { name } } }));
+      seen={seenPolicy(policy)}
+      run={async (headers) => {
+        await call(api.DELETE("/backup-policies/{name}", { params: { path: { name } }, headers }));
         return `Deleted backup policy ${name}.`;
       }}
     />

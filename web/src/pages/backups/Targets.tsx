@@ -3,6 +3,7 @@
 import { type UseQueryResult, useQuery } from "@tanstack/react-query";
 import { type Schemas, api, call, everything, live } from "../../api/client";
 import { useKeys } from "../../api/queries";
+import type { Seen } from "../../api/seen";
 import { cairn } from "../../lib/command";
 import { bandwidth, exactSize, parseRate, sentence } from "../../lib/format";
 import { Action, ActionDialog, Dialog, openDialog } from "../../ui/dialogs";
@@ -40,7 +41,7 @@ const COLUMNS: Columns<Target> = [
         <Action needs="admin" label={`Edit target ${target.name}`} dialog={<EditTarget target={target} />}>
           Edit
         </Action>
-        <Action needs="admin" danger label={`Remove ${target.name}`} dialog={<RemoveTarget name={target.name} />}>
+        <Action needs="admin" danger label={`Remove ${target.name}`} dialog={<RemoveTarget target={target} />}>
           Remove
         </Action>
       </>
@@ -58,6 +59,8 @@ export function Targets({ query }: { query: UseQueryResult<Target[]> }) {
     </Panel>
   );
 }
+
+const seenTarget = (target: Target): Seen => ({ path: "/backup-targets", values: target });
 
 export function EditTarget({ target }: { target?: Target }) {
   const name = useField(target?.name ?? "");
@@ -109,9 +112,11 @@ export function EditTarget({ target }: { target?: Target }) {
       submit={target ? "Save" : "Add"}
       blocked={!name.value || !url.value ? "Enter a name and a place." : rate === undefined && "Correct the limit."}
       command={cairn(target ? "backup target set" : "backup target create", operands, options)}
-      run={async () => {
+      seen={target && seenTarget(target)}
+      edits={target && body}
+      run={async (headers) => {
         await (target
-          ? call(api.PUT("/backup-targets/{name}", { params: { path: { name: target.name } }, body }))
+          ? call(api.PUT("/backup-targets/{name}", { params: { path: { name: target.name } }, body, headers }))
           : call(api.POST("/backup-targets", { body })));
         return check(name.value, `Saved target ${name.value}.`);
       }}
@@ -169,15 +174,17 @@ function CheckTarget({ name }: { name: string }) {
   );
 }
 
-function RemoveTarget({ name }: { name: string }) {
+function RemoveTarget({ target }: { target: Target }) {
+  const { name } = target;
   return (
     <ActionDialog
       title={`Remove target ${name}`}
       submit="Remove"
       loses="The cluster forgets the target and its keys. The backups stay on it."
       command={cairn("backup target delete", [name])}
-      run={async () => {
-        await call(api.DELETE("/backup-targets/{name}", { params: { path: { name } } }));
+      seen={seenTarget(target)}
+      run={async (headers) => {
+        await call(api.DELETE("/backup-targets/{name}", { params: { path: { name } }, headers }));
         return `Removed target ${name}.`;
       }}
     />

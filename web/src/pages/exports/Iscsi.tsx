@@ -94,7 +94,7 @@ export function TargetPage({ name }: { name: string }) {
         needs="operator"
         danger
         blocked={!isStopped && "Stop the target first."}
-        dialog={<DeleteTarget name={target.name} />}
+        dialog={<DeleteTarget target={target} />}
       >
         Delete
       </Action>
@@ -126,8 +126,13 @@ export function TargetPage({ name }: { name: string }) {
       title: "Actions",
       kind: "actions",
       width: 100,
-      cell: ({ lun }) => (
-        <Action needs="operator" danger label={`Remove LUN ${lun}`} dialog={<RemoveLun name={target.name} lun={lun} />}>
+      cell: (row) => (
+        <Action
+          needs="operator"
+          danger
+          label={`Remove LUN ${row.lun}`}
+          dialog={<RemoveLun name={target.name} row={row} />}
+        >
           Remove
         </Action>
       ),

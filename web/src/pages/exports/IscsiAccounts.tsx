@@ -1,6 +1,7 @@
 // The CHAP accounts of iSCSI.
 
 import { type Schemas, api, call, everything, useLive } from "../../api/client";
+import { seenAt } from "../../api/seen";
 import { cairn } from "../../lib/command";
 import { Action, ActionDialog } from "../../ui/dialogs";
 import { None } from "../../ui/display";
@@ -21,7 +22,7 @@ const COLUMNS: Columns<Account> = [
     title: "Actions",
     kind: "actions",
     width: 200,
-    cell: ({ user, targets }) => (
+    cell: ({ user, targets, mutual_user }) => (
       <>
         <Action needs="operator" label={`Change secret of ${user}`} dialog={<ChangeSecret user={user} />}>
           Change secret
@@ -31,7 +32,7 @@ const COLUMNS: Columns<Account> = [
           danger
           label={`Delete ${user}`}
           blocked={targets.length > 0 && "Remove the account from its targets first."}
-          dialog={<DeleteAccount user={user} />}
+          dialog={<DeleteAccount account={{ user, targets, mutual_user }} />}
         >
           Delete
         </Action>
@@ -113,15 +114,17 @@ function ChangeSecret({ user }: { user: string }) {
   );
 }
 
-function DeleteAccount({ user }: { user: string }) {
+function DeleteAccount({ account }: { account: Account }) {
+  const { user } = account;
   return (
     <ActionDialog
       title={`Delete account ${user}`}
       submit="Delete"
       loses="Its secrets are erased. No target accepts this account."
       command={cairn("iscsi account delete", [], { user })}
-      run={async () => {
-        await call(api.DELETE("/iscsi/accounts/{user}", { params: { path: { user } } }));
+      seen={seenAt("/iscsi/accounts", account, "user", "mutual_user", "targets")}
+      run={async (headers) => {
+        await call(api.DELETE("/iscsi/accounts/{user}", { params: { path: { user } }, headers }));
         return `Deleted account ${user}.`;
       }}
     />

@@ -1,8 +1,9 @@
 // NFS exports, and the dialogs that change them.
 
 import { type Schemas, api, call, everything, useLive } from "../../api/client";
+import type { Seen } from "../../api/seen";
 import { cairn } from "../../lib/command";
-import { parseList } from "../../lib/format";
+import { listText, parseList } from "../../lib/format";
 import { Action, ActionDialog } from "../../ui/dialogs";
 import { Checkbox, TextField, useField } from "../../ui/fields";
 import { Empty, Loaded, Page, Panel } from "../../ui/layout";
@@ -11,10 +12,12 @@ import { ExportTabs, without } from "./shared";
 
 type Export = Schemas["NfsExport"];
 
+const seenExport = (values: Export): Seen => ({ path: "/nfs/exports", values });
+
 /** Adds an export, or changes one. */
 function EditExport({ existing }: { existing?: Export }) {
   const path = useField(existing?.path ?? "");
-  const networks = useField(existing?.networks.join(", ") ?? "");
+  const networks = useField(listText(existing?.networks));
   const readOnly = useField(existing?.read_only ?? false);
   const squash = useField(existing?.root_squash ?? true);
   const privileged = useField(existing?.privileged_ports ?? true);
@@ -40,8 +43,10 @@ function EditExport({ existing }: { existing?: Export }) {
         "any-port": !body.privileged_ports,
         replace: body.replace,
       })}
-      run={async () => {
-        await call(api.POST("/nfs/exports", { body }));
+      seen={existing && seenExport(existing)}
+      edits={existing && body}
+      run={async (headers) => {
+        await call(api.POST("/nfs/exports", { body, headers }));
         return existing ? `Changed the export of ${body.path}.` : `Exported ${body.path}.`;
       }}
     >
@@ -58,15 +63,17 @@ function EditExport({ existing }: { existing?: Export }) {
   );
 }
 
-function RemoveExport({ id, path }: Export) {
+function RemoveExport(row: Export) {
+  const { id, path } = row;
   return (
     <ActionDialog
       title={`Remove the export of ${path}`}
       submit="Remove"
       loses="Its clients lose access, and what they have not written yet is lost. The files are kept."
       command={cairn("nfs export delete", [path])}
-      run={async () => {
-        await call(api.DELETE("/nfs/exports/{id}", { params: { path: { id } } }));
+      seen={seenExport(row)}
+      run={async (headers) => {
+        await call(api.DELETE("/nfs/exports/{id}", { params: { path: { id } }, headers }));
         return `Removed the export of ${path}.`;
       }}
     />

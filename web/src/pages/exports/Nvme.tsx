@@ -108,7 +108,7 @@ export function SubsystemPage({ name }: { name: string }) {
   if (!subsystem) return <PendingPage title={name} parent={PARENT} query={query} />;
   const actions = (
     <>
-      <Action needs="operator" dialog={<SetRunning name={subsystem.name} running={!subsystem.running} />}>
+      <Action needs="operator" dialog={<SetRunning subsystem={subsystem} />}>
         {subsystem.running ? "Stop" : "Start"}
       </Action>
       <Action needs="operator" dialog={<EditSubsystem subsystem={subsystem} />}>
@@ -118,7 +118,7 @@ export function SubsystemPage({ name }: { name: string }) {
         needs="operator"
         danger
         blocked={subsystem.running && "Stop the subsystem first."}
-        dialog={<DeleteSubsystem name={subsystem.name} />}
+        dialog={<DeleteSubsystem subsystem={subsystem} />}
       >
         Delete
       </Action>
@@ -134,12 +134,12 @@ export function SubsystemPage({ name }: { name: string }) {
       title: "Actions",
       kind: "actions",
       width: 100,
-      cell: ({ id }) => (
+      cell: (row) => (
         <Action
           needs="operator"
           danger
-          label={`Remove namespace ${id}`}
-          dialog={<RemoveNamespace name={subsystem.name} id={id} />}
+          label={`Remove namespace ${row.id}`}
+          dialog={<RemoveNamespace name={subsystem.name} row={row} />}
         >
           Remove
         </Action>

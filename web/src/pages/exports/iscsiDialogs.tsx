@@ -1,8 +1,9 @@
 // The dialogs that change an iSCSI target.
 
 import { type Schemas, api, call } from "../../api/client";
+import { type Precondition, route, seenAt } from "../../api/seen";
 import { cairn } from "../../lib/command";
-import { parseList, plural } from "../../lib/format";
+import { listText, parseList, plural } from "../../lib/format";
 import { navigate } from "../../lib/root";
 import { ActionDialog } from "../../ui/dialogs";
 import { Notice } from "../../ui/display";
@@ -16,10 +17,13 @@ export const targetUrl = (name: string) => `/exports/iscsi/${encodeURIComponent(
 
 const at = (name: string) => ({ params: { path: { name } } });
 
+const seenTarget = (target: Target) =>
+  seenAt(route`/iscsi/targets/${target.name}`, target, "iqn", "users", "allow", "insecure_allow_any");
+
 /** One of a target's two access rules. Emptying its list never switches it off: that would admit more, not fewer. */
 function useRule(before: string[] | null | undefined) {
   const isOn = useField(before != null);
-  const text = useField(before?.join(", ") ?? "");
+  const text = useField(listText(before));
   const items = isOn.value ? parseList(text.value) : [];
   return {
     isOn,
@@ -52,7 +56,7 @@ export function EditTarget({ target }: { target?: Target }) {
   const command = target
     ? cairn("iscsi set", [], { target: name, ...options, ...removals })
     : cairn("iscsi create", [], { name: name || "NAME", ...options, "insecure-allow-any": any });
-  const run = async () => {
+  const run = async (headers: Precondition) => {
     if (target) {
       const body = {
         add_users: chap.added,
@@ -63,7 +67,7 @@ export function EditTarget({ target }: { target?: Target }) {
         no_allow_list: allow.isSwitchedOff,
         insecure_allow_any: any,
       };
-      await call(api.PATCH("/iscsi/targets/{name}", { ...at(name), body }));
+      await call(api.PATCH("/iscsi/targets/{name}", { ...at(name), body, headers }));
       return `Changed the access to ${name}.`;
     }
     await call(
@@ -84,6 +88,8 @@ export function EditTarget({ target }: { target?: Target }) {
       }
       loses={target && isNarrower && "Initiators that are no longer admitted are disconnected, and their I/O fails."}
       command={command}
+      seen={target && seenTarget(target)}
+      edits={target && command}
       run={run}
     >
       {!target && <TextField label="Name" hint="Lowercase letters, digits, dashes and dots" {...nameField} />}
@@ -115,7 +121,8 @@ export function StartTarget({ name }: { name: string }) {
   );
 }
 
-export function StopTarget({ target: { name, sessions } }: { target: Target }) {
+export function StopTarget({ target }: { target: Target }) {
+  const { name, sessions } = target;
   // Without force the server refuses if an initiator has connected since this dialog was opened.
   const force = sessions.length > 0;
   return (
@@ -127,8 +134,9 @@ export function StopTarget({ target: { name, sessions } }: { target: Target }) {
         `This closes ${plural(sessions.length, "session")}. The initiators get I/O errors, and lose what they have not written yet.`
       }
       command={cairn("iscsi stop", [], { target: name, force })}
-      run={async () => {
-        await call(api.POST("/iscsi/targets/{name}/stop", { params: { path: { name }, query: { force } } }));
+      seen={seenTarget(target)}
+      run={async (headers) => {
+        await call(api.POST("/iscsi/targets/{name}/stop", { params: { path: { name }, query: { force } }, headers }));
         return `Stopped ${name}.`;
       }}
     >
@@ -137,15 +145,17 @@ export function StopTarget({ target: { name, sessions } }: { target: Target }) {
   );
 }
 
-export function DeleteTarget({ name }: { name: string }) {
+export function DeleteTarget({ target }: { target: Target }) {
+  const { name, luns } = target;
   return (
     <ActionDialog
       title={`Delete target ${name}`}
       submit="Delete"
       loses="Its LUN numbers and its access rules are lost. Its volumes are kept."
       command={cairn("iscsi delete", [], { target: name })}
-      run={async () => {
-        await call(api.DELETE("/iscsi/targets/{name}", at(name)));
+      seen={[seenTarget(target), seenAt(route`/iscsi/targets/${name}/luns`, { total: luns.length }, "total")]}
+      run={async (headers) => {
+        await call(api.DELETE("/iscsi/targets/{name}", { ...at(name), headers }));
         navigate("/exports/iscsi", { replace: true });
         return `Deleted target ${name}.`;
       }}
@@ -183,15 +193,17 @@ export function AddLun({ name }: { name: string }) {
   );
 }
 
-export function RemoveLun({ name, lun }: { name: string; lun: number }) {
+export function RemoveLun({ name, row }: { name: string; row: Schemas["IscsiLun"] }) {
+  const { lun } = row;
   return (
     <ActionDialog
       title={`Remove LUN ${lun} from ${name}`}
       submit="Remove"
       loses="Initiators lose this disk at once, with what they have not written to it yet. The volume is kept."
       command={cairn("iscsi lun delete", [], { target: name, lun })}
-      run={async () => {
-        await call(api.DELETE("/iscsi/targets/{name}/luns/{lun}", { params: { path: { name, lun } } }));
+      seen={seenAt(route`/iscsi/targets/${name}/luns`, row, "lun", "volume_id")}
+      run={async (headers) => {
+        await call(api.DELETE("/iscsi/targets/{name}/luns/{lun}", { params: { path: { name, lun } }, headers }));
         return `Removed LUN ${lun}.`;
       }}
     />

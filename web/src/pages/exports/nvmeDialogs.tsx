@@ -1,8 +1,9 @@
 // The dialogs that change an NVMe/TCP subsystem.
 
 import { type Schemas, api, call } from "../../api/client";
+import { route, seenAt } from "../../api/seen";
 import { cairn } from "../../lib/command";
-import { parseList } from "../../lib/format";
+import { listText, parseList } from "../../lib/format";
 import { navigate } from "../../lib/root";
 import { ActionDialog } from "../../ui/dialogs";
 import { Notice } from "../../ui/display";
@@ -16,10 +17,13 @@ export const subsystemUrl = (name: string) => `/exports/nvme/${encodeURIComponen
 
 const at = (name: string) => ({ params: { path: { name } } });
 
+const seenSubsystem = (subsystem: Subsystem, ...more: (keyof Subsystem)[]) =>
+  seenAt(route`/nvme/subsystems/${subsystem.name}`, subsystem, "serial", "hosts", "allow_any_host", ...more);
+
 /** Creates a subsystem, or changes who may use one. */
 export function EditSubsystem({ subsystem }: { subsystem?: Subsystem }) {
   const nameField = useField(subsystem?.name ?? "");
-  const hostsField = useField(subsystem?.hosts.join(", ") ?? "");
+  const hostsField = useField(listText(subsystem?.hosts));
   const any = useField(subsystem?.allow_any_host ?? false);
   const name = nameField.value;
   const body = { hosts: any.value ? [] : parseList(hostsField.value), allow_any_host: any.value };
@@ -36,8 +40,10 @@ export function EditSubsystem({ subsystem }: { subsystem?: Subsystem }) {
           ? cairn("nvme set", [name], { "allow-any-host": String(any.value), hosts: [body.hosts.join(",")] })
           : cairn("nvme create", [name || "NAME"], { host: body.hosts, "allow-any-host": any.value })
       }
-      run={async () => {
-        if (subsystem) await call(api.PATCH("/nvme/subsystems/{name}", { ...at(name), body }));
+      seen={subsystem && seenSubsystem(subsystem)}
+      edits={subsystem && body}
+      run={async (headers) => {
+        if (subsystem) await call(api.PATCH("/nvme/subsystems/{name}", { ...at(name), body, headers }));
         else navigate(subsystemUrl((await call(api.POST("/nvme/subsystems", { body: { name, ...body } }))).name));
         return subsystem ? `Changed the access to ${name}.` : `Created subsystem ${name}. It is stopped.`;
       }}
@@ -57,7 +63,8 @@ export function EditSubsystem({ subsystem }: { subsystem?: Subsystem }) {
   );
 }
 
-export function SetRunning({ name, running }: { name: string; running: boolean }) {
+export function SetRunning({ subsystem }: { subsystem: Subsystem }) {
+  const [name, running] = [subsystem.name, !subsystem.running];
   return (
     <ActionDialog
       title={`${running ? "Start" : "Stop"} ${name}`}
@@ -66,8 +73,9 @@ export function SetRunning({ name, running }: { name: string; running: boolean }
         !running && "Connected hosts are disconnected, and their I/O fails. What they have not written yet is lost."
       }
       command={cairn(running ? "nvme start" : "nvme stop", [name])}
-      run={async () => {
-        await call(api.PATCH("/nvme/subsystems/{name}", { ...at(name), body: { running } }));
+      seen={!running && seenSubsystem(subsystem, "namespaces")}
+      run={async (headers) => {
+        await call(api.PATCH("/nvme/subsystems/{name}", { ...at(name), body: { running }, headers }));
         return `${running ? "Started" : "Stopped"} ${name}.`;
       }}
     >
@@ -76,15 +84,17 @@ export function SetRunning({ name, running }: { name: string; running: boolean }
   );
 }
 
-export function DeleteSubsystem({ name }: { name: string }) {
+export function DeleteSubsystem({ subsystem }: { subsystem: Subsystem }) {
+  const { name } = subsystem;
   return (
     <ActionDialog
       title={`Delete subsystem ${name}`}
       submit="Delete"
       loses="Its namespace ids and its list of hosts are lost. Its volumes are kept."
       command={cairn("nvme delete", [name])}
-      run={async () => {
-        await call(api.DELETE("/nvme/subsystems/{name}", at(name)));
+      seen={seenSubsystem(subsystem, "namespaces")}
+      run={async (headers) => {
+        await call(api.DELETE("/nvme/subsystems/{name}", { ...at(name), headers }));
         navigate("/exports/nvme", { replace: true });
         return `Deleted subsystem ${name}.`;
       }}
@@ -122,15 +132,17 @@ export function AddNamespace({ name }: { name: string }) {
   );
 }
 
-export function RemoveNamespace({ name, id }: { name: string; id: number }) {
+export function RemoveNamespace({ name, row }: { name: string; row: Schemas["NvmeNamespace"] }) {
+  const { id } = row;
   return (
     <ActionDialog
       title={`Remove namespace ${id} from ${name}`}
       submit="Remove"
       loses="Hosts lose this disk at once, with what they have not written to it yet. The volume is kept."
       command={cairn("nvme namespace delete", [name, id])}
-      run={async () => {
-        await call(api.DELETE("/nvme/subsystems/{name}/namespaces/{id}", { params: { path: { name, id } } }));
+      seen={seenAt(route`/nvme/subsystems/${name}/namespaces`, row, "id", "volume_id")}
+      run={async (headers) => {
+        await call(api.DELETE("/nvme/subsystems/{name}/namespaces/{id}", { params: { path: { name, id } }, headers }));
         return `Removed namespace ${id}.`;
       }}
     />

@@ -127,6 +127,8 @@ function Form({ title, agents, hostId, replaces }: Props & { title: string; agen
         (made?.steps.length === 0 && "There is nothing to do.")
       }
       loses={made?.erases && `This erases ${path} on ${agent?.host}, with ${made.erases}.`}
+      // The request has the fingerprint of the plan.
+      seen={false}
       confirmWord={made?.erases ? `${agent?.host}:${path}` : undefined}
       command={
         replaces

@@ -196,6 +196,8 @@ function PowerDialog({ name, starts = false }: { name: string; starts?: boolean 
       title={starts ? "Start the cluster" : "Stop the cluster"}
       submit={starts ? "Start" : "Stop"}
       loses={!starts && loses}
+      // The request has the name of the cluster.
+      seen={false}
       confirmWord={starts ? undefined : name}
       blocked={limit.problem}
       command={cairn(starts ? "cluster start" : "cluster stop", [], { timeout: limit.option, force: force.value })}

@@ -3,6 +3,7 @@
 import { Link } from "wouter";
 import { type Schemas, api, call, useLive } from "../../api/client";
 import { GAUGE_PERIOD_MS } from "../../api/queries";
+import { seenAt } from "../../api/seen";
 import { cairn } from "../../lib/command";
 import { Action, ActionDialog } from "../../ui/dialogs";
 import { None, Status } from "../../ui/display";
@@ -105,7 +106,11 @@ function FinalizeAction({ upgrade: { level, leader_level, ready_level } }: { upg
       loses="The previous release cannot be started afterwards, on any host."
       confirmWord="finalize"
       command={cairn("upgrade", [], { finalize: true })}
-      run={async () => `The cluster uses release level ${(await call(api.POST("/upgrade/finalize"))).level}.`}
+      seen={seenAt("/upgrade", { level, ready_level }, "level", "ready_level")}
+      run={async (headers) => {
+        const upgrade = await call(api.POST("/upgrade/finalize", { headers }));
+        return `The cluster uses release level ${upgrade.level}.`;
+      }}
     >
       <p>{`This enables the features of release level ${ready_level}. No server restarts.`}</p>
     </ActionDialog>

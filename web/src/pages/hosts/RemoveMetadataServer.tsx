@@ -1,6 +1,7 @@
 // The dialog that takes a metadata server out of the group.
 
 import { type Schemas, api, call } from "../../api/client";
+import { seenAt } from "../../api/seen";
 import { cairn } from "../../lib/command";
 import { plural } from "../../lib/format";
 import { ActionDialog } from "../../ui/dialogs";
@@ -18,8 +19,12 @@ export function RemoveMetadataServer({ server: { id, addr }, all }: { server: Me
       loses={`The server can never rejoin. With ${plural(left, "metadata server")} left, the cluster ${effect}.`}
       confirmWord={String(id)}
       command={cairn("mds delete", [id])}
-      run={async () => {
-        await call(api.DELETE("/metadata-servers/{id}", { params: { path: { id } } }));
+      seen={[
+        seenAt("/metadata-servers", { id, addr }, "id", "addr"),
+        seenAt("/metadata-servers", { total: all.length }, "total"),
+      ]}
+      run={async (headers) => {
+        await call(api.DELETE("/metadata-servers/{id}", { params: { path: { id } }, headers }));
         return `Removed MDS#${id}.`;
       }}
     >

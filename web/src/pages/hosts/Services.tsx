@@ -2,6 +2,7 @@
 
 import { type Schemas, api, call, everything, useLive } from "../../api/client";
 import { GAUGE_PERIOD_MS } from "../../api/queries";
+import { seenAt } from "../../api/seen";
 import { cairn } from "../../lib/command";
 import { NONE, parseList } from "../../lib/format";
 import { Action, ActionDialog } from "../../ui/dialogs";
@@ -140,15 +141,18 @@ function Place() {
   );
 }
 
-function Remove({ placed: { service, host, host_id } }: { placed: Placed }) {
+function Remove({ placed }: { placed: Placed }) {
+  const { service, host, host_id } = placed;
   return (
     <ActionDialog
       title={`Remove ${NAMES[service]} from ${host}`}
       submit="Remove"
       loses={service === "console" ? "If this page comes from that host, it ends." : "Its clients are disconnected."}
       command={cairn("service delete", [service], { hosts: host })}
-      run={async () => {
-        await call(api.DELETE("/services/{service}/hosts/{host}", { params: { path: { service, host: host_id } } }));
+      seen={seenAt("/services", placed, "service", "host_id", "options")}
+      run={async (headers) => {
+        const params = { path: { service, host: host_id } };
+        await call(api.DELETE("/services/{service}/hosts/{host}", { params, headers }));
         return `Removed ${NAMES[service]} from ${host}.`;
       }}
     >

@@ -3,6 +3,7 @@
 import { type UseQueryResult, useQuery } from "@tanstack/react-query";
 import type { ReactNode } from "react";
 import { type Schemas, api, call, live } from "../../api/client";
+import { seenAt } from "../../api/seen";
 import { cairn } from "../../lib/command";
 import { bytes, plural, sentence } from "../../lib/format";
 import { ActionDialog } from "../../ui/dialogs";
@@ -124,8 +125,9 @@ export function ForceRemove({ server: { id, host } }: { server: Server }) {
       }
       confirmWord={String(id)}
       command={cairn("cs delete", [id], { f: true, "lose-data": loseData })}
-      run={async () => {
-        await call(api.DELETE("/servers/{id}", { params: { path: { id }, query: { lose_data: loseData } } }));
+      seen={loseData && seenAt(`/servers/${id}/removal?force=true&lose_data=true`, { lost }, "lost")}
+      run={async (headers) => {
+        await call(api.DELETE("/servers/{id}", { params: { path: { id }, query: { lose_data: loseData } }, headers }));
         return `Removed ${diskName(id)}.`;
       }}
     >

@@ -2,6 +2,7 @@
 
 import { useQuery } from "@tanstack/react-query";
 import { api, call, live } from "../../api/client";
+import { seenAt } from "../../api/seen";
 import { cairn } from "../../lib/command";
 import { Action, ActionDialog } from "../../ui/dialogs";
 import { Facts, Status } from "../../ui/display";
@@ -21,7 +22,7 @@ export function Manager() {
       <Action needs="admin" dialog={<Witness enabled={!isEnabled} />}>
         {isEnabled ? "Disable the witness" : "Enable the witness"}
       </Action>
-      <Action needs="admin" danger dialog={<Unregister />}>
+      <Action needs="admin" danger dialog={<Unregister address={status.data?.address} />}>
         Unregister
       </Action>
     </>
@@ -84,14 +85,15 @@ function Register() {
   );
 }
 
-function Unregister() {
+function Unregister({ address }: { address?: string | null }) {
   return (
     <ActionDialog
       title="Leave the manager"
       submit="Unregister"
       loses="Mirrors no longer fail over by themselves, and the users of the manager lose this cluster."
       command={cairn("msm unregister")}
-      run={async () => withNotes("Unregistered.", await call(api.DELETE("/msm")))}
+      seen={seenAt("/msm", { address }, "address")}
+      run={async (headers) => withNotes("Unregistered.", await call(api.DELETE("/msm", { headers })))}
     />
   );
 }

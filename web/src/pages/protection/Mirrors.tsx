@@ -4,6 +4,7 @@ import { useQuery } from "@tanstack/react-query";
 import { Link } from "wouter";
 import { type Schemas, api, call, everything, live } from "../../api/client";
 import { volumeUrl } from "../../api/queries";
+import { seenAt } from "../../api/seen";
 import { cairn } from "../../lib/command";
 import { bytes, capitalize, duration, withWarnings } from "../../lib/format";
 import { Action, ActionDialog } from "../../ui/dialogs";
@@ -130,7 +131,7 @@ function Create() {
   );
 }
 
-export function Switch({ row }: { row: Pick<Row, "volume" | "volume_id" | "group" | "peer" | "state"> }) {
+export function Switch({ row }: { row: Pick<Row, "volume" | "volume_id" | "group" | "peer" | "role" | "state"> }) {
   const force = useField(false);
   const partial = useField(false);
   return (
@@ -144,10 +145,11 @@ export function Switch({ row }: { row: Pick<Row, "volume" | "volume_id" | "group
         force: force.value,
         yes: partial.value,
       })}
-      run={async () => {
+      seen={force.value && seenAt("/mirrors", row, "volume_id", "peer", "role")}
+      run={async (headers) => {
         const route = force.value ? "/mirrors/{volume}/force" : "/mirrors/{volume}/switchover";
         const params = { ...path(row).params, query: { alone: false, partial: partial.value } };
-        const { role, warnings = [] } = await call(api.POST(route, { params }));
+        const { role, warnings = [] } = await call(api.POST(route, { params, headers }));
         return withWarnings(`This cluster has the ${role} of ${row.volume}.`, { warnings });
       }}
     >
@@ -188,7 +190,10 @@ function End({ row }: { row: Row }) {
       submit="End"
       loses="The secondary gets no more writes. It stays as a stopped replica."
       command={cairn("replication delete", [row.volume])}
-      run={async () => withNotes("Ended the mirror.", await call(api.DELETE("/mirrors/{volume}", path(row))))}
+      seen={seenAt("/mirrors", row, "volume_id", "volume", "peer", "role")}
+      run={async (headers) =>
+        withNotes("Ended the mirror.", await call(api.DELETE("/mirrors/{volume}", { ...path(row), headers })))
+      }
     />
   );
 }

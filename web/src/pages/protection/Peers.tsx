@@ -2,6 +2,7 @@
 
 import { useQuery } from "@tanstack/react-query";
 import { type Schemas, api, call, everything, live } from "../../api/client";
+import { seenAt } from "../../api/seen";
 import { cairn } from "../../lib/command";
 import { bytes, capitalize, dateTime, latency, parseRate } from "../../lib/format";
 import { Action, ActionDialog, Dialog, openDialog } from "../../ui/dialogs";
@@ -37,12 +38,12 @@ const PEERS: Columns<Schemas["PeerInfo"]> = [
     title: "Actions",
     kind: "actions",
     width: 170,
-    cell: ({ name }) => (
+    cell: ({ name, cluster_id }) => (
       <>
         <Action needs="admin" label={`Limit the link to ${name}`} dialog={<LimitPeer name={name} />}>
           Limit
         </Action>
-        <Action needs="admin" danger label={`Remove ${name}`} dialog={<RemovePeer name={name} />}>
+        <Action needs="admin" danger label={`Remove ${name}`} dialog={<RemovePeer {...{ name, cluster_id }} />}>
           Remove
         </Action>
       </>
@@ -218,7 +219,8 @@ function LimitPeer({ name }: { name: string }) {
   );
 }
 
-function RemovePeer({ name }: { name: string }) {
+function RemovePeer(peer: { name: string; cluster_id: string }) {
+  const { name } = peer;
   return (
     <ActionDialog
       title={`Remove peer ${name}`}
@@ -226,9 +228,11 @@ function RemovePeer({ name }: { name: string }) {
       loses="Replication and exports in both directions end at once, also for attached clients. Replicas stay."
       confirmWord={name}
       command={cairn("peer delete", [name])}
-      run={async () =>
-        withNotes(`Removed peer ${name}.`, await call(api.DELETE("/peers/{name}", { params: { path: { name } } })))
-      }
+      seen={seenAt("/peers", peer, "name", "cluster_id")}
+      run={async (headers) => {
+        const removed = await call(api.DELETE("/peers/{name}", { params: { path: { name } }, headers }));
+        return withNotes(`Removed peer ${name}.`, removed);
+      }}
     />
   );
 }
@@ -257,16 +261,18 @@ function Export() {
   );
 }
 
-function Withdraw({ row: { name, peer } }: { row: PeerExport }) {
+function Withdraw({ row }: { row: PeerExport }) {
+  const { name, peer } = row;
   return (
     <ActionDialog
       title={`Withdraw ${name} from ${peer}`}
       submit="Withdraw"
       loses="Clients that use it there get I/O errors."
       command={cairn("export delete", [name], { to: peer })}
-      run={async () => {
+      seen={seenAt("/peer-exports", row, "name", "global_id", "peer", "direction")}
+      run={async (headers) => {
         const query = { name, to: peer };
-        return withNotes(`Withdrew ${name}.`, await call(api.DELETE("/peer-exports", { params: { query } })));
+        return withNotes(`Withdrew ${name}.`, await call(api.DELETE("/peer-exports", { params: { query }, headers })));
       }}
     />
   );

@@ -2,6 +2,7 @@
 
 import { useQuery } from "@tanstack/react-query";
 import { type Schemas, api, call, everything, live } from "../../api/client";
+import { route, seenAt } from "../../api/seen";
 import { cairn } from "../../lib/command";
 import { plural } from "../../lib/format";
 import { Action, ActionDialog } from "../../ui/dialogs";
@@ -17,6 +18,8 @@ type Row = Schemas["PolicyInfo"];
 
 const NEW_KEEP = { hourly: 24, daily: 7 };
 
+const seenPolicy = (policy: Policy) => seenAt(route`/policies/${policy.name}`, { policy }, "policy");
+
 function placeOf({ copy }: Pick<Policy, "copy">): string {
   return copy ? (copy.peer ?? `tier ${copy.tier}`) : "";
 }
@@ -28,7 +31,7 @@ const COLUMNS: Columns<Row> = [
   actionsColumn<Row>("operator", ({ policy }) => ({
     Run: <RunPolicy name={policy.name} />,
     Edit: <EditPolicy policy={policy} />,
-    Delete: <DeletePolicy name={policy.name} />,
+    Delete: <DeletePolicy policy={policy} />,
   })),
 ];
 
@@ -84,9 +87,11 @@ function EditPolicy({ policy }: { policy?: Policy }) {
       submit={policy ? "Save" : "Create"}
       blocked={form.problem || (place.value && copyKeep.problem)}
       command={cairn(policy ? "policy set" : "policy create", [body.name || "NAME"], options)}
-      run={async () => {
+      seen={policy && seenPolicy(policy)}
+      edits={policy && body}
+      run={async (headers) => {
         const { expired } = policy
-          ? await call(api.PUT("/policies/{name}", { params: { path: { name: policy.name } }, body }))
+          ? await call(api.PUT("/policies/{name}", { params: { path: { name: policy.name } }, body, headers }))
           : await call(api.POST("/policies", { body }));
         return `Saved policy ${body.name}.${expired ? ` It deletes ${plural(expired, "snapshot")}.` : ""}`;
       }}
@@ -116,15 +121,17 @@ function RunPolicy({ name }: { name: string }) {
   );
 }
 
-function DeletePolicy({ name }: { name: string }) {
+function DeletePolicy({ policy }: { policy: Policy }) {
+  const { name } = policy;
   return (
     <ActionDialog
       title={`Delete policy ${name}`}
       submit="Delete"
       loses="Its volumes get no more snapshots from it. The existing ones stay."
       command={cairn("policy delete", [name])}
-      run={async () => {
-        await call(api.DELETE("/policies/{name}", { params: { path: { name } } }));
+      seen={seenPolicy(policy)}
+      run={async (headers) => {
+        await call(api.DELETE("/policies/{name}", { params: { path: { name } }, headers }));
         return `Deleted policy ${name}.`;
       }}
     />

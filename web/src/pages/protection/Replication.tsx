@@ -4,6 +4,7 @@ import { useQuery } from "@tanstack/react-query";
 import { Link } from "wouter";
 import { type Schemas, api, call, everything, live } from "../../api/client";
 import { volumeUrl } from "../../api/queries";
+import { seenAt } from "../../api/seen";
 import { cairn } from "../../lib/command";
 import { capitalize, duration, parseRate, withWarnings } from "../../lib/format";
 import { Action, ActionDialog } from "../../ui/dialogs";
@@ -154,9 +155,11 @@ function End({ row }: { row: Row }) {
       submit="End"
       loses={`${row.peer} gets no more recovery points. It keeps those that it has.`}
       command={cairn("replication delete", row.tag ? [] : [row.volume], { tag: row.tag, to: row.peer })}
-      run={async () => {
+      seen={seenAt("/replications", row, "volume_id", "volume", "peer", "role", "tag")}
+      run={async (headers) => {
         const query = { ...(row.tag ? { tag: row.tag } : { volume: String(row.volume_id) }), to: row.peer };
-        return withNotes("Ended the replication.", await call(api.DELETE("/replications", { params: { query } })));
+        const ended = await call(api.DELETE("/replications", { params: { query }, headers }));
+        return withNotes("Ended the replication.", ended);
       }}
     />
   );

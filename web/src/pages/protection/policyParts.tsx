@@ -3,7 +3,7 @@
 import type { ReactNode } from "react";
 import type { Schemas } from "../../api/client";
 import type { Role } from "../../api/session";
-import { parseCount, parseList } from "../../lib/format";
+import { listText, parseCount, parseList } from "../../lib/format";
 import { Action } from "../../ui/dialogs";
 import { None, Notice, Status } from "../../ui/display";
 import { Checkbox, Fields, SelectField, TextField, useField } from "../../ui/fields";
@@ -207,7 +207,7 @@ export function usePolicyForm(policy: Policy | undefined, { things, others: [opt
   const name = useField(policy?.name ?? "");
   const keep = useKeep(policy?.keep ?? kind.keep, `${things} to keep`);
   const schedule = useSchedule(policy, keep.value);
-  const [tags, templates] = [useField(policy?.tags?.join(", ") ?? ""), useField(policy?.templates?.join(", ") ?? "")];
+  const [tags, templates] = [useField(listText(policy?.tags)), useField(listText(policy?.templates))];
   const others = useField(wasOn ?? false);
   const chosen = { tags: parseList(tags.value), templates: parseList(templates.value) };
   const listOption = (now: string[], before: string[] = []) => (now.length || !before.length ? now : [""]);
@@ -229,7 +229,12 @@ export function usePolicyForm(policy: Policy | undefined, { things, others: [opt
         {keep.fields}
         {schedule.fields}
         <Fields>
-          <TextField label="Volumes with these tags" placeholder="class=gold" {...tags} />
+          <TextField
+            label="Volumes with these tags"
+            placeholder="class=gold"
+            hint="Put a tag that has a comma in double quotes."
+            {...tags}
+          />
           <TextField label="Volumes of these templates" {...templates} />
         </Fields>
         <Checkbox label={label} {...others} />

@@ -1,6 +1,7 @@
 // The dialogs that test, fail over and fail back replicated volumes.
 
 import { type Schemas, api, call } from "../../api/client";
+import { seenAt } from "../../api/seen";
 import { cairn } from "../../lib/command";
 import { dateTime } from "../../lib/format";
 import { ActionDialog } from "../../ui/dialogs";
@@ -79,7 +80,8 @@ export function Failover({ row, points = [], peers = [] }: { row: Row; points?: 
         point: point?.name,
         yes: partial.value,
       })}
-      run={async () => {
+      seen={force.value && seenAt("/replications", row, "volume_id", "peer", "role")}
+      run={async (headers) => {
         const body = {
           volumes: [String(row.volume_id)],
           to,
@@ -87,7 +89,7 @@ export function Failover({ row, points = [], peers = [] }: { row: Row; points?: 
           point: point?.name,
           whole: !partial.value,
         };
-        return outcome(await call(api.POST("/replications/failover", { body })));
+        return outcome(await call(api.POST("/replications/failover", { body, headers })));
       }}
     >
       <p>The replica becomes writable, and the primary becomes its replica. Stop the clients of the volume first.</p>

@@ -4,8 +4,9 @@ import type { ReactNode } from "react";
 import { api, call, useLive } from "../../api/client";
 import { useMay } from "../../api/session";
 import { bytes, plural } from "../../lib/format";
+import { Notice } from "../../ui/display";
 import { Empty, Page, Panel, Tabs, dataOf } from "../../ui/layout";
-import { POLLED, bucketUrl } from "./shared";
+import { POLLED, bucketUrl, exposureOf, useSettings } from "./shared";
 
 export const inBucket = (name: string) => ({ params: { path: { name } } });
 
@@ -15,6 +16,8 @@ export function useBucket(name: string) {
 
 export function BucketPage({ name, actions, children }: { name: string; actions?: ReactNode; children: ReactNode }) {
   const [bucket, isAdmin] = [useBucket(name), useMay("admin")];
+  const { data: settings } = useSettings(name, { ...POLLED, enabled: isAdmin });
+  const exposure = settings && exposureOf(settings);
   const status = bucket && (
     <span className="muted">
       {plural(bucket.usage.objects, "object")}, {bytes(bucket.usage.bytes)}, owned by {bucket.owner}
@@ -28,6 +31,11 @@ export function BucketPage({ name, actions, children }: { name: string; actions?
             label="Bucket"
             tabs={{ [bucketUrl(name)]: "Objects", [`${bucketUrl(name)}/settings`]: "Bucket settings" }}
           />
+          {exposure && (
+            <Notice tone={settings?.anyone_can_write ? "bad" : "warn"}>
+              <strong>This bucket is public.</strong> {exposure}, without a key, in all or part of it.
+            </Notice>
+          )}
           {children}
         </>
       ) : (

@@ -1,7 +1,7 @@
-// The versioning, lifecycle rules and policy of a bucket.
+// The settings of a bucket.
 
 import { useId } from "react";
-import { type Schemas, api, call, useLive } from "../../api/client";
+import { api, call } from "../../api/client";
 import { cairn } from "../../lib/command";
 import { capitalize } from "../../lib/format";
 import { Button } from "../../ui/Button";
@@ -11,11 +11,12 @@ import { useField } from "../../ui/fields";
 import { Empty, Loaded, Panel } from "../../ui/layout";
 import { BucketPage, inBucket } from "./BucketPage";
 import { Lifecycle } from "./Lifecycle";
-import { POLLED } from "./shared";
+import { Encryption, ObjectLock, PublicAccess } from "./protection";
+import { POLLED, type Settings, exposureOf, seenSettings, useSettings } from "./shared";
 
 interface Props {
   name: string;
-  settings: Schemas["S3BucketSettings"];
+  settings: Settings;
 }
 
 const VERSIONING = {
@@ -33,13 +34,20 @@ export function BucketSettings({ name }: { name: string }) {
 }
 
 function Panels({ name }: { name: string }) {
-  const read = () => call(api.GET("/s3/buckets/{name}/settings", inBucket(name)));
   return (
-    <Loaded query={useLive(["s3", "settings", name], [], read, POLLED)}>
+    <Loaded query={useSettings(name, { ...POLLED, enabled: true })}>
       {(settings) => (
         <>
           <Versioning name={name} settings={settings} />
-          <Lifecycle name={name} rules={settings.lifecycle} />
+          {/* A cluster of release 0.3.0 does not tell these. */}
+          {settings.public_access_block && (
+            <>
+              <ObjectLock name={name} settings={settings} />
+              <Encryption name={name} settings={settings} />
+              <PublicAccess name={name} settings={settings} />
+            </>
+          )}
+          <Lifecycle name={name} settings={settings} />
           <Policy name={name} settings={settings} />
         </>
       )}
@@ -47,7 +55,7 @@ function Panels({ name }: { name: string }) {
   );
 }
 
-function Versioning({ name, settings: { versioning } }: Props) {
+function Versioning({ name, settings: { versioning, object_lock } }: Props) {
   const enabled = versioning !== "enabled";
   const [verb, state] = enabled ? (["Enable", "enabled"] as const) : (["Suspend", "suspended"] as const);
   const dialog = (
@@ -64,7 +72,7 @@ function Versioning({ name, settings: { versioning } }: Props) {
     </ActionDialog>
   );
   const action = (
-    <Action needs="admin" dialog={dialog}>
+    <Action needs="admin" blocked={object_lock && "Object lock needs versioning."} dialog={dialog}>
       {verb} versioning
     </Action>
   );
@@ -82,15 +90,17 @@ function readable(policy: string): string {
   return policy.includes("\n") ? policy : JSON.stringify(JSON.parse(policy), null, 2);
 }
 
-function Policy({ name, settings: { policy, policy_is_public } }: Props) {
+function Policy({ name, settings }: Props) {
+  const { policy, policy_is_public } = settings;
   const remove = (
     <ActionDialog
       title={`Remove the policy of ${name}`}
       submit="Remove"
       loses="What it allows and what it denies ends at once. Ownership and access control lists then decide."
       command={cairn("s3 bucket set-policy", [name], { remove: true })}
-      run={async () => {
-        await call(api.DELETE("/s3/buckets/{name}/policy", inBucket(name)));
+      seen={seenSettings(name, settings, "policy")}
+      run={async (headers) => {
+        await call(api.DELETE("/s3/buckets/{name}/policy", { ...inBucket(name), headers }));
         return `Removed the policy of ${name}.`;
       }}
     />
@@ -98,7 +108,7 @@ function Policy({ name, settings: { policy, policy_is_public } }: Props) {
   const actions = (
     <>
       {policy_is_public && <Badge tone="warn">Public</Badge>}
-      <Action needs="admin" dialog={<EditPolicy name={name} policy={policy} />}>
+      <Action needs="admin" dialog={<EditPolicy name={name} settings={settings} />}>
         Edit policy
       </Action>
       {policy && (
@@ -128,7 +138,8 @@ function syntaxError(text: string): string | false {
   }
 }
 
-function EditPolicy({ name, policy }: { name: string; policy?: string | null }) {
+function EditPolicy({ name, settings }: Props) {
+  const { policy } = settings;
   const [id, text] = [useId(), useField(policy ? readable(policy) : "")];
   const error = text.value !== "" && syntaxError(text.value);
   const statement = {
@@ -144,10 +155,13 @@ function EditPolicy({ name, policy }: { name: string; policy?: string | null }) 
       submit="Save"
       blocked={text.value === "" ? "Enter a policy." : error && "Correct the JSON."}
       command={cairn("s3 bucket set-policy", [name, "policy.json"])}
-      run={async () => {
+      seen={seenSettings(name, settings, "policy")}
+      edits={text.value}
+      run={async (headers) => {
         const body = { policy: text.value };
-        const saved = await call(api.PUT("/s3/buckets/{name}/policy", { ...inBucket(name), body }));
-        return `Saved the policy of ${name}.${saved.policy_is_public ? " It allows something to everyone." : ""}`;
+        const saved = await call(api.PUT("/s3/buckets/{name}/policy", { ...inBucket(name), body, headers }));
+        const exposure = exposureOf(saved);
+        return `Saved the policy of ${name}.${exposure ? ` The bucket is public. ${exposure}.` : ""}`;
       }}
     >
       <div className="field">

@@ -2,6 +2,7 @@
 
 import { Link } from "wouter";
 import { type Schemas, api, call, everything, useLive } from "../../api/client";
+import { route, seenAt } from "../../api/seen";
 import { useMay } from "../../api/session";
 import { cairn } from "../../lib/command";
 import { bytes, capitalize, plural } from "../../lib/format";
@@ -10,20 +11,22 @@ import { Badge } from "../../ui/display";
 import { Checkbox, Fields, SelectField, TextField, useField } from "../../ui/fields";
 import { Empty, Loaded, Page, Panel } from "../../ui/layout";
 import { type Columns, Table } from "../../ui/Table";
-import { POLLED, S3Tabs, TITLE, USAGE_COLUMNS, bucketUrl, useQuota, useS3Users } from "./shared";
+import {
+  POLLED,
+  S3Tabs,
+  TITLE,
+  USAGE_COLUMNS,
+  bucketUrl,
+  exposureOf,
+  useQuota,
+  useS3Users,
+  useSettings,
+} from "./shared";
 
 type Bucket = Schemas["S3Bucket"];
 
 const COLUMNS: Columns<Bucket> = [
-  {
-    title: "Name",
-    cell: ({ name, grants }) => (
-      <>
-        <BucketName name={name} />{" "}
-        {grants.some((grant) => grant.startsWith("(everyone)")) && <Badge tone="warn">Public ACL</Badge>}
-      </>
-    ),
-  },
+  { title: "Name", cell: (bucket) => <BucketName bucket={bucket} /> },
   { title: "Owner", width: 130, cell: ({ owner }) => owner },
   { title: "Versioning", width: 100, cell: ({ versioning }) => capitalize(versioning) },
   ...USAGE_COLUMNS,
@@ -47,8 +50,18 @@ const COLUMNS: Columns<Bucket> = [
   },
 ];
 
-function BucketName({ name }: { name: string }) {
-  return useMay("admin") ? <Link href={bucketUrl(name)}>{name}</Link> : name;
+function BucketName({ bucket: { name, grants, configured } }: { bucket: Bucket }) {
+  const isAdmin = useMay("admin");
+  const hasPublicAcl = grants.some((grant) => grant.startsWith("(everyone)"));
+  const mayBePublic = hasPublicAcl || configured.includes("policy");
+  // Only admins may read the settings, which tell what is in effect. A cluster of release 0.3.0 does not.
+  const { data: settings } = useSettings(name, { enabled: isAdmin && mayBePublic });
+  const warning = mayBePublic && settings?.public_access_block ? exposureOf(settings) : hasPublicAcl && "Public ACL";
+  return (
+    <>
+      {isAdmin ? <Link href={bucketUrl(name)}>{name}</Link> : name} {warning && <Badge tone="warn">{warning}</Badge>}
+    </>
+  );
 }
 
 export function Buckets() {
@@ -143,7 +156,8 @@ function SetOwner({ bucket: { name, owner: before } }: { bucket: Bucket }) {
   );
 }
 
-function DeleteBucket({ bucket: { name, usage } }: { bucket: Bucket }) {
+function DeleteBucket({ bucket }: { bucket: Bucket }) {
+  const { name, usage } = bucket;
   const content = `${plural(usage.objects, "object")} (${bytes(usage.bytes)})`;
   return (
     <ActionDialog
@@ -152,8 +166,9 @@ function DeleteBucket({ bucket: { name, usage } }: { bucket: Bucket }) {
       loses={`Its content is lost for good, including old versions and locked objects: ${content}.`}
       confirmWord={name}
       command={cairn("s3 bucket delete", [name])}
-      run={async () => {
-        await call(api.DELETE("/s3/buckets/{name}", { params: { path: { name } } }));
+      seen={seenAt(route`/s3/buckets/${name}`, bucket, "created", "owner", "usage")}
+      run={async (headers) => {
+        await call(api.DELETE("/s3/buckets/{name}", { params: { path: { name } }, headers }));
         return `Deleted bucket ${name}.`;
       }}
     />

@@ -1,24 +1,26 @@
 // The lifecycle rules of a bucket.
 
 import { type Schemas, api, call } from "../../api/client";
+import type { Precondition } from "../../api/seen";
 import { cairn, quote } from "../../lib/command";
-import { bytes, capitalize, exactSize, parseCount, parseList, parseSize, plural } from "../../lib/format";
+import { bytes, capitalize, exactSize, parseCount, parseSize, plural } from "../../lib/format";
 import { Action, ActionDialog } from "../../ui/dialogs";
 import { Status } from "../../ui/display";
 import { Checkbox, Fields, TextField, useField } from "../../ui/fields";
 import { Empty, Panel } from "../../ui/layout";
 import { type Columns, Table } from "../../ui/Table";
 import { inBucket } from "./BucketPage";
+import { type Settings, parseTags, seenSettings, tagsText } from "./shared";
 
 type Rule = Schemas["S3LifecycleRule"];
 
 interface Props {
   name: string;
-  rules: Rule[];
+  settings: Settings;
 }
 
 const dateText = (seconds: number) => new Date(seconds * 1000).toISOString().slice(0, 10);
-const tagsText = ({ tags = [] }: Rule) => tags.map(({ key, value }) => `${key}=${value}`).join(", ");
+const seenRules = ({ name, settings }: Props) => seenSettings(name, settings, "lifecycle");
 
 function parseDate(text: string): number | undefined {
   const seconds = Date.parse(text) / 1000;
@@ -28,7 +30,7 @@ function parseDate(text: string): number | undefined {
 function describeFilter(rule: Rule): string {
   const conditions = [
     rule.prefix && `whose keys start with “${rule.prefix}”`,
-    tagsText(rule) && `with the tags ${tagsText(rule)}`,
+    tagsText(rule.tags) && `with the tags ${tagsText(rule.tags)}`,
     rule.larger_than != null && `over ${bytes(rule.larger_than)}`,
     rule.smaller_than != null && `under ${bytes(rule.smaller_than)}`,
   ].filter(Boolean);
@@ -47,16 +49,14 @@ function describeEffect(rule: Rule): string {
   return effects.filter(Boolean).join(" ");
 }
 
-/** The command and the request for a change of the list. The request changes the rules as they are by then. */
-function changing({ name, rules }: Props, change: (rules: Rule[]) => Rule[], result: string) {
-  const json = JSON.stringify(change(rules), (_, value: unknown) =>
-    value === null || value === false ? undefined : value,
-  );
+/** The command and the request for a change of the list. */
+function changing({ name, settings }: Props, change: (rules: Rule[]) => Rule[], result: string) {
+  const rules = change(settings.lifecycle);
+  const json = JSON.stringify(rules, (_, value: unknown) => (value === null || value === false ? undefined : value));
   return {
     command: `printf %s ${quote(json)} | ${cairn("s3 bucket set-lifecycle", [name])} -`,
-    run: async () => {
-      const { lifecycle } = await call(api.GET("/s3/buckets/{name}/settings", inBucket(name)));
-      await call(api.PUT("/s3/buckets/{name}/lifecycle", { ...inBucket(name), body: { rules: change(lifecycle) } }));
+    run: async (headers: Precondition) => {
+      await call(api.PUT("/s3/buckets/{name}/lifecycle", { ...inBucket(name), body: { rules }, headers }));
       return result;
     },
   };
@@ -67,6 +67,7 @@ export function Lifecycle(props: Props) {
     <ActionDialog
       title={`Delete rule ${id}`}
       submit="Delete"
+      seen={seenRules(props)}
       {...changing(props, (rules) => rules.filter((rule) => rule.id !== id), `Deleted rule ${id}.`)}
     >
       <p>It expires nothing more.</p>
@@ -107,7 +108,13 @@ export function Lifecycle(props: Props) {
   );
   return (
     <Panel title="Lifecycle" aside={add}>
-      <Table label="Lifecycle rules" columns={columns} rows={props.rules} rowKey={({ id }) => id ?? ""} empty={empty} />
+      <Table
+        label="Lifecycle rules"
+        columns={columns}
+        rows={props.settings.lifecycle}
+        rowKey={({ id }) => id ?? ""}
+        empty={empty}
+      />
     </Panel>
   );
 }
@@ -125,7 +132,7 @@ function useNumber(
 }
 
 function EditRule({ old, ...props }: Props & { old?: Rule }) {
-  const [id, prefix, tags] = [useField(old?.id ?? ""), useField(old?.prefix ?? ""), useField(tagsText(old ?? {}))];
+  const [id, prefix, tags] = [useField(old?.id ?? ""), useField(old?.prefix ?? ""), useField(tagsText(old?.tags))];
   const [markers, disabled] = [useField(old?.expire_delete_markers ?? false), useField(old?.disabled ?? false)];
   const numbers = {
     expire_days: useNumber(old?.expire_days),
@@ -136,25 +143,25 @@ function EditRule({ old, ...props }: Props & { old?: Rule }) {
     larger_than: useNumber(old?.larger_than, parseSize, exactSize, "Enter a size such as 10M."),
     smaller_than: useNumber(old?.smaller_than, parseSize, exactSize, "Enter a size such as 10M."),
   };
-  const parseTag = (text: string) => ({ key: text.split("=")[0] ?? "", value: text.split("=").slice(1).join("=") });
   const rule: Rule = {
     id: id.value,
     prefix: prefix.value,
-    // A tag from an S3 client may have a comma, which the field cannot express.
-    tags: tags.value === tagsText(old ?? {}) ? old?.tags : parseList(tags.value).map(parseTag),
+    tags: parseTags(tags.value, old?.tags),
     ...Object.fromEntries(Object.entries(numbers).map(([name, { value }]) => [name, value])),
     expire_delete_markers: markers.value,
     disabled: disabled.value,
   };
   const problem = Object.values(numbers).find(({ input }) => input.error)?.input.error;
   const deletes = !rule.disabled && (rule.expire_days ?? rule.expire_date ?? rule.noncurrent_days) != null;
-  const change = (rules: Rule[]) => [...rules.filter((other) => other.id !== old?.id), rule];
+  const change = (rules: Rule[]) => (old ? rules.map((it) => (it.id === old.id ? rule : it)) : [...rules, rule]);
   return (
     <ActionDialog
       title={old ? `Edit rule ${old.id}` : "Add a lifecycle rule"}
       submit="Save"
       blocked={id.value === "" ? "Enter a name." : problem || (!describeEffect(rule) && "Say what the rule deletes.")}
       loses={deletes && `Within an hour it applies to ${describeFilter(rule)}, including those that exist already.`}
+      seen={seenRules(props)}
+      edits={old && rule}
       {...changing(props, change, `Saved rule ${id.value}.`)}
     >
       <Fields>

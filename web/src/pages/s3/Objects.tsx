@@ -2,26 +2,29 @@
 
 import { Link } from "wouter";
 import { type Schemas, api, call, useLive } from "../../api/client";
-import { managedCluster } from "../../api/manager";
+import { useMay } from "../../api/session";
 import { setParameters, useChoice, useParameter, useSettled } from "../../lib/browser";
 import { bytes } from "../../lib/format";
 import { Button, Segments } from "../../ui/Button";
-import { Action } from "../../ui/dialogs";
+import { Action, openDialog } from "../../ui/dialogs";
 import { Badge, None, When } from "../../ui/display";
 import { Search } from "../../ui/fields";
 import { Empty, Loaded, Panel } from "../../ui/layout";
+import { SelectionBar, useSelectColumn, useSelection } from "../../ui/selection";
 import { type Columns, Table } from "../../ui/Table";
 import { BucketPage, useBucket } from "./BucketPage";
-import { DeleteObject, ShareObject, download } from "./objectActions";
-import { bucketUrl } from "./shared";
+import { DeleteEntries, DeleteObject, type Entry } from "./deletion";
+import { type Chosen, useDrop } from "./dropping";
+import { ShareObject, download } from "./objectActions";
+import { ObjectDetails } from "./ObjectDetails";
+import { THROUGH_MANAGER, bucketUrl } from "./shared";
 import { UploadObjects } from "./UploadObjects";
 
-type Entry = Schemas["S3Object"];
-
 const PAGE_SIZE = 100;
+/** Browsers drop further downloads that a page starts at once. */
+const DOWNLOADS_MAX = 10;
 /** Each listing is an audit event, so none is made for a word that is half typed. */
 const TYPING_PAUSE_MS = 400;
-const THROUGH_MANAGER = managedCluster !== null && "Objects do not pass through a manager. Use the cluster’s console.";
 
 export function Objects({ name }: { name: string }) {
   const folder = useParameter("prefix");
@@ -30,11 +33,20 @@ export function Objects({ name }: { name: string }) {
       Upload
     </Action>
   );
+  const onDrop = (files: Chosen[]) => openDialog(<UploadObjects bucket={name} folder={folder} dropped={files} />);
+  const isOver = useDrop(useMay("admin") && !THROUGH_MANAGER && onDrop);
   return (
     <BucketPage name={name} actions={upload}>
-      <Folder key={folder} bucket={name} folder={folder} />
+      <div className={isOver ? "dropping" : undefined}>
+        <Folder key={folder} bucket={name} folder={folder} />
+      </div>
     </BucketPage>
   );
+}
+
+function entryOf(object: Schemas["S3Object"]): Entry {
+  const name = object.version ? `${object.key}, version ${object.version}` : object.key;
+  return { ...object, id: `${object.kind} ${object.version} ${object.key}`, name };
 }
 
 function Folder({ bucket, folder }: { bucket: string; folder: string }) {
@@ -43,12 +55,19 @@ function Folder({ bucket, folder }: { bucket: string; folder: string }) {
   const query = { prefix: folder + starts, versions: show === "versions", cursor, limit: PAGE_SIZE };
   const read = () => call(api.GET("/s3/buckets/{name}/objects", { params: { path: { name: bucket }, query } }));
   const page = useLive(["s3", "objects", bucket, query], [], read);
-  const isVersioned = useBucket(bucket)?.versioning === "enabled";
+  const rows = page.data?.items.map(entryOf) ?? [];
+  const chosen = useSelection<Entry>(JSON.stringify(query));
+  // A row that has left the list is no longer selected.
+  const selection = { ...chosen, items: rows.filter(chosen.has) };
+  const all = { total: rows.length, select: () => selection.set(rows) };
+  const select = useSelectColumn(selection, (entry: Entry) => entry, all);
+  const place = { bucket, info: useBucket(bucket), versions: query.versions, onDone: selection.remove };
   const urlOf = (prefix: string) =>
     `${bucketUrl(bucket)}?${new URLSearchParams({ prefix, ...(query.versions && { show }) })}`;
   const turn = (to: string) => setParameters({ cursor: to }, { replace: false });
 
   const columns: Columns<Entry> = [
+    select,
     {
       title: "Name",
       cell: ({ key, kind, latest }) => {
@@ -65,16 +84,11 @@ function Folder({ bucket, folder }: { bucket: string; folder: string }) {
     query.versions && { title: "Version", width: 160, cell: ({ version }) => version && <code>{version}</code> },
     { title: "Size", kind: "number", width: 100, cell: ({ size }) => (size == null ? <None /> : bytes(size)) },
     { title: "Modified", width: 140, cell: ({ modified }) => <When seconds={modified} /> },
-    {
-      title: "Actions",
-      kind: "actions",
-      width: 220,
-      cell: (entry) => entry.kind !== "folder" && <Actions bucket={bucket} entry={entry} isVersioned={isVersioned} />,
-    },
+    { title: "Actions", kind: "actions", width: 280, cell: (entry) => <Actions {...place} entry={entry} /> },
   ];
   const empty = (
     <Empty title={starts ? "No name starts with this" : "No objects"}>
-      {!starts && "Upload files here or with an S3 client."}
+      {!starts && "Drop files or directories here, or upload them with an S3 client."}
     </Empty>
   );
   return (
@@ -92,15 +106,9 @@ function Folder({ bucket, folder }: { bucket: string; folder: string }) {
         </div>
       </header>
       <Loaded query={page}>
-        {({ items, next_cursor: next }) => (
+        {({ next_cursor: next }) => (
           <>
-            <Table
-              label="Objects"
-              columns={columns}
-              rows={items}
-              rowKey={(it) => `${it.version} ${it.key}`}
-              empty={empty}
-            />
+            <Table label="Objects" columns={columns} rows={rows} rowKey={({ id }) => id} empty={empty} />
             {(cursor || next) && (
               <footer className="row">
                 <Button quiet blocked={!cursor && "This is the first page."} onClick={() => turn("")}>
@@ -114,6 +122,9 @@ function Folder({ bucket, folder }: { bucket: string; folder: string }) {
           </>
         )}
       </Loaded>
+      <SelectionBar selection={selection}>
+        <SelectedActions {...place} items={selection.items} />
+      </SelectionBar>
     </Panel>
   );
 }
@@ -135,22 +146,74 @@ function Crumbs({ bucket, folder, urlOf }: { bucket: string; folder: string; url
   );
 }
 
-function Actions(props: { bucket: string; entry: Entry; isVersioned: boolean }) {
-  const { key, version, kind } = props.entry;
-  const subject = version ? `${key}, version ${version}` : key;
+interface Place {
+  bucket: string;
+  /** The bucket, once it is read. */
+  info: Schemas["S3Bucket"] | undefined;
+  versions: boolean;
+  onDone: (items: Entry[]) => void;
+}
+
+const LOADING = "The bucket is still loading.";
+
+function Actions({ entry, info, ...place }: Place & { entry: Entry }) {
+  const [subject, { name, kind }] = [{ bucket: place.bucket, entry }, entry];
+  const deletion =
+    info &&
+    (kind === "folder" ? (
+      <DeleteEntries {...place} bucket={info} items={[entry]} />
+    ) : (
+      <DeleteObject bucket={info} entry={entry} />
+    ));
   return (
     <>
       {kind === "object" && (
         <>
-          <Button label={`Download ${subject}`} blocked={THROUGH_MANAGER} onClick={() => void download(props)}>
-            Download
-          </Button>
-          <Action needs="admin" label={`Share ${subject}`} dialog={<ShareObject {...props} />}>
+          <Action needs="admin" label={`Details of ${name}`} dialog={<ObjectDetails {...subject} />}>
+            Details
+          </Action>
+          <Action needs="admin" label={`Share ${name}`} dialog={<ShareObject {...subject} />}>
             Share
           </Action>
         </>
       )}
-      <Action needs="admin" danger label={`Delete ${subject}`} dialog={<DeleteObject {...props} />}>
+      {kind !== "delete_marker" && (
+        <Button label={`Download ${name}`} blocked={THROUGH_MANAGER} onClick={() => void download(subject)}>
+          Download
+        </Button>
+      )}
+      <Action needs="admin" danger label={`Delete ${name}`} blocked={!info && LOADING} dialog={deletion}>
+        Delete
+      </Action>
+    </>
+  );
+}
+
+function SelectedActions({ items, info, ...place }: Place & { items: Entry[] }) {
+  const readable = items.filter(({ kind }) => kind !== "delete_marker");
+  const downloadAll = async () => {
+    for (const entry of readable) await download({ bucket: place.bucket, entry });
+  };
+  return (
+    <>
+      <Button
+        label="Download selected"
+        blocked={
+          THROUGH_MANAGER ||
+          (readable.length === 0 && "A delete marker has no content.") ||
+          (readable.length > DOWNLOADS_MAX && `Download at most ${DOWNLOADS_MAX} at a time, or their folder.`)
+        }
+        onClick={() => void downloadAll()}
+      >
+        Download
+      </Button>
+      <Action
+        needs="admin"
+        danger
+        label="Delete selected"
+        blocked={!info && LOADING}
+        dialog={info && <DeleteEntries {...place} bucket={info} items={items} />}
+      >
         Delete
       </Action>
     </>

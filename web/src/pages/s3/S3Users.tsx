@@ -1,6 +1,7 @@
 // The users of object storage, and their access keys.
 
 import { type Schemas, api, call } from "../../api/client";
+import { route, seenAt } from "../../api/seen";
 import { cairn } from "../../lib/command";
 import { count } from "../../lib/format";
 import { Action, ActionDialog, Dialog, openDialog } from "../../ui/dialogs";
@@ -12,9 +13,11 @@ import { useImportedPair, useKeyLimits } from "./keyFields";
 import { S3Tabs, TITLE, USAGE_COLUMNS, useQuota, useS3Users } from "./shared";
 
 type User = Schemas["S3User"];
-type Key = Schemas["S3Key"] & { user: string };
+type Key = Schemas["S3Key"] & { user: User };
 
 const KEYS_MAX = 64;
+
+const seenUser = (user: User, ...more: (keyof User)[]) => seenAt(route`/s3/users/${user.name}`, user, "id", ...more);
 
 const USER_COLUMNS: Columns<User> = [
   { title: "Name", cell: ({ name }) => name },
@@ -30,7 +33,7 @@ const USER_COLUMNS: Columns<User> = [
 
 const KEY_COLUMNS: Columns<Key> = [
   { title: "Access key", cell: (key) => <code>{key.access_key}</code> },
-  { title: "User", cell: ({ user }) => user },
+  { title: "User", cell: ({ user }) => user.name },
   { title: "Rights", width: 130, cell: (key) => <Rights {...key} /> },
   { title: "Expires", width: 120, cell: ({ expires }) => (expires ? <When seconds={expires} /> : <None>Never</None>) },
   { title: "Created", width: 120, cell: ({ created }) => <When seconds={created} /> },
@@ -70,7 +73,7 @@ export function S3Users() {
             <Table
               label="Access keys"
               columns={KEY_COLUMNS}
-              rows={rows.flatMap(({ name, keys }) => keys.map((key) => ({ ...key, user: name })))}
+              rows={rows.flatMap((user) => user.keys.map((key) => ({ ...key, user })))}
               rowKey={(key) => key.access_key}
               empty={<Empty title="No access keys" />}
             />
@@ -120,7 +123,7 @@ function UserActions({ user }: { user: User }) {
         danger
         label={`Delete ${name}`}
         blocked={buckets.length > 0 && "The user owns buckets. Delete them or change their owner first."}
-        dialog={<DeleteUser name={name} />}
+        dialog={<DeleteUser user={user} />}
       >
         Delete
       </Action>
@@ -190,12 +193,13 @@ function CreateKey({ user: { name, buckets } }: { user: User }) {
 function RevokeKey({ access_key, user }: Key) {
   return (
     <ActionDialog
-      title={`Revoke a key of ${user}`}
+      title={`Revoke a key of ${user.name}`}
       submit="Revoke"
       loses={`Programs that use ${access_key}, and URLs that were signed with it, lose access at once.`}
       command={cairn("s3 key delete", [access_key])}
-      run={async () => {
-        await call(api.DELETE("/s3/keys/{access_key}", { params: { path: { access_key } } }));
+      seen={seenUser(user, "keys")}
+      run={async (headers) => {
+        await call(api.DELETE("/s3/keys/{access_key}", { params: { path: { access_key } }, headers }));
         return `Revoked key ${access_key}.`;
       }}
     />
@@ -221,7 +225,8 @@ function SetQuota({ user: { name, quota: before } }: { user: User }) {
   );
 }
 
-function ToggleUser({ user: { name, disabled } }: { user: User }) {
+function ToggleUser({ user }: { user: User }) {
+  const { name, disabled } = user;
   const toggle = disabled ? "Enable" : "Disable";
   return (
     <ActionDialog
@@ -229,23 +234,27 @@ function ToggleUser({ user: { name, disabled } }: { user: User }) {
       submit={toggle}
       loses={!disabled && "The user’s keys are refused from now on. The buckets stay, and public objects stay public."}
       command={cairn(`s3 user ${toggle.toLowerCase()}`, [name])}
-      run={async () => {
-        await call(api.PATCH("/s3/users/{name}", { params: { path: { name } }, body: { disabled: !disabled } }));
+      seen={seenUser(user)}
+      run={async (headers) => {
+        const body = { disabled: !disabled };
+        await call(api.PATCH("/s3/users/{name}", { params: { path: { name } }, body, headers }));
         return `${toggle}d ${name}.`;
       }}
     />
   );
 }
 
-function DeleteUser({ name }: { name: string }) {
+function DeleteUser({ user }: { user: User }) {
+  const { name } = user;
   return (
     <ActionDialog
       title={`Delete S3 user ${name}`}
       submit="Delete"
       loses="The user’s keys stop working. A new user of this name does not inherit its grants."
       command={cairn("s3 user delete", [name])}
-      run={async () => {
-        await call(api.DELETE("/s3/users/{name}", { params: { path: { name } } }));
+      seen={seenUser(user, "keys")}
+      run={async (headers) => {
+        await call(api.DELETE("/s3/users/{name}", { params: { path: { name } }, headers }));
         return `Deleted S3 user ${name}.`;
       }}
     />

@@ -1,4 +1,4 @@
-// Downloading, sharing and deleting an object.
+// Downloading and sharing an object, and downloading a folder.
 
 import { type Schemas, api, call, messageOf } from "../../api/client";
 import { urlOf } from "../../api/transfer";
@@ -9,26 +9,31 @@ import { Copyable } from "../../ui/display";
 import { Fields, SelectField, TextField, useField } from "../../ui/fields";
 import { parseInterval } from "../protection/shared";
 
-interface Subject {
+export interface Subject {
   bucket: string;
   entry: Schemas["S3Object"];
 }
 
 const LIFETIMES = Object.entries({ "15m": "15 minutes", "1h": "1 hour", "1d": "1 day", "7d": "7 days" });
 
-function paramsOf({ bucket, entry: { key, version } }: Subject) {
+export function paramsOf({ bucket, entry: { key, version } }: Subject) {
   return { path: { name: bucket }, query: { key, version: version ?? undefined } };
 }
 
+/** A folder comes as a tar archive. */
 export async function download(subject: Subject): Promise<void> {
   const { path, query } = paramsOf(subject);
+  const [bucket, prefix] = [`/s3/buckets/${encodeURIComponent(path.name)}`, query.key];
+  const isFolder = subject.entry.kind === "folder";
   try {
     // A browser does not say why a download was refused.
-    await call(api.GET("/s3/buckets/{name}/object", { params: { path, query: { ...query, dry_run: true } } }));
-    const href = urlOf(`/s3/buckets/${encodeURIComponent(path.name)}/object`, query);
+    await (isFolder
+      ? call(api.GET("/s3/buckets/{name}/archive", { params: { path, query: { prefix, dry_run: true } } }))
+      : call(api.GET("/s3/buckets/{name}/object", { params: { path, query: { ...query, dry_run: true } } })));
+    const href = isFolder ? urlOf(`${bucket}/archive`, { prefix }) : urlOf(`${bucket}/object`, query);
     Object.assign(document.createElement("a"), { href, download: "" }).click();
   } catch (error) {
-    toast(`The download failed. ${messageOf(error)}`);
+    toast(`The download of ${query.key} failed. ${messageOf(error)}`);
   }
 }
 
@@ -72,27 +77,6 @@ export function ShareObject(subject: Subject) {
           {...endpoint}
         />
       </Fields>
-    </ActionDialog>
-  );
-}
-
-export function DeleteObject({ isVersioned, ...subject }: Subject & { isVersioned: boolean }) {
-  const { key, version, kind, latest } = subject.entry;
-  const isMarker = kind === "delete_marker";
-  const isKept = isMarker || (isVersioned && !version);
-  return (
-    <ActionDialog
-      title={`Delete ${isMarker ? "the marker of " : version ? "a version of " : ""}${key}`}
-      submit="Delete"
-      loses={!isKept && `${version ? `Version ${version}` : "The object"} is lost for good.`}
-      command={cairn("s3 object delete", [subject.bucket, key], { "version-id": version })}
-      run={async () => {
-        await call(api.DELETE("/s3/buckets/{name}/object", { params: paramsOf(subject) }));
-        return `Deleted ${version ? "a version of " : ""}${key}.`;
-      }}
-    >
-      {isMarker && <p>{latest ? "The version before it becomes the latest again." : "No content is deleted."}</p>}
-      {isKept && !isMarker && <p>It gets a delete marker. Its versions stay under “All versions”.</p>}
     </ActionDialog>
   );
 }

@@ -1,8 +1,10 @@
 // What the pages of object storage share: their tabs, their queries and quotas.
 
-import { type Schemas, api, everything, useLive } from "../../api/client";
+import { type Schemas, api, call, everything, useLive } from "../../api/client";
+import { managedCluster } from "../../api/manager";
 import { GAUGE_PERIOD_MS } from "../../api/queries";
-import { bytes, count, exactSize, parseCount, parseSize } from "../../lib/format";
+import { type Seen, route, seenAt } from "../../api/seen";
+import { bytes, count, exactSize, listText, parseCount, parseList, parseSize } from "../../lib/format";
 import { None } from "../../ui/display";
 import { Fields, TextField, useField } from "../../ui/fields";
 import { Tabs } from "../../ui/layout";
@@ -14,7 +16,12 @@ export const TITLE = "Object storage";
 /** Buckets, usage and gateways change without an event. */
 export const POLLED = { refetchInterval: GAUGE_PERIOD_MS };
 
+export const THROUGH_MANAGER =
+  managedCluster !== null && "Objects do not pass through a manager. Use the cluster’s console.";
+
 type Quota = Schemas["S3Quota"];
+type Tag = Schemas["S3Tag"];
+export type Settings = Schemas["S3BucketSettings"];
 
 export const bucketUrl = (name: string) => `/s3/buckets/${name}`;
 
@@ -24,6 +31,42 @@ export function S3Tabs() {
 
 export function useS3Users() {
   return useLive(["s3", "users"], [], () => everything((page) => api.GET("/s3/users", page)), POLLED);
+}
+
+export function useSettings(name: string, options: { enabled: boolean; refetchInterval?: number }) {
+  const read = () => call(api.GET("/s3/buckets/{name}/settings", { params: { path: { name } } }));
+  return useLive(["s3", "settings", name], [], read, options);
+}
+
+export function seenSettings(name: string, settings: Settings, ...names: (keyof Settings)[]): Seen {
+  return seenAt(route`/s3/buckets/${name}/settings`, settings, ...names);
+}
+
+/** What anyone can do without a key, if anything. */
+export function exposureOf(settings: Settings): string | false {
+  const actions = [settings.anyone_can_read && "read", settings.anyone_can_write && "write"].filter(Boolean);
+  if (actions.length > 0) return `Anyone can ${actions.join(" and ")}`;
+  return settings.policy_is_public && !settings.public_access_block?.restrict_public_buckets && "Open to anyone";
+}
+
+export function encryptionText(encryption: Schemas["S3Encryption"] | null | undefined): string {
+  if (!encryption) return "None";
+  if (encryption.algorithm === "aws:kms") return `With the master key ${encryption.key ?? "default"}`;
+  return encryption.algorithm === "AES256" ? "With the root key of the store" : "With a key of the client";
+}
+
+export const pairOf = ({ key, value }: Tag) => `${key}=${value}`;
+
+export function tagsText(tags: Tag[] = []): string {
+  return listText(tags.map(pairOf));
+}
+
+/** Tags from `a=1, b=2`. A key may have an equals sign itself, so one of `known` stays as it is. */
+export function parseTags(text: string, known: Tag[] = []): Tag[] {
+  return parseList(text).map((pair) => {
+    const [key = "", ...rest] = pair.split("=");
+    return known.find((tag) => pairOf(tag) === pair) ?? { key, value: rest.join("=") };
+  });
 }
 
 function withLimit(used: string, limit: string | false) {

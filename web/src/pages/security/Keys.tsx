@@ -2,6 +2,7 @@
 
 import { type Schemas, api, call } from "../../api/client";
 import { useKeys } from "../../api/queries";
+import { type Precondition, seenAt } from "../../api/seen";
 import { cairn } from "../../lib/command";
 import { count } from "../../lib/format";
 import { Action, ActionDialog } from "../../ui/dialogs";
@@ -29,9 +30,9 @@ const COLUMNS: Columns<Schemas["EncryptionKey"]> = [
   { title: "Actions", width: 90, kind: "actions", cell: (key) => <DeleteAction {...key} /> },
 ];
 
-function DeleteAction({ name, volumes, s3, secrets }: Schemas["EncryptionKey"]) {
-  const run = async () => {
-    await call(api.DELETE("/keys/{name}", { params: { path: { name } } }));
+function DeleteAction({ id, name, volumes, s3, secrets }: Schemas["EncryptionKey"]) {
+  const run = async (headers: Precondition) => {
+    await call(api.DELETE("/keys/{name}", { params: { path: { name } }, headers }));
     return `Key ${name} was deleted.`;
   };
   const dialog = (
@@ -41,6 +42,7 @@ function DeleteAction({ name, volumes, s3, secrets }: Schemas["EncryptionKey"]) 
       loses="Keep its secret for as long as a backup or a stream is encrypted with it."
       confirmWord={name}
       command={cairn("key delete", [name])}
+      seen={seenAt("/keys", { id, name }, "id", "name")}
       run={run}
     >
       <p>It is refused while anything in this cluster uses the key.</p>

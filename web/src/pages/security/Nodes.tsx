@@ -2,6 +2,7 @@
 
 import { type Schemas, api, call, useLive } from "../../api/client";
 import { GAUGE_PERIOD_MS } from "../../api/queries";
+import { seenAt } from "../../api/seen";
 import { cairn } from "../../lib/command";
 import { count } from "../../lib/format";
 import { Action, ActionDialog } from "../../ui/dialogs";
@@ -22,7 +23,7 @@ const PASSWORD_STATES: Record<string, string> = {
 
 const shortKey = ({ key }: Node) => key.slice(0, 16);
 
-const COLUMNS: Columns<Node> = [
+const columnsOf = (nodes: Node[]): Columns<Node> => [
   { title: "Host", cell: ({ name }) => name },
   { title: "Key", width: 170, cell: (node) => <code>{shortKey(node)}</code> },
   {
@@ -43,7 +44,7 @@ const COLUMNS: Columns<Node> = [
     cell: (node) =>
       !node.expelled_ns &&
       !node.local && (
-        <Action needs="admin" danger label={`Expel ${node.name}`} dialog={<Expel node={node} />}>
+        <Action needs="admin" danger label={`Expel ${node.name}`} dialog={<Expel node={node} nodes={nodes} />}>
           Expel
         </Action>
       ),
@@ -69,7 +70,7 @@ export function Nodes() {
           </div>
           <Table
             label="Hosts that have joined"
-            columns={COLUMNS}
+            columns={columnsOf(state.nodes)}
             rows={state.nodes}
             rowKey={({ key }) => key}
             empty={<Empty title="No host has registered its key" />}
@@ -105,8 +106,9 @@ function SwitchTls({ enabled }: { enabled: boolean }) {
       submit={`Switch ${word}`}
       loses={!enabled && "New connections between hosts carry data unencrypted."}
       command={cairn("node tls", [word])}
-      run={async () => {
-        await call(api.PUT("/security/tls", { body: { enabled } }));
+      seen={seenAt("/security", { tls: !enabled }, "tls")}
+      run={async (headers) => {
+        await call(api.PUT("/security/tls", { body: { enabled }, headers }));
         return `TLS is ${word}.`;
       }}
     >
@@ -134,7 +136,7 @@ function ChangePassword() {
   );
 }
 
-function Expel({ node }: { node: Node }) {
+function Expel({ node, nodes }: { node: Node; nodes: Node[] }) {
   const force = useField(false);
   return (
     <ActionDialog
@@ -143,9 +145,10 @@ function Expel({ node }: { node: Node }) {
       loses="All I/O of this host ends. The cluster password is disabled, and open invitations are cancelled."
       confirmWord={node.name}
       command={cairn("node expel", [shortKey(node)], { force: force.value })}
-      run={async () => {
+      seen={seenAt("/security", { nodes }, "nodes")}
+      run={async (headers) => {
         const params = { path: { node: node.key } };
-        await call(api.POST("/security/nodes/{node}/expel", { params, body: { force: force.value } }));
+        await call(api.POST("/security/nodes/{node}/expel", { params, body: { force: force.value }, headers }));
         return `Expelled ${node.name}.`;
       }}
     >

@@ -2,6 +2,7 @@
 
 import { type Schemas, api, call, everything, useLive } from "../../api/client";
 import { useClients } from "../../api/queries";
+import { seenAt } from "../../api/seen";
 import { cairn } from "../../lib/command";
 import { Action, ActionDialog } from "../../ui/dialogs";
 import { Checkbox, TextField, useField } from "../../ui/fields";
@@ -90,15 +91,17 @@ function Attach() {
   );
 }
 
-function Detach({ volume, host, device }: Attachment) {
+function Detach(row: Attachment) {
+  const { volume, host, device } = row;
   return (
     <ActionDialog
       title={`Detach ${volume} from ${host}`}
       submit="Detach"
       loses={`${device} disappears from ${host}. A mounted device is refused. The data stays in the volume.`}
       command={cairn("volume detach", [volume], { host })}
-      run={async () => {
-        await call(api.DELETE("/attachments/{host}/{volume}", { params: { path: { host, volume } } }));
+      seen={seenAt("/attachments", row, "host", "volume", "volume_id")}
+      run={async (headers) => {
+        await call(api.DELETE("/attachments/{host}/{volume}", { params: { path: { host, volume } }, headers }));
         return `Detached ${volume} from ${host}.`;
       }}
     />

@@ -2,6 +2,7 @@
 
 import { type Schemas, api, call, everything, useLive } from "../../api/client";
 import { GAUGE_PERIOD_MS } from "../../api/queries";
+import { seenAt } from "../../api/seen";
 import { cairn } from "../../lib/command";
 import { bytes, capitalize } from "../../lib/format";
 import { Action, ActionDialog } from "../../ui/dialogs";
@@ -75,8 +76,9 @@ function Remedy({ of, verb }: { of: Damaged; verb: keyof typeof REMEDIES }) {
       submit={title}
       loses={risk}
       command={cairn(`damage ${verb}`, [of.id])}
-      run={async () => {
-        await call(api.POST(`/damage/{id}/${verb}`, { params: { path: { id: String(of.id) } } }));
+      seen={seenAt("/damage", of, "id", "name", "older_on", "lacks_header")}
+      run={async (headers) => {
+        await call(api.POST(`/damage/{id}/${verb}`, { params: { path: { id: String(of.id) } }, headers }));
         return `The list shows what is left of the damage to ${of.name}.`;
       }}
     />

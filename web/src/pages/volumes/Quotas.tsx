@@ -1,6 +1,7 @@
 // The quotas of directories, and the dialog that sets one.
 
 import { type Schemas, api, call, everything, useLive } from "../../api/client";
+import { seenAt } from "../../api/seen";
 import { cairn } from "../../lib/command";
 import { bytes, count, exactSize, parseCount, parseSize } from "../../lib/format";
 import { Action, ActionDialog } from "../../ui/dialogs";
@@ -97,8 +98,10 @@ function EditQuota({ existing }: { existing?: Quota }) {
         (isRemoved && !existing && "Enter a limit.")
       }
       command={cairn("file set -p", [path || "PATH", ...pairs])}
-      run={async () => {
-        await call(api.PATCH("/directories", { params: { query: { path } }, body }));
+      seen={existing && seenAt("/quotas", existing, "path", "quota_bytes", "quota_files")}
+      edits={existing && body}
+      run={async (headers) => {
+        await call(api.PATCH("/directories", { params: { query: { path } }, body, headers }));
         return isRemoved ? `Removed the quota of ${path}.` : `Set the quota of ${path}.`;
       }}
     >

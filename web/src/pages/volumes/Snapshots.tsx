@@ -3,6 +3,7 @@
 import { Link } from "wouter";
 import { type Schemas, api, call } from "../../api/client";
 import { volumeUrl } from "../../api/queries";
+import { seenAt } from "../../api/seen";
 import { cairn } from "../../lib/command";
 import { bytes, dateTime, plural } from "../../lib/format";
 import { Action, ActionDialog } from "../../ui/dialogs";
@@ -11,7 +12,7 @@ import { Checkbox, TextField, useField } from "../../ui/fields";
 import { Empty } from "../../ui/layout";
 import { useSelectColumn, useSelection } from "../../ui/selection";
 import { type Columns, Table } from "../../ui/Table";
-import { SnapshotActions } from "./bulk";
+import { SnapshotActions, seenSnapshot } from "./bulk";
 import { CreateVolume, type Volume, at } from "./dialogs";
 import { type Row, type Snapshot, lineage } from "./lineage";
 import { timeStamp } from "./settings";
@@ -184,9 +185,10 @@ function RollBack({ volume, snapshot, head }: { volume: Volume; snapshot: Snapsh
       blocked={kept === "" && "Enter a name."}
       loses={!keep.value && `Everything that was written to the volume since ${since} is lost for good.`}
       command={cairn("volume rollback", [fullName(snapshot)], { "keep-as": kept === "" ? "NAME" : kept })}
-      run={async () => {
+      seen={[seenAt(`/volumes/${volume.id}`, volume, "name", "parent"), seenSnapshot(snapshot)]}
+      run={async (headers) => {
         const body = { snapshot: snapshot.name, keep_as: kept };
-        await call(api.POST("/volumes/{volume}/rollback", { ...at(volume), body }));
+        await call(api.POST("/volumes/{volume}/rollback", { ...at(volume), body, headers }));
         return `Rolled ${volume.name} back to ${snapshot.name}.`;
       }}
     >
@@ -231,8 +233,9 @@ function DeleteSnapshot({ snapshot, exclusive }: { snapshot: Snapshot; exclusive
       submit="Delete"
       loses={`The volume’s content of ${dateTime(snapshot.created_ns / 1e9)} can no longer be restored or cloned, and exports of this snapshot fail.`}
       command={cairn("snapshot delete", [fullName(snapshot)])}
-      run={async () => {
-        await call(api.DELETE("/volumes/{volume}/snapshots/{name}", { params: { path } }));
+      seen={seenSnapshot(snapshot)}
+      run={async (headers) => {
+        await call(api.DELETE("/volumes/{volume}/snapshots/{name}", { params: { path }, headers }));
         return `Deleted snapshot ${snapshot.name}.`;
       }}
     >

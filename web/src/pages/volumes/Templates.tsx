@@ -2,6 +2,7 @@
 
 import { type Schemas, api, call } from "../../api/client";
 import { useTemplates } from "../../api/queries";
+import { route } from "../../api/seen";
 import { cairn } from "../../lib/command";
 import { withWarnings } from "../../lib/format";
 import { Action, ActionDialog } from "../../ui/dialogs";
@@ -35,7 +36,7 @@ const COLUMNS: Columns<Template> = [
           needs="operator"
           danger
           label={`Delete ${template.name}`}
-          dialog={<DeleteTemplate name={template.name} />}
+          dialog={<DeleteTemplate template={template} />}
         >
           Delete
         </Action>
@@ -91,15 +92,17 @@ function EditTemplate({ template }: { template?: Template }) {
   );
 }
 
-function DeleteTemplate({ name }: { name: string }) {
+function DeleteTemplate({ template }: { template: Template }) {
+  const { name } = template;
   return (
     <ActionDialog
       title={`Delete template ${name}`}
       submit="Delete"
       loses="New volumes can no longer use this template. Existing volumes keep their settings."
       command={cairn("template delete", [name])}
-      run={async () => {
-        await call(api.DELETE("/templates/{name}", { params: { path: { name } } }));
+      seen={{ path: route`/templates/${name}`, values: template }}
+      run={async (headers) => {
+        await call(api.DELETE("/templates/{name}", { params: { path: { name } }, headers }));
         return `Deleted template ${name}.`;
       }}
     />

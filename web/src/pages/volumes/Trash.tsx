@@ -2,6 +2,7 @@
 
 import { type Schemas, api, call, everything, useLive } from "../../api/client";
 import { GAUGE_PERIOD_MS, volumeUrl } from "../../api/queries";
+import { seenAt } from "../../api/seen";
 import { cairn } from "../../lib/command";
 import { bytes, count, dateTime, duration, plural } from "../../lib/format";
 import { navigate } from "../../lib/root";
@@ -11,7 +12,7 @@ import { TextField, useField } from "../../ui/fields";
 import { Empty, Loaded, Page, Panel } from "../../ui/layout";
 import { type Columns, Table } from "../../ui/Table";
 import { at } from "./dialogs";
-import { VolumeTabs } from "./Volumes";
+import { Used, VolumeTabs } from "./Volumes";
 
 type Trashed = Schemas["TrashedVolume"];
 
@@ -19,7 +20,7 @@ const COLUMNS: Columns<Trashed> = [
   { title: "Name", cell: ({ name }) => name },
   { title: "Id", width: 70, kind: "number", cell: ({ id }) => id },
   { title: "Size", width: 90, kind: "number", cell: ({ size }) => bytes(size) },
-  { title: "Allocated", width: 95, kind: "number", cell: ({ allocated }) => bytes(allocated) },
+  { title: "Used", width: 95, kind: "number", cell: (row) => <Used bytes={row.used ?? row.allocated} /> },
   { title: "Snapshots", width: 95, kind: "number", cell: ({ snapshots }) => count(snapshots) },
   { title: "Deleted", width: 110, kind: "number", cell: (row) => <When seconds={(row.deleted_ns ?? 0) / 1e9} /> },
   { title: "Time left", width: 130, kind: "number", cell: (row) => <TimeLeft volume={row} /> },
@@ -109,8 +110,9 @@ function Purge({ volume }: { volume: Trashed }) {
       loses={`All data on this volume of ${bytes(volume.size)} is lost for good${snapshots}. Clones keep working.`}
       confirmWord={volume.name}
       command={cairn("volume purge", [volume.id])}
-      run={async () => {
-        await call(api.DELETE("/trash/{volume}", at(volume)));
+      seen={seenAt("/trash", volume, "id", "name", "size", "snapshots", "deleted_ns")}
+      run={async (headers) => {
+        await call(api.DELETE("/trash/{volume}", { ...at(volume), headers }));
         return `Purged volume ${volume.name}.`;
       }}
     />

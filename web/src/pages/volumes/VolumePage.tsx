@@ -27,7 +27,7 @@ import { describeLimits } from "./settings";
 import { CreateSnapshot, SnapshotTree } from "./Snapshots";
 import { VolumeExports } from "./VolumeExports";
 import { VolumeProtection } from "./VolumeProtection";
-import { Tags, USED } from "./Volumes";
+import { Tags, Used } from "./Volumes";
 
 const PARENT: [string, string] = ["Volumes", "/volumes"];
 /** Counting a volume's space asks every disk that has a part of it, so it is done seldom. */
@@ -117,9 +117,9 @@ function Details({ volume }: { volume: Volume }) {
           {{
             Size: bytes(volume.size),
             Used: (
-              <span title={USED}>
-                {bytes(volume.used)} <None>at most, with its snapshots</None>
-              </span>
+              <>
+                <Used bytes={volume.used} /> <None>with its snapshots</None>
+              </>
             ),
             "Data stored": space.data ? (
               <>

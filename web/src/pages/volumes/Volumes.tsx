@@ -8,7 +8,7 @@ import { GAUGE_PERIOD_MS, clientUrl, useClients, volumeUrl } from "../../api/que
 import { useSeesCluster } from "../../api/session";
 import { useRateColumns } from "../../charts/rates";
 import { setParameters, useChoice, useParameter, useSettled } from "../../lib/browser";
-import { bytes, parseList, plural } from "../../lib/format";
+import { bytes, listText, parseList, plural } from "../../lib/format";
 import { Button } from "../../ui/Button";
 import { Action, toast } from "../../ui/dialogs";
 import { None, When } from "../../ui/display";
@@ -33,8 +33,13 @@ export function VolumeTabs() {
   return <Tabs label="Volumes and templates" tabs={tabs} />;
 }
 
-export const USED =
+const USED =
   "At most this much, with its snapshots and before replication. A chunk counts in full from its first write.";
+
+/** The used space of a volume, written alike wherever it appears. */
+export function Used({ bytes: used }: { bytes: number | undefined }) {
+  return <span title={USED}>{used ? `≤ ${bytes(used)}` : bytes(used)}</span>;
+}
 
 const PAGE_SIZE = 200;
 /** While the scroll bar is dragged, pages that only pass by are not requested. */
@@ -158,12 +163,7 @@ function useColumns(sort: Sort, order: Filter["order"]): Columns<Volume> {
     { title: "Name", sort: by("name"), cell: ({ id, name }) => <Link href={volumeUrl(id)}>{name}</Link> },
     { title: "Health", width: 96, cell: ({ health }) => <Health health={health} /> },
     { title: "Size", sort: by("size"), width: 76, kind: "number", cell: ({ size }) => bytes(size) },
-    {
-      title: "Used",
-      width: 92,
-      kind: "number",
-      cell: ({ used }) => <span title={USED}>{used ? `≤ ${bytes(used)}` : bytes(used)}</span>,
-    },
+    { title: "Used", width: 92, kind: "number", cell: ({ used }) => <Used bytes={used} /> },
     { title: "Replicas", width: 84, cell: ({ replicas, encoding }) => encoding ?? replicas },
     { title: "Tags", cell: ({ tags }) => <Tags tags={tags} /> },
     {
@@ -192,7 +192,7 @@ export function Tags({ tags }: { tags: Volume["tags"] }) {
   return Object.entries(tags)
     .map(tagText)
     .map((tag) => (
-      <Link key={tag} className="badge" href={`/volumes?${new URLSearchParams({ tag })}`}>
+      <Link key={tag} className="badge" href={`/volumes?${new URLSearchParams({ tag: listText([tag]) })}`}>
         {tag}
       </Link>
     ));

@@ -1,14 +1,16 @@
 // The actions on several selected volumes, or on several snapshots of one.
 
+import type { ComponentType } from "react";
 import { ApiError, api, call } from "../../api/client";
 import { useParameters } from "../../api/queries";
+import { type Seen, route, seenAt } from "../../api/seen";
 import { cairn } from "../../lib/command";
 import { duration, parseList, plural } from "../../lib/format";
-import { BulkDialog, Names } from "../../ui/BulkDialog";
+import { BulkDialog, Names, Reread } from "../../ui/BulkDialog";
 import { Action, ActionDialog } from "../../ui/dialogs";
 import { Checkbox, TextField, useField } from "../../ui/fields";
 import { type Selection, SelectionBar } from "../../ui/selection";
-import { type Volume, at } from "./dialogs";
+import { type Volume, at, seenVolume } from "./dialogs";
 import type { Snapshot } from "./lineage";
 import { parseTags, timeStamp, useSettings } from "./settings";
 
@@ -22,19 +24,28 @@ interface Props<T> {
 }
 
 export function VolumeActions({ selection }: { selection: Selection<Volume> }) {
-  const props = { items: selection.items, onDone: selection.remove };
+  const { items, remove } = selection;
+  // A selected volume may have been renamed or retagged, and so have left the list.
+  const dialog = (Form: ComponentType<Props<Volume>>) => (
+    <Reread
+      items={items}
+      seen={seenVolume}
+      onChanged={remove}
+      dialog={(same) => <Form items={same} onDone={remove} />}
+    />
+  );
   return (
     <SelectionBar selection={selection}>
-      <Action needs="operator" dialog={<SetAll {...props} />}>
+      <Action needs="operator" dialog={dialog(SetAll)}>
         Settings
       </Action>
-      <Action needs="operator" dialog={<TagAll {...props} />}>
+      <Action needs="operator" dialog={dialog(TagAll)}>
         Tags
       </Action>
-      <Action needs="operator" dialog={<SnapshotAll {...props} />}>
+      <Action needs="operator" dialog={dialog(SnapshotAll)}>
         Take snapshots
       </Action>
-      <Action needs="operator" danger dialog={<DeleteAll {...props} />}>
+      <Action needs="operator" danger dialog={dialog(DeleteAll)}>
         Delete
       </Action>
     </SelectionBar>
@@ -156,9 +167,10 @@ function DeleteAll(props: Props<Volume>) {
       loses={!trash && `All data on ${volumes} is lost for good${snapshots ? ", with all snapshots" : ""}.`}
       confirmWord={trash ? undefined : `delete ${volumes}`}
       command={({ name }) => cairn("volume delete", [name], { trash, "no-trash": !trash, snapshots })}
-      run={async (volume) => {
+      seen={seenVolume}
+      run={async (volume, headers) => {
         const params = { ...at(volume).params, query: { trash, snapshots } };
-        await call(api.DELETE("/volumes/{volume}", { params })).catch((error: unknown) => {
+        await call(api.DELETE("/volumes/{volume}", { params, headers })).catch((error: unknown) => {
           if (error instanceof ApiError && error.needs === "snapshots") {
             error.message = "it has snapshots; delete them first, or tick “Also those that have snapshots”";
           }
@@ -184,8 +196,21 @@ function DeleteAll(props: Props<Volume>) {
 const pathOf = (snapshot: Snapshot) => ({ path: { volume: String(snapshot.volume_id), name: snapshot.name } });
 const fullName = ({ volume, name }: Snapshot) => `${volume}@${name}`;
 
+/** The routes of a snapshot take its name, which another one may have by now. */
+export function seenSnapshot(snapshot: Snapshot): Seen {
+  return seenAt(route`/volumes/${snapshot.volume_id}/snapshots/${snapshot.name}`, snapshot, "id", "volume");
+}
+
 export function SnapshotActions({ selection }: { selection: Selection<Snapshot> }) {
   const props = { items: selection.items, onDone: selection.remove };
+  const deletion = (
+    <Reread
+      items={selection.items}
+      seen={seenSnapshot}
+      onChanged={selection.remove}
+      dialog={(same) => <DeleteSnapshots {...props} items={same} />}
+    />
+  );
   return (
     <SelectionBar selection={selection}>
       <Action needs="operator" label="Protect selected" dialog={<ProtectAll {...props} protect />}>
@@ -194,7 +219,7 @@ export function SnapshotActions({ selection }: { selection: Selection<Snapshot> 
       <Action needs="operator" label="Unprotect selected" dialog={<ProtectAll {...props} protect={false} />}>
         Unprotect
       </Action>
-      <Action needs="operator" danger label="Delete selected" dialog={<DeleteSnapshots {...props} />}>
+      <Action needs="operator" danger label="Delete selected" dialog={deletion}>
         Delete
       </Action>
     </SelectionBar>
@@ -212,8 +237,8 @@ function ProtectAll({ protect, ...props }: Props<Snapshot> & { protect: boolean 
       done={`${action}ed`}
       command={(snapshot) => cairn(`snapshot ${action.toLowerCase()}`, [fullName(snapshot)])}
       run={async (snapshot) => {
-        const [route, params] = ["/volumes/{volume}/snapshots/{name}/protection" as const, pathOf(snapshot)];
-        await call(protect ? api.PUT(route, { params }) : api.DELETE(route, { params }));
+        const [path, params] = ["/volumes/{volume}/snapshots/{name}/protection" as const, pathOf(snapshot)];
+        await call(protect ? api.PUT(path, { params }) : api.DELETE(path, { params }));
         return undefined;
       }}
     >
@@ -236,8 +261,9 @@ function DeleteSnapshots(props: Props<Snapshot>) {
       done="Deleted"
       loses="Their content can no longer be restored or cloned, and their exports fail."
       command={(snapshot) => cairn("snapshot delete", [fullName(snapshot)])}
-      run={async (snapshot) => {
-        await call(api.DELETE("/volumes/{volume}/snapshots/{name}", { params: pathOf(snapshot) }));
+      seen={seenSnapshot}
+      run={async (snapshot, headers) => {
+        await call(api.DELETE("/volumes/{volume}/snapshots/{name}", { params: pathOf(snapshot), headers }));
         return undefined;
       }}
     >

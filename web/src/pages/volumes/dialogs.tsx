@@ -2,6 +2,7 @@
 
 import { type Schemas, api, call } from "../../api/client";
 import { useKeys, useParameters, useTemplates, volumeUrl } from "../../api/queries";
+import { type Seen, seenAt } from "../../api/seen";
 import { cairn } from "../../lib/command";
 import { bytes, duration, exactSize, plural, withWarnings } from "../../lib/format";
 import { navigate } from "../../lib/root";
@@ -17,6 +18,11 @@ const NO_CHANGE = "Nothing is changed yet.";
 /** The path parameters of a volume's routes. An id still means the same volume after a rename. */
 export function at(volume: Pick<Volume, "id">) {
   return { params: { path: { volume: String(volume.id) } } };
+}
+
+/** What people know a volume by. */
+export function seenVolume(volume: Volume): Seen {
+  return seenAt(`/volumes/${volume.id}`, volume, "name", "size", "tags");
 }
 
 /** Creates an empty volume, or a clone of `snapshot`, which is written VOLUME@NAME. */
@@ -100,8 +106,9 @@ export function ResizeVolume({ volume, inUse }: { volume: Volume; inUse: string 
       }
       confirmWord={shrink ? volume.name : undefined}
       command={cairn("volume resize", [volume.name, size ? exactSize(size) : "SIZE"], { shrink })}
-      run={async () => {
-        await call(api.POST("/volumes/{volume}/resize", { ...at(volume), body: { size: size ?? 0, shrink } }));
+      seen={shrink && seenVolume(volume)}
+      run={async (headers) => {
+        await call(api.POST("/volumes/{volume}/resize", { ...at(volume), body: { size: size ?? 0, shrink }, headers }));
         return `Resized ${volume.name} to ${bytes(size)}.`;
       }}
     >
@@ -244,6 +251,7 @@ export function DeleteVolume({ volume, snapshots }: { volume: Volume; snapshots:
   const names = snapshots.slice(0, 8).join(", ") + (snapshots.length > 8 ? ", …" : "");
   const toTrash = useField(true);
   const trash = toTrash.value;
+  const seenSnapshots = seenAt(`/volumes/${volume.id}/snapshots`, { total: snapshots.length }, "total");
   const retention = useParameters().data?.find(({ key }) => key === "gen.trash_retention")?.value;
   return (
     <ActionDialog
@@ -260,9 +268,10 @@ export function DeleteVolume({ volume, snapshots }: { volume: Volume; snapshots:
       }
       confirmWord={trash ? undefined : volume.name}
       command={cairn("volume delete", [volume.name], { trash, "no-trash": !trash, snapshots: !trash && withSnapshots })}
-      run={async () => {
+      seen={trash ? seenVolume(volume) : [seenVolume(volume), seenSnapshots]}
+      run={async (headers) => {
         const params = { ...at(volume).params, query: { trash, snapshots: withSnapshots } };
-        await call(api.DELETE("/volumes/{volume}", { params }));
+        await call(api.DELETE("/volumes/{volume}", { params, headers }));
         navigate("/volumes", { replace: true });
         return trash ? `Moved volume ${volume.name} to the trash.` : `Deleted volume ${volume.name}.`;
       }}
