@@ -85,11 +85,16 @@ async function settingsAndVersions() {
   await submit(policy);
   for (const words of ["Expires objects after 30 days. Deletes old versions after 7 days.", /^Public$/])
     await shows(words);
+  await shows("This bucket is public.");
   await check();
   await act(page, "Delete logs");
   await act(page, "Remove policy");
   const left = { versioning: "enabled", lifecycle: [], policy: null, policy_is_public: false };
-  assert.deepEqual(await json("s3 bucket get-config files"), left);
+  const { encryption, object_lock, public_access_block, anyone_can_read, anyone_can_write, ...rest } =
+    await json("s3 bucket get-config files");
+  assert.deepEqual(rest, left);
+  assert.deepEqual([encryption, object_lock, anyone_can_read, anyone_can_write], [null, null, false, false]);
+  assert.ok(!Object.values(public_access_block).includes(true));
 
   await page.goto(folder);
   await act(page, `Delete ${FOLDER}large`);
@@ -110,6 +115,48 @@ async function paging() {
   await page.getByLabel("Name starts with").fill("1042");
   await page.getByRole("table").getByText("1043").waitFor({ state: "detached" });
   await shows("1042");
+}
+
+async function folders() {
+  await page.goto(`${API}/s3/buckets/files`);
+  await loaded(page);
+  const dataTransfer = await page.evaluateHandle(() => {
+    const transfer = new DataTransfer();
+    transfer.items.add(new File(["x"], "dropped.txt", { type: "text/plain" }));
+    return transfer;
+  });
+  await page.getByRole("table").dispatchEvent("drop", { dataTransfer });
+  await submit(page.getByRole("dialog"));
+  await (await open(page, "Details of dropped.txt")).getByText("text/plain").waitFor();
+  incidents.push(...(await violations(page)));
+  await cancel(page);
+
+  const [archive] = await Promise.all([page.waitForEvent("download"), button(page, "Download many/").click()]);
+  assert.match(await shell(`tar -tf '${await archive.path()}'`), /1000\n[^]*1109\n$/);
+
+  // A folder that has gained an object since it was counted stays whole.
+  for (const name of ["many/", "dropped.txt"]) await page.getByLabel(`Select ${name}`, { exact: true }).check();
+  const dialog = await open(page, "Delete selected");
+  await dialog.getByText("111 objects").waitFor();
+  await page.request.put(`${API}/api/v1/s3/buckets/files/object?key=many/new`, { data: "x" });
+  await submit(dialog);
+  await page.getByRole("list", { name: "Failed" }).getByText("many/").first().waitFor();
+  await cancel(page);
+  assert.equal((await json("s3 object list files --recursive")).length, 2 + 111);
+  await act(page, "Delete many/");
+  assert.equal((await json("s3 object list files --recursive")).length, 2);
+}
+
+async function protection() {
+  await link(page, "Bucket settings").click();
+  await act(page, "Edit encryption", { "Encrypt new objects with": { option: "AES256" } });
+  await act(page, "Enable object lock", { "Retention of new versions": { option: "governance" }, Days: "2" });
+  await act(page, "Block public access");
+  await shows("Blocked.");
+  await check();
+  const { encryption, object_lock, public_access_block } = await json("s3 bucket get-config files");
+  assert.deepEqual([encryption.algorithm, object_lock], ["AES256", { mode: "governance", days: 2 }]);
+  assert.ok(!Object.values(public_access_block).includes(false));
 }
 
 async function policies() {
@@ -135,7 +182,7 @@ async function policies() {
 }
 
 try {
-  for (const step of [objects, settingsAndVersions, paging, policies]) await step();
+  for (const step of [objects, settingsAndVersions, paging, folders, protection, policies]) await step();
   assert.deepEqual(incidents, []);
 } catch (error) {
   console.error(`${page.url()} shows:\n${await page.locator("body").innerText()}`);

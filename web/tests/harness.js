@@ -73,13 +73,22 @@ export async function violations(page, rules) {
     );
 }
 
-/** Opens an action's dialog and fills in its fields, by label. */
-export async function open(page, action, fields = {}) {
+/** Opens an action's dialog, and says whether its things are still as the page showed them. */
+export async function openAsShown(page, action) {
   // A live update can move or disable the button at the moment of the click.
   do await button(page, action).click();
   while ((await page.locator("dialog").count()) === 0);
+  await page.locator("dialog[open]:not(:has(footer [aria-busy]))").waitFor();
+  return (await page.locator("dialog footer").getByText("It has changed.").count()) === 0;
+}
+
+/** Opens an action's dialog and fills in its fields, by label. */
+export async function open(page, action, fields = {}) {
+  // The page may not show the previous change yet.
+  for (const end = Date.now() + HANG_MS; !(await openAsShown(page, action)); await cancel(page)) {
+    assert.ok(Date.now() < end, `the dialog “${action}” keeps saying that its things have changed`);
+  }
   const dialog = page.getByRole("dialog");
-  await dialog.waitFor();
   for (const [label, value] of Object.entries(fields)) {
     const field = dialog.getByLabel(label, { exact: true });
     if (value.option) await field.selectOption(value.option);

@@ -6,7 +6,7 @@ import { once } from "node:events";
 import { readFileSync } from "node:fs";
 import { createServer } from "node:https";
 import Provider from "oidc-provider";
-import { act, button, heading, launch, loaded, open, setting, shell, submit, violations } from "./harness.js";
+import { act, button, cancel, heading, launch, loaded, open, setting, shell, submit, violations } from "./harness.js";
 
 const [api, dir] = [setting("CAIRN_API"), setting("CAIRN_TEST_DIR")];
 const SECRET = "a secret: with %+ signs";
@@ -106,6 +106,8 @@ await dialog.getByLabel("CA certificate").fill(readFileSync(`${dir}/ca`, "utf8")
 assert.deepEqual(await violations(admin), []);
 await submit(dialog);
 await admin.getByText("auditors").waitFor();
+await (await open(admin, "Edit")).getByText("Nothing is changed yet.").waitFor();
+await cancel(admin);
 
 // The highest role counts, the tab returns to its view, and changes are audited under the person's name.
 const ann = await logIn("ann", "/volumes?q=x");

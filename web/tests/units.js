@@ -6,7 +6,8 @@ import test from "node:test";
 import { load } from "./load.js";
 
 const { cairn, quote } = await load("lib/command.ts");
-const { bytes, exactSize, parseSize } = await load("lib/format.ts");
+const { bytes, exactSize, listText, parseList, parseSize } = await load("lib/format.ts");
+const { isSame } = await load("lib/same.ts");
 const { lineage } = await load("pages/volumes/lineage.ts");
 const { treeOf } = await load("pages/hosts/tree.ts");
 
@@ -34,6 +35,19 @@ test("sizes are parsed and written without loss", () => {
   for (const text of ["", "G", "-1G", "1e3", "1,5G", "10X", "9000P"]) assert.equal(parseSize(text), undefined, text);
   for (const size of [0, 4096, 2 ** 30 + 4096, 3 * 2 ** 40]) assert.equal(parseSize(exactSize(size)), size);
   assert.deepEqual([0, 1023, 2 ** 20 - 1, 1536].map(bytes), ["0 B", "1023 B", "1 MiB", "1.5 KiB"]);
+});
+
+test("a list is read back as it was written", () => {
+  const items = ["a b", "customer=Acme, Inc", '"', 'k="v"', '"a", "b"', " edge ", "a\\", "\\,", "é\n", ",", "k=v=w"];
+  assert.deepEqual(parseList(listText(items)), items);
+  assert.equal(listText(["a=1", "b"]), "a=1, b");
+  assert.deepEqual(parseList(' a ,, k="x, y" , 5" disk, "open'), ["a", "k=x, y", '5" disk', '"open']);
+});
+
+test("values are the same whatever the order of their fields, and only then", () => {
+  assert.ok(isSame({ a: [1, { b: "c" }], d: null }, { e: undefined, a: [1, { b: "c" }] }));
+  const different = [{ a: 1 }, { a: "1" }, { a: 1, b: "" }, { a: [1] }, { a: [1, 2] }, { a: [2, 1] }, [], {}, null];
+  for (const one of different) for (const other of different) assert.equal(isSame(one, other), one === other);
 });
 
 const snapshot = (id, parent, clones = []) => ({

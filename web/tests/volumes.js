@@ -12,6 +12,7 @@ import {
   loaded,
   newPage,
   open,
+  openAsShown,
   setting,
   shell,
   submit,
@@ -95,6 +96,25 @@ const steps = {
     await link(page, "bulk-b").waitFor();
     assert.match(await finish(await withAll(3, "Delete"), "list", "Failed"), /^bulk-a: .*protected/);
     assert.deepEqual((await json("volume trash")).map(({ name }) => name).sort(), [ODD, "bulk-b"]);
+  },
+
+  async "an action spares a volume that has changed since it was shown"() {
+    await shell("for name in old-a old-b; do cairn volume create $name 1M --tag state=old; done");
+    await go("/volumes?tag=state%3Dold");
+    await select("all");
+    await selected(2);
+    await shell("cairn volume set old-b tag.state=live && cairn volume rename old-b billing");
+    const dialog = await open(page, "Delete");
+    await dialog.getByText("and left out: old-b").waitFor();
+    await submit(dialog);
+
+    await go("/volumes/billing");
+    assert.ok(await openAsShown(page, "Delete"));
+    await shell("cairn volume set billing tag.state=vital");
+    await assert.rejects(submit(page.getByRole("dialog")), /has changed/);
+    await cancel(page);
+    const left = (await json("volume list --tag state")).map(({ name }) => name);
+    assert.deepEqual(left, ["billing"]);
   },
 
   async "an export that fails halfway is undone, or names what is left"() {
@@ -208,6 +228,13 @@ const steps = {
     for (const path of ["/", "/volumes", "/volumes/kept", "/audit", "/events", "/settings"]) {
       await go(path);
       assert.equal(await page.evaluate(() => document.documentElement.scrollWidth), 390, path);
+    }
+    const isCut = (it) => it.getBoundingClientRect().right > 390 || it.scrollWidth > it.clientWidth + 1;
+    for (const path of ["/hosts", "/policies", "/backups", "/trash", "/clients", "/settings"]) {
+      await go(path);
+      for (const cell of await page.locator("main td:first-child, main td.actions").elementHandles()) {
+        assert.ok(!(await cell.evaluate(isCut)), `${path}: ${await cell.textContent()}`);
+      }
     }
   },
 };

@@ -61,6 +61,7 @@ test("requests and commands become sentences, also those that no table knows", (
     "POST /api/v1/replications/failover": "Failed over a replication.",
     "GET /api/v1/s3/buckets/b/objects?prefix=&limit=9": "Listed the objects of S3 bucket “b” (limit 9).",
     'POST /api/v1/policies {"keep":{"daily":7,"last":0},"name":"p"}': "Created policy “p” (keep daily=7).",
+    "POST /api/v1/volume-imports?dry_run=true": "Checked whether they could import a volume.",
     "DELETE /api/v1/sso": "Switched off single sign-on.",
     "GET /api/v1/gadgets": "Read the gadgets.",
     "DELETE /api/v1/gadget-policies/g": "Deleted gadget policy “g”.",
@@ -115,6 +116,12 @@ test("an audit event is worded from its fields", () => {
     const expected = { text, origin: "for a: b", outcome: "It was refused" };
     assert.deepEqual(auditSentence({ ...none, ...fields }, false, quantity, deeds), expected);
   }
+});
+
+test("an audit event says what else a change has done", () => {
+  const request = { kind: "http", origin: "", words: [], method: "DELETE", target: "/api/v1/sso", body: "" };
+  const { text, outcome } = auditSentence({ ...request, outcome: "matched nothing" }, true, quantity, deeds);
+  assert.deepEqual([text, outcome], ["Switched off single sign-on.", "It matched nothing"]);
 });
 
 test("an initiator is given addresses that it can reach", () => {

@@ -288,6 +288,17 @@ fn admins_and_nobody_else_use_objects_through_the_api() {
 #[ignore = "soak"]
 fn buckets_and_policies_are_used_from_the_console() {
     needs!("node", "chromium");
+    drive_console("tests/buckets.js");
+}
+
+#[test]
+#[ignore = "soak"]
+fn a_form_that_is_saved_unchanged_changes_nothing() {
+    needs!("node", "chromium");
+    drive_console("tests/forms.js");
+}
+
+fn drive_console(script: &str) {
     if !has_packages() {
         return;
     }
@@ -295,11 +306,11 @@ fn buckets_and_policies_are_used_from_the_console() {
     S3::first(&mut cluster);
     let token = std::fs::read_to_string(cluster.dir().join("etc/api-token")).expect("read quickstart's token");
     let mut node = cluster.command("node");
-    node.arg("tests/buckets.js")
+    node.arg(script)
         .current_dir(web())
-        .env("CHROMIUM", process::find_tool("chromium").expect("it was found above"))
+        .env("CHROMIUM", process::find_tool("chromium").expect("the test needs it"))
         .env("CAIRN_API", Api::of(&cluster).url)
         .env("CAIRN_API_TOKEN", token.trim());
     process::die_with_test(&mut node, libc::SIGTERM);
-    process::run(&mut node, HANGS).must_succeed("buckets.js");
+    process::run(&mut node, HANGS).must_succeed(script);
 }

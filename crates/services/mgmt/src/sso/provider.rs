@@ -165,7 +165,7 @@ impl Connection {
         Ok(url.into())
     }
 
-    /// Redeems a code for the claims of a verified ID token. If it lacks the groups or the name, the user info is added.
+    /// Redeems a code for the claims of a verified ID token. The user info fills in missing groups or a name.
     pub fn claims(&self, returned: &SsoReturn) -> Result<Claims> {
         if returned.state != derived("state", &returned.secret) {
             return Err(Error::Forbidden("this login was not started in this browser tab; try again".to_owned()));

@@ -203,7 +203,8 @@ mod tests {
         );
         let ours = parse_rules(
             r#"[{"id": "r", "disabled": true, "expire_date": 1927584000, "prefix": "a/", "smaller_than": 9,
-            "tags": [{"key": "k", "value": "v"}], "noncurrent_days": 7, "keep_noncurrent": 2, "abort_upload_days": 1}]"#,
+            "tags": [{"key": "k", "value": "v"}], "noncurrent_days": 7, "keep_noncurrent": 2,
+            "abort_upload_days": 1}]"#,
         );
         assert_eq!(theirs.unwrap(), ours.unwrap());
         let old = amazon(r#""Status": "Enabled", "Prefix": "logs/", "Expiration": {"Days": 30}"#);
