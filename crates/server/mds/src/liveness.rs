@@ -12,15 +12,17 @@ use cairn_stdx::planted;
 use cairn_types::{CsId, Duration, Instant};
 use cairn_wire::mds::{CsInfo, CsState, CsStats};
 use cairn_wire::{Effects, Now};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// A chunk server silent for this long is inactive.
 const SERVER_SILENT: Duration = Duration::from_secs(4);
 /// ... or for so long since this leader began, if it never spoke to it: it may wait for an answer of the last leader
-/// (3 s), then try the others with pauses of up to 2 s.
+/// (3 s), or for a handshake (5 s), then try the others with pauses of up to 2 s.
 const FIRST_WORDS: Duration = Duration::from_secs(8);
 /// While others keep arriving, such a server is waited for longer, but no longer than this.
 const ARRIVALS_MAX: Duration = Duration::from_secs(120);
+/// More than a tenth of the servers, in several failure domains, are waited for so long even if none arrives.
+const GATHERING_MAX: Duration = Duration::from_secs(30);
 /// A chunk server whose link broke gets this long to come back before it counts as inactive.
 const SERVER_LINK_GRACE: Duration = Duration::from_millis(1500);
 /// A server has missed two heartbeats.
@@ -47,6 +49,11 @@ impl Server {
     fn new(now: Instant, boot: u64, stats: CsStats, logged: CsStats) -> Self {
         let [stats, logged] = [stats, logged].map(|stats| CsStats { flags: stats.flags.of_disk(), ..stats });
         Self { heard: now, link_lost: None, boot, missed: false, stats, logged, logged_at: None }
+    }
+
+    /// It has yet to find this leader, and nobody has missed it.
+    fn is_awaited(&self) -> bool {
+        self.boot == 0 && !self.missed
     }
 
     /// More than silence speaks against it: a client misses it, or its own host ended the link.
@@ -166,12 +173,21 @@ impl Liveness {
 
     /// When a server that stays silent is inactive.
     fn deadline(&self, server: &Server) -> Instant {
-        let silent = match server.boot == 0 && !server.missed {
+        let silent = match server.is_awaited() {
             true if planted!("arrivals_are_not_awaited") => server.heard + FIRST_WORDS,
             true => (server.heard + FIRST_WORDS).max(self.last_arrival.min(self.begun + ARRIVALS_MAX) + SERVER_SILENT),
             false => server.heard + SERVER_SILENT,
         };
         server.link_lost.map_or(silent, |at| silent.min(at + SERVER_LINK_GRACE))
+    }
+
+    /// True while the servers that have yet to find this leader are too many, and too far apart, to have died with the
+    /// last one. More likely a metadata server that accepts links and does not answer holds them up.
+    fn awaits_many(&self, servers: &[CsInfo], now: Instant) -> bool {
+        let awaited = servers.iter().filter(|info| info.state.serves() && self.servers[&info.cs].is_awaited());
+        let domains: BTreeSet<_> = awaited.map(|info| brake::domain_of(&info.location)).collect();
+        let is_early = now < self.begun + GATHERING_MAX && !planted!("arrivals_are_not_awaited");
+        self.is_gathering && is_early && domains.len() > 1
     }
 
     /// True while sweeps and moves would act on a picture of the servers that may be wrong.
@@ -220,7 +236,7 @@ pub(crate) fn look<B: Base>(core: &mut MdsCore<B>, now: Now, effects: &mut Effec
             next_offline = next_offline.min(deadline);
         }
         serving += usize::from(state.serves());
-        unheard += usize::from(state.serves() && server.boot == 0 && !server.missed);
+        unheard += usize::from(state.serves() && server.is_awaited());
         if now.mono > deadline && !core.liveness.verdicts.contains_key(&cs) {
             due.push((cs, deadline, verdict));
         }
@@ -228,6 +244,9 @@ pub(crate) fn look<B: Base>(core: &mut MdsCore<B>, now: Now, effects: &mut Effec
     // The disks of a host go offline together. Some of them alone would look like too many single failures.
     due.retain(|(_, deadline, verdict)| *verdict != CsState::Offline || next_offline > *deadline + QUIET);
     core.liveness.is_gathering = unheard >= brake::MASS_MIN && 10 * unheard > serving;
+    if !due.is_empty() && core.liveness.awaits_many(&core.meta.cs_infos(), now.mono) {
+        due.retain(|(cs, _, verdict)| *verdict != CsState::Inactive || !core.liveness.servers[cs].is_awaited());
+    }
     if !due.is_empty() && !planted!("only_heartbeats_are_heard") {
         let waiting = core.calls.waiting_servers();
         due.retain(|(cs, ..)| !waiting.contains(cs));

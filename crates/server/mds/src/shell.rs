@@ -170,7 +170,6 @@ fn run_core(
 ) -> Result<Ended, RunError> {
     let (dir, identity) = (repository.borrow().dir.clone(), repository.borrow().identity.clone());
     let addr = identity.addr;
-    let listener = TcpListener::bind(addr).map_err(|source| RunError::Listen { addr, source })?;
     let base = match RedbBase::open(&dir.join("image.redb")).and_then(RedbBase::wait_for_room) {
         Ok(base) => base,
         Err(error) if error.damaged => return Ok(Ended::Damaged(error.what)),
@@ -209,6 +208,8 @@ fn run_core(
         Err(error) if error.damaged => return Ok(Ended::Damaged(error.what)),
         Err(error) => return Err(RunError::Image(error)),
     };
+    // Only now: the check of a large image takes long, and a caller who is refused tries the next server at once.
+    let listener = TcpListener::bind(addr).map_err(|source| RunError::Listen { addr, source })?;
     let reactor_config = ReactorConfig {
         identity: Identity {
             key: key.clone(),

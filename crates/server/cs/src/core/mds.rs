@@ -50,6 +50,8 @@ const HOT_EVERY: Duration = Duration::from_secs(60);
 pub const TOPOLOGY_EVERY: Duration = Duration::from_millis(500);
 /// Addresses of metadata servers that are kept; a cluster has at most seven.
 const SERVERS_MAX: usize = 64;
+/// A link that is not up after this long is given up.
+const CONNECT_MAX: Duration = Duration::from_secs(6);
 /// A metadata server that owes an answer and sends nothing for this long is left for another.
 const ANSWER_PATIENCE: Duration = Duration::from_secs(3);
 /// Meanwhile it is asked this often for its status, which needs neither its log nor its state.
@@ -88,7 +90,7 @@ enum Phase {
     },
     Connecting {
         link: LinkId,
-        until: Instant,
+        since: Instant,
     },
     Up {
         link: LinkId,
@@ -359,7 +361,8 @@ impl MdsLink {
         match &self.phase {
             // The answer of the store comes with a turn of its own.
             Phase::Starting => None,
-            Phase::Pause { until } | Phase::Connecting { until, .. } => Some(*until),
+            Phase::Pause { until } => Some(*until),
+            Phase::Connecting { since, .. } => Some(*since + CONNECT_MAX),
             Phase::Up { .. } => Some(match &self.outstanding {
                 Some(_) => self.ping_at().min(self.heard + ANSWER_PATIENCE),
                 // Here too.
@@ -400,7 +403,9 @@ impl CsCore {
     pub(super) fn mds_turn(&mut self, now: Now, out: &mut Effects) {
         match self.mds.phase {
             Phase::Pause { until } if now.mono >= until => self.mds_connect(now, out),
-            Phase::Connecting { until, .. } if now.mono >= until => self.mds_give_up(now, "no connection in time", out),
+            Phase::Connecting { since, .. } if now.mono >= since + CONNECT_MAX => {
+                self.mds_give_up(now, "no connection in time", out)
+            }
             Phase::Up { link } => self.mds_ask(now, link, out),
             Phase::Starting | Phase::Pause { .. } | Phase::Connecting { .. } => {}
         }
@@ -414,7 +419,7 @@ impl CsCore {
         };
         let link = self.new_link();
         self.mds.addr = Some(addr);
-        self.mds.phase = Phase::Connecting { link, until: now.mono + 2 * ANSWER_PATIENCE };
+        self.mds.phase = Phase::Connecting { link, since: now.mono };
         out.net.push(NetEffect::Connect { link, addr });
     }
 
@@ -741,7 +746,12 @@ impl CsCore {
             ));
         }
         let jitter = Duration::from_nanos(self.rng.below(self.mds.backoff.as_nanos() as u64 / 4 + 1));
-        self.mds.phase = Phase::Pause { until: now.mono + self.mds.backoff + jitter };
+        // An attempt that hung was pause enough.
+        let since = match self.mds.phase {
+            Phase::Connecting { since, .. } => since,
+            _ => now.mono,
+        };
+        self.mds.phase = Phase::Pause { until: now.mono.max(since + self.mds.backoff + jitter) };
         self.mds.backoff = (self.mds.backoff * 2).min(BACKOFF[1]);
         self.mds.registered = false;
         self.mds.outstanding = None;

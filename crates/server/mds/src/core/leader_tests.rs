@@ -130,11 +130,15 @@ impl Lone {
     }
 
     pub fn join(&mut self) -> CsId {
+        self.join_on(2, 3)
+    }
+
+    fn join_on(&mut self, host: u8, store: u8) -> CsId {
         let server = CsProfile {
             cs: None,
-            store: [3; 16],
-            addr: SocketAddr::from(([127, 0, 0, 1], 2)),
-            location: Location { host: HostId([2; 16]), host_name: "s".to_owned(), ..Location::default() },
+            store: [store; 16],
+            addr: SocketAddr::from(([127, 0, 0, 1], u16::from(store) - 1)),
+            location: Location { host: HostId([host; 16]), host_name: format!("s{host}"), ..Location::default() },
             tier: 0,
             capacity: 1 << 40,
             repository: "/srv/cs".to_owned(),
@@ -489,6 +493,31 @@ fn a_new_leader_gives_chunk_servers_time_to_find_it() {
     assert_eq!(lone.state(cs), CsState::Active);
     lone.run(3_000);
     assert_eq!(lone.state(cs), CsState::Inactive);
+}
+
+/// They are too few for the brake. Those of one host may have died with the last leader.
+#[test]
+fn a_new_leader_waits_longer_for_a_quarter_of_the_servers_unless_they_share_a_host() {
+    for (hosts, state_after_20_s) in [([1, 2, 3], CsState::Active), ([1, 1, 1], CsState::Inactive)] {
+        let mut lone = Lone::start(true);
+        let mut stores = 10..;
+        let mut join = |host: u8| lone.join_on(host, stores.next().unwrap());
+        let (late, punctual) = (hosts.map(&mut join), [4; 9].map(&mut join));
+        let beat = |lone: &mut Lone, servers: &[CsId], seconds: u64| {
+            for _ in 0..seconds {
+                servers.iter().for_each(|cs| drop(lone.beat(*cs)));
+                lone.run(1_000);
+            }
+        };
+        beat(&mut lone, &[&late[..], &punctual].concat(), 1);
+        let now = Now { mono: Instant(lone.ms * 1_000_000), wall_ns: 0 };
+        lone.core.begin_duty(now);
+        beat(&mut lone, &punctual, 20);
+        assert_eq!(late.map(|cs| lone.state(cs)), [state_after_20_s; 3]);
+        beat(&mut lone, &punctual, 12);
+        assert_eq!(late.map(|cs| lone.state(cs)), [CsState::Inactive; 3]);
+        assert_eq!(punctual.map(|cs| lone.state(cs)), [CsState::Active; 9]);
+    }
 }
 
 /// It died with the last leader.

@@ -71,7 +71,7 @@ impl Brake {
 }
 
 /// The rack of a server, or its host where racks have no names.
-fn domain_of(place: &Location) -> ([&str; 4], Option<HostId>) {
+pub(super) fn domain_of(place: &Location) -> ([&str; 4], Option<HostId>) {
     ([&place.site, &place.room, &place.row, &place.rack], place.rack.is_empty().then_some(place.host))
 }
 
