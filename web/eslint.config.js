@@ -23,8 +23,6 @@ export default typescript.config(
     extends: [typescript.configs.strict, hooks.configs["recommended-latest"]],
     rules: { "no-restricted-syntax": ["error", MARKUP, UNSEEN] },
   },
-  // The dialogs of high availability send no precondition.
-  { files: ["src/pages/Ha.tsx"], rules: { "no-restricted-syntax": ["error", MARKUP] } },
   // The tests pass functions to the browser, so they see both sets of globals.
   { files: ["**/*.js"], languageOptions: { globals: { ...globals.node, ...globals.browser } } },
   { rules: { eqeqeq: ["error", "smart"], "max-lines": ["error", 1000] } },

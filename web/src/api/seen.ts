@@ -7,7 +7,7 @@ import { ApiError, PAGE_MAX, api, call } from "./client";
 const REQUESTS_IN_FLIGHT_MAX = 4;
 const CHANGED = "This has changed or is gone since the page showed it. Close the dialog and look again.";
 
-/** Some fields of the object at `path`, or of one item of the list there. */
+/** Some fields of the object at `path`, or of one item of the list there or at `PATH#FIELD`. */
 export interface Seen {
   path: string;
   values: Record<string, unknown>;

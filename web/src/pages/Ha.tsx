@@ -1,6 +1,7 @@
 // High availability: the resources that agents keep running, and the nodes that run them.
 
 import { type Schemas, api, call, useLive } from "../api/client";
+import { seenAt } from "../api/seen";
 import { cairn, quote } from "../lib/command";
 import { bytes, capitalize, sentence } from "../lib/format";
 import { Action, ActionDialog } from "../ui/dialogs";
@@ -64,7 +65,7 @@ const GROUP_COLUMNS: Columns<Group> = [
     title: "Actions",
     kind: "actions",
     width: 210,
-    cell: ({ name, enabled, state }) => {
+    cell: ({ name, enabled, state, resources }) => {
       const verb = enabled && state !== "failed" ? "stop" : "start";
       return (
         <>
@@ -74,7 +75,7 @@ const GROUP_COLUMNS: Columns<Group> = [
           <Action needs="operator" label={`Move ${name}`} dialog={<Move name={name} />}>
             Move
           </Action>
-          <Action needs="admin" danger label={`Remove ${name}`} dialog={<Remove name={name} />}>
+          <Action needs="admin" danger label={`Remove ${name}`} dialog={<Remove {...{ name, resources }} />}>
             Remove
           </Action>
         </>
@@ -287,15 +288,17 @@ function Move({ name }: { name: string }) {
   );
 }
 
-function Remove({ name }: { name: string }) {
+function Remove(group: Pick<Group, "name" | "resources">) {
+  const { name } = group;
   return (
     <ActionDialog
       title={`Remove ${name}`}
       submit="Remove"
       loses={`${name} is stopped. No data is deleted.`}
       command={cairn("ha delete", [name])}
-      run={async () => {
-        await call(api.DELETE("/ha/resources/{name}", named(name)));
+      seen={seenAt("/ha#groups", group, "name", "resources")}
+      run={async (headers) => {
+        await call(api.DELETE("/ha/resources/{name}", { ...named(name), headers }));
         return `${name} is removed once it has stopped.`;
       }}
     />

@@ -136,7 +136,8 @@ export function ActionDialog(props: ActionDialogProps) {
     (edits !== undefined && JSON.stringify(edits) === unedited && "Nothing is changed yet.") ||
     (!isConfirmed && "Type the confirmation first.");
   const blocked = isRunning ? "Working…" : obstacle;
-  const problem = (!isRunning && change) || error;
+  // An action that failed halfway has changed its things itself, and its error says more.
+  const problem = error || (!isRunning && change);
 
   const carryOut = async () => {
     const dialog = current.get();

@@ -53,6 +53,8 @@ impl Level {
     pub const COMMAND_NAMES: Self = Self(5);
     /// The leader brakes at mass silence and refuses by class, and clients fetch changes of the topology.
     pub const BRAKES: Self = Self(5);
+    /// The metadata servers count the space that a volume uses, without the headers of its layers.
+    pub const USED_SPACE: Self = Self(5);
     /// An HA resource may be a systemd unit.
     pub const HA_UNITS: Self = Self(5);
     /// Of this release.

@@ -72,6 +72,9 @@ pub struct Credentials {
 #[derive(Clone, Debug, Serialize, ToSchema)]
 #[schema(as = S3Bucket)]
 pub struct BucketInfo {
+    /// A later bucket of this name has another one.
+    #[schema(required = false)]
+    pub id: String,
     /// The name.
     pub name: String,
     /// The name of its owner.
@@ -194,6 +197,10 @@ fn no_user(name: &str) -> MdsError {
     MdsError::NotFound(format!("S3 user `{name}`"))
 }
 
+fn id_of(bucket: &Bucket) -> String {
+    format!("{:016x}", bucket.id)
+}
+
 fn no_bucket(name: &str) -> MdsError {
     MdsError::NotFound(format!("bucket `{name}`"))
 }
@@ -254,10 +261,13 @@ impl Catalog {
         self.change(plan).await
     }
 
-    /// Deletes a user who owns no bucket.
-    pub async fn delete_user(&self, name: &str) -> Result<(), Error> {
+    /// Deletes a user who owns no bucket. With `id`, only that one.
+    pub async fn delete_user(&self, name: &str, id: Option<&str>) -> Result<(), Error> {
         let plan = move |view: Arc<View>| async move {
             let user = user_named(&view, name).await?;
+            if id.is_some_and(|id| id != user.id) {
+                return Err(Error::from(no_user(name)));
+            }
             if let Some(bucket) = view.buckets().await?.iter().find(|bucket| bucket.owner == user.id) {
                 let why = format!("`{name}` owns the bucket `{}`; delete it or change its owner first", bucket.name);
                 return Err(Error::from(MdsError::Refused(why)));
@@ -358,6 +368,7 @@ impl Catalog {
                 format!("{grantee}: {}", grant.permission.name())
             };
             BucketInfo {
+                id: id_of(bucket),
                 name: bucket.name.clone(),
                 owner: name_of(&bucket.owner),
                 created: bucket.created_ms / 1000,
@@ -415,10 +426,10 @@ impl Catalog {
         self.change(plan).await
     }
 
-    /// Deletes a bucket with all its objects, versions and uploads, including locked ones.
-    pub async fn delete_bucket(&self, name: &str) -> Result<(), Error> {
+    /// Deletes a bucket with all its objects, versions and uploads, including locked ones. With `id`, only that one.
+    pub async fn delete_bucket(&self, name: &str, id: Option<&str>) -> Result<(), Error> {
         let bucket = self.refresh().await?.bucket(name).await?.ok_or_else(|| no_bucket(name))?;
-        if !self.remove_bucket(&bucket, None).await? {
+        if id.is_some_and(|id| id != id_of(&bucket)) || !self.remove_bucket(&bucket, None).await? {
             return Err(no_bucket(name).into());
         }
         Ok(())

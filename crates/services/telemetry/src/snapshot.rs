@@ -81,7 +81,7 @@ pub struct Item {
     pub window: Rates,
     /// Cumulative counters. Those of volumes are in [`Snapshot::volume_totals`].
     pub totals: Option<Arc<Totals>>,
-    /// Raw bytes in use; of a volume, the size of its allocated chunks.
+    /// Raw bytes in use; of a volume, `used` as in the list of volumes.
     pub used_bytes: Option<u64>,
     /// Raw capacity; of a volume, its size.
     pub capacity_bytes: Option<u64>,

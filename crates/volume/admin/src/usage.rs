@@ -1,16 +1,12 @@
 //! The space that a volume uses, and the sums by tag for billing.
 
-use crate::volumes::Volume;
+use crate::Result;
 use cairn_export::Cluster;
-use cairn_types::{Duration, VolumeId};
 use cairn_wire::mds::VolumeInfo;
 use cairn_wire::mds::catalog::VolumeDetails;
-use futures::StreamExt;
 use serde::Serialize;
 use std::collections::BTreeMap;
 use utoipa::ToSchema;
-
-const LOOKUPS_MAX: usize = 16;
 
 /// The sums over the volumes that have one value of a tag.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, ToSchema)]
@@ -27,8 +23,19 @@ pub struct TagUsage {
     pub allocated_raw: u64,
 }
 
-/// Bytes that a volume and its snapshots use at most, before replication. Only chunk servers know the exact figure.
-pub fn of_volume(info: &VolumeInfo, details: &VolumeDetails) -> u64 {
+/// The details of these volumes, each with the bytes that it and its snapshots use at most, before replication. Only
+/// chunk servers know the exact figure.
+pub async fn with_details(cluster: &Cluster, volumes: &[VolumeInfo]) -> Result<Vec<(VolumeDetails, u64)>> {
+    let all = cluster.details_and_use(&volumes.iter().map(|info| info.volume).collect::<Vec<_>>()).await?;
+    let complete = |(info, (details, used)): (&VolumeInfo, (VolumeDetails, Option<u64>))| {
+        let used = used.unwrap_or_else(|| estimate(info, &details));
+        (details, used)
+    };
+    Ok(volumes.iter().zip(all).map(complete).collect())
+}
+
+/// For a cluster below [`cairn_types::Level::USED_SPACE`]. It counts the header of each layer as a chunk.
+fn estimate(info: &VolumeInfo, details: &VolumeDetails) -> u64 {
     // `chunks` includes the shards, but sealed data counts with its size, without parity.
     let (shards, sealed) = details.encoding.map_or((0, 0), |encoding| {
         let groups = details.sealed_size.div_ceil(info.chunk_size.saturating_mul(encoding.data.into()).max(1));
@@ -36,27 +43,6 @@ pub fn of_volume(info: &VolumeInfo, details: &VolumeDetails) -> u64 {
     });
     let used = info.chunks.saturating_sub(shards).saturating_mul(info.chunk_size).saturating_add(sealed);
     if details.parent_name.is_none() { used.min(info.size) } else { used }
-}
-
-fn counts_headers(volume: &Volume) -> bool {
-    volume.parent.is_some() && volume.sealed_bytes == 0
-}
-
-/// `used` of a new [`Volume`] with so many snapshots, less the chunks that hold only the header of a layer.
-pub fn without_headers(volume: &Volume, snapshots: usize) -> u64 {
-    let headers = if counts_headers(volume) { snapshots as u64 + 1 } else { 0 };
-    volume.used.saturating_sub(headers * volume.chunk_size)
-}
-
-/// Lowers `used` by the chunks that hold only the header of a layer, for the volumes that it reaches within `limit`.
-pub async fn leave_out_headers(cluster: &Cluster, volumes: &mut [Volume], limit: Duration) {
-    let layered = volumes.iter_mut().filter(|it| counts_headers(it));
-    let all = futures::stream::iter(layered).for_each_concurrent(LOOKUPS_MAX, async |volume| {
-        if let Ok(snapshots) = cluster.snapshots(Some(VolumeId(volume.id))).await {
-            volume.used = without_headers(volume, snapshots.len());
-        }
-    });
-    cluster.within(limit, all).await;
 }
 
 /// Sums volumes by their value of one tag. The result is sorted by value.

@@ -24,8 +24,6 @@ use serde::Serialize;
 use std::collections::BTreeMap;
 use utoipa::ToSchema;
 
-/// How long the snapshots of one volume are counted for its `used`.
-const HEADERS_PATIENCE: cairn_types::Duration = cairn_types::Duration::from_secs(5);
 const COUNT_PAGE_SIZE: u32 = 256;
 
 /// A block volume.
@@ -92,8 +90,8 @@ pub struct Holder {
 }
 
 impl Volume {
-    /// Joins what the metadata servers report about a volume.
-    pub fn new(cluster: ClusterId, info: &VolumeInfo, mut details: VolumeDetails) -> Self {
+    /// Joins what the metadata servers report about a volume. See [`crate::usage::with_details`].
+    pub fn new(cluster: ClusterId, info: &VolumeInfo, mut details: VolumeDetails, used: u64) -> Self {
         Self {
             id: info.volume.0,
             global_id: crate::locks::global_id(GlobalId { cluster, id: info.volume.0 }, &details.tags),
@@ -107,7 +105,7 @@ impl Volume {
             failure_domain: info.failure_domain.name(),
             tier: info.tier,
             chunks: info.chunks,
-            used: crate::usage::of_volume(info, &details),
+            used,
             health: None,
             created_ns: info.created_ns,
             holder: info.holder.map(|(client, epoch)| Holder { client: client.0, epoch: epoch.0 }),
@@ -181,6 +179,13 @@ pub async fn list(cluster: &Cluster) -> Result<(Vec<VolumeInfo>, Vec<VolumeDetai
     Ok(volumes.into_iter().zip(details).filter(|(info, _)| !trash::contains(info)).unzip())
 }
 
+/// As [`list`], without the details.
+pub async fn infos(cluster: &Cluster) -> Result<Vec<VolumeInfo>> {
+    let mut volumes = cluster.volumes().await?;
+    volumes.retain(|info| info.name != cairn_metrics::HISTORY_VOLUME && !trash::contains(info));
+    Ok(volumes)
+}
+
 /// As [`list`], with the volumes in the trash, which still use space and keys.
 pub async fn list_with_trash(cluster: &Cluster) -> Result<(Vec<VolumeInfo>, Vec<VolumeDetails>)> {
     let mut volumes = cluster.volumes().await?;
@@ -192,16 +197,8 @@ pub async fn list_with_trash(cluster: &Cluster) -> Result<(Vec<VolumeInfo>, Vec<
 /// The present state of a volume.
 pub async fn get(local: &Local, volume: VolumeId) -> Result<Volume> {
     let info = local.cluster.volume(&volume.0.to_string()).await?;
-    let details = local.cluster.details(&[volume]).await?.remove(0);
-    Ok(Volume::new(local.client.cluster().unwrap_or_default(), &info, details))
-}
-
-/// The same for people: its `used` is that of the lists.
-pub async fn show(local: &Local, volume: VolumeId) -> Result<Volume> {
-    let mut shown = [get(local, volume).await?];
-    crate::usage::leave_out_headers(&local.cluster, &mut shown, HEADERS_PATIENCE).await;
-    let [shown] = shown;
-    Ok(shown)
+    let (details, used) = crate::usage::with_details(&local.cluster, std::slice::from_ref(&info)).await?.remove(0);
+    Ok(Volume::new(local.client.cluster().unwrap_or_default(), &info, details, used))
 }
 
 /// False for a volume that lists leave out by default: one of the S3 store, or in the trash.

@@ -47,10 +47,12 @@ fn a_volume_shows_its_health_and_its_disks_and_a_disk_its_volumes() {
         let name = volume["name"].as_str().expect("a name");
         assert_eq!(api.get(&format!("/volumes/{name}")).expect(200)["used"], volume["used"], "{name}");
     }
+    let used = |all: &[Value]| Vec::from_iter(all.iter().map(|it| it["used"].clone()));
+    let plain = cluster.json(&["volume", "list", "--tag", "story"]).expect("JSON");
+    assert_eq!(used(plain.as_array().expect("a list")), used(&listed));
+    assert_eq!(used(&api.list("/volumes?tag=story&health=false")), used(&listed));
     assert_eq!(cluster.json(&["volume", "show", "wide", "--brief"]).expect("JSON")["used"], listed[4]["used"]);
-    let allocated =
-        listed[1]["chunks"].as_u64().zip(listed[1]["chunk_size"].as_u64()).map(|(count, size)| count * size);
-    assert!((Some(MIB)..allocated).contains(&listed[1]["used"].as_u64()), "parity does not count: {}", listed[1]);
+    assert_eq!(listed[1]["used"], MIB, "neither parity nor headers count: {}", listed[1]);
 
     let disks = disks_of(&api, "wide");
     assert_eq!((disks.len(), disks_of(&api, "coded"), disks_of(&api, "empty")), (4, disks.clone(), Vec::new()));

@@ -166,7 +166,7 @@ function DeleteBucket({ bucket }: { bucket: Bucket }) {
       loses={`Its content is lost for good, including old versions and locked objects: ${content}.`}
       confirmWord={name}
       command={cairn("s3 bucket delete", [name])}
-      seen={seenAt(route`/s3/buckets/${name}`, bucket, "created", "owner", "usage")}
+      seen={seenAt(route`/s3/buckets/${name}`, bucket, "id", "owner", "usage")}
       run={async (headers) => {
         await call(api.DELETE("/s3/buckets/{name}", { params: { path: { name } }, headers }));
         return `Deleted bucket ${name}.`;

@@ -13,10 +13,11 @@ type Bucket = Schemas["S3Bucket"];
 export type Entry = Schemas["S3Object"] & Item;
 
 /** Whether a deletion can be undone depends on the versioning. */
-const seenBucket = (bucket: Bucket) => seenAt(route`/s3/buckets/${bucket.name}`, bucket, "created", "versioning");
+const seenBucket = (bucket: Bucket) => seenAt(route`/s3/buckets/${bucket.name}`, bucket, "id", "versioning");
 
 async function deleteObject({ name }: Bucket, { key, version, etag }: Entry, headers: Precondition): Promise<void> {
-  const query = { key, version: version ?? undefined, etag: etag ?? "*" };
+  // A cluster of release 0.3.0 has no preconditions, and refuses the ETag.
+  const query = { key, version: version ?? undefined, etag: Object.keys(headers).length > 0 ? (etag ?? "*") : undefined };
   await call(api.DELETE("/s3/buckets/{name}/object", { params: { path: { name }, query }, headers }));
 }
 

@@ -23,7 +23,7 @@ const PASSWORD_STATES: Record<string, string> = {
 
 const shortKey = ({ key }: Node) => key.slice(0, 16);
 
-const columnsOf = (nodes: Node[]): Columns<Node> => [
+const COLUMNS: Columns<Node> = [
   { title: "Host", cell: ({ name }) => name },
   { title: "Key", width: 170, cell: (node) => <code>{shortKey(node)}</code> },
   {
@@ -44,7 +44,7 @@ const columnsOf = (nodes: Node[]): Columns<Node> => [
     cell: (node) =>
       !node.expelled_ns &&
       !node.local && (
-        <Action needs="admin" danger label={`Expel ${node.name}`} dialog={<Expel node={node} nodes={nodes} />}>
+        <Action needs="admin" danger label={`Expel ${node.name}`} dialog={<Expel node={node} />}>
           Expel
         </Action>
       ),
@@ -70,7 +70,7 @@ export function Nodes() {
           </div>
           <Table
             label="Hosts that have joined"
-            columns={columnsOf(state.nodes)}
+            columns={COLUMNS}
             rows={state.nodes}
             rowKey={({ key }) => key}
             empty={<Empty title="No host has registered its key" />}
@@ -136,7 +136,7 @@ function ChangePassword() {
   );
 }
 
-function Expel({ node, nodes }: { node: Node; nodes: Node[] }) {
+function Expel({ node }: { node: Node }) {
   const force = useField(false);
   return (
     <ActionDialog
@@ -145,7 +145,7 @@ function Expel({ node, nodes }: { node: Node; nodes: Node[] }) {
       loses="All I/O of this host ends. The cluster password is disabled, and open invitations are cancelled."
       confirmWord={node.name}
       command={cairn("node expel", [shortKey(node)], { force: force.value })}
-      seen={seenAt("/security", { nodes }, "nodes")}
+      seen={seenAt("/security#nodes", node, "key", "name", "expelled_ns")}
       run={async (headers) => {
         const params = { path: { node: node.key } };
         await call(api.POST("/security/nodes/{node}/expel", { params, body: { force: force.value }, headers }));

@@ -304,7 +304,7 @@ fn user(context: &Context, command: &UserCommand) -> Result<Report> {
         UserCommand::Disable(UserName { user }) => update(user, Some(true), QuotaChange::default()),
         UserCommand::Enable(UserName { user }) => update(user, Some(false), QuotaChange::default()),
         UserCommand::Delete(UserName { user }) => {
-            with_catalog(context, async |it| it.delete_user(user).await).map(Report::from)
+            with_catalog(context, async |it| it.delete_user(user, None).await).map(Report::from)
         }
     }
 }
@@ -331,7 +331,7 @@ fn bucket(context: &Context, command: &BucketCommand) -> Result<Report> {
         }
         BucketCommand::Settings(command) => settings::run(context, command),
         BucketCommand::Delete { bucket, yes } => {
-            let BucketInfo { usage: used, owner, .. } = info(bucket)?;
+            let BucketInfo { id, usage: used, owner, .. } = info(bucket)?;
             let question = format!(
                 "Delete bucket {bucket} of {owner} with its {} objects ({})?",
                 used.objects,
@@ -342,7 +342,7 @@ fn bucket(context: &Context, command: &BucketCommand) -> Result<Report> {
                 Some(false) => bail!("nothing was deleted"),
                 None => return Err(usage(format!("this deletes all objects of {bucket}; confirm with --yes"))),
             }
-            with_catalog(context, async |it| it.delete_bucket(bucket).await).map(Report::from)
+            with_catalog(context, async |it| it.delete_bucket(bucket, Some(&id)).await).map(Report::from)
         }
     }
 }

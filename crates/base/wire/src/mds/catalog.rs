@@ -131,6 +131,8 @@ pub enum CatalogRequest {
     TemplateSet { name: String, settings: Settings, create: bool },
     /// Deletes a template. Volumes keep their settings.
     TemplateDelete { name: String },
+    /// As `Details`, answered by [`CatalogReply::DetailsAndUse`]. Of [`cairn_types::Level::USED_SPACE`].
+    DetailsAndUse { volumes: Vec<VolumeId> },
 }
 
 /// Replies to [`CatalogRequest`]. New variants go at the end.
@@ -140,11 +142,13 @@ pub enum CatalogReply {
     Details(Vec<(VolumeId, VolumeDetails)>),
     /// All templates, by name.
     Templates(Vec<(String, Settings)>),
+    /// Details, each with the bytes that the volume and its snapshots use at most, before replication and parity.
+    DetailsAndUse(Vec<(VolumeDetails, u64)>),
 }
 
 impl CatalogRequest {
     /// True when the request changes nothing.
     pub fn is_read(&self) -> bool {
-        matches!(self, Self::Details { .. } | Self::Templates)
+        matches!(self, Self::Details { .. } | Self::DetailsAndUse { .. } | Self::Templates)
     }
 }

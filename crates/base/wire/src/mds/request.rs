@@ -666,6 +666,7 @@ impl MdsRequest {
             Self::Service(
                 services::ServiceRequest::EventFacts { .. } | services::ServiceRequest::CommitAudited { .. },
             ) => Level::FACTS,
+            Self::Catalog(catalog::CatalogRequest::DetailsAndUse { .. }) => Level::USED_SPACE,
             Self::Layer(_) | Self::Catalog(_) | Self::Job(_) | Self::Service(_) | Self::Stripe(_) => Level::SERVICES,
             Self::UnlinkIn { .. } => Level::SERVICES,
             Self::CreateUnnamed(_) => Level::UNNAMED_FILES,

@@ -1,6 +1,7 @@
 //! Tags, limits and templates of block volumes, and the creation of volumes that have them or are clones.
 
 use super::catalog::{check_size, check_tier, chunk_shift};
+use super::used;
 use crate::command::Answer;
 use crate::state::{Meta, short};
 use crate::storage::keys;
@@ -25,6 +26,17 @@ fn check_word(what: &str, word: &str) -> Result<(), MdsError> {
         return Err(MdsError::Invalid(format!("{what} has 1 to {TAG_SIZE_MAX} bytes of letters, digits and `_-./:`")));
     }
     Ok(())
+}
+
+/// The entries of the first volumes, as many as fit into a reply.
+fn page<T: serde::Serialize>(volumes: &[VolumeId], entry: impl Fn(VolumeId) -> T) -> Vec<T> {
+    let mut bytes = 0;
+    let fits = |entry: &T| {
+        let before = bytes;
+        bytes += cairn_wire::encode(entry).len();
+        before < DETAILS_BYTES_MAX
+    };
+    volumes.iter().take(LIST_MAX).copied().map(entry).take_while(fits).collect()
 }
 
 impl Policy {
@@ -56,14 +68,10 @@ impl<K: Kv> Meta<K> {
     pub(crate) fn catalog_query(&self, request: &CatalogRequest) -> Answer {
         let reply = match request {
             CatalogRequest::Details { volumes } => {
-                let mut bytes = 0;
-                let details = volumes.iter().take(LIST_MAX).map(|volume| (*volume, self.details(*volume)));
-                let page = details.take_while(|entry| {
-                    let fits = bytes < DETAILS_BYTES_MAX;
-                    bytes += cairn_wire::encode(entry).len();
-                    fits
-                });
-                CatalogReply::Details(page.collect())
+                CatalogReply::Details(page(volumes, |volume| (volume, self.details(volume))))
+            }
+            CatalogRequest::DetailsAndUse { volumes } => {
+                CatalogReply::DetailsAndUse(page(volumes, |volume| (self.details(volume), used::bytes(self, volume))))
             }
             CatalogRequest::Templates => CatalogReply::Templates(self.templates()),
             other => return Err(MdsError::Invalid(format!("not a query: {other:?}"))),
@@ -87,7 +95,9 @@ impl<K: Kv> Meta<K> {
                 self.delete(&keys::bytes(keys::TEMPLATE, name.as_bytes()));
                 Ok(MdsReply::Done)
             }
-            CatalogRequest::Details { .. } | CatalogRequest::Templates => self.catalog_query(&request),
+            CatalogRequest::Details { .. } | CatalogRequest::DetailsAndUse { .. } | CatalogRequest::Templates => {
+                self.catalog_query(&request)
+            }
         }
     }
 

@@ -7,3 +7,4 @@ pub(crate) mod details;
 pub(crate) mod exclusion;
 pub(crate) mod leases;
 mod locks;
+mod used;

@@ -3,7 +3,7 @@
 use crate::support::{SECOND, World};
 use cairn_meta::Command;
 use cairn_types::{ClientId, CsId, Epoch, Level, VolumeId};
-use cairn_wire::mds::catalog::{CatalogRequest, Settings, VolumeChange, VolumeSource};
+use cairn_wire::mds::catalog::{CatalogReply, CatalogRequest, Settings, VolumeChange, VolumeSource};
 use cairn_wire::mds::jobs::{JobInfo, JobKind, JobReply, JobRequest};
 use cairn_wire::mds::layers::{ChainOf, LayerReply, LayerRequest};
 use cairn_wire::mds::stripes::{StripeReply, StripeRequest};
@@ -354,6 +354,31 @@ fn only_its_sealing_job_prunes_a_layer_and_the_sums_follow() {
     cluster.world.call(cluster.agent, MdsRequest::VolumeDelete { volume }).unwrap();
     cluster.run(2);
     assert_eq!(cluster.world.meta.stripe_counts(), Default::default());
+}
+
+#[test]
+fn a_volume_uses_its_data_and_neither_headers_nor_parity() {
+    let mut cluster = Cluster::new(5);
+    for level in (Level::SERVICES.0 + 1..=Level::USED_SPACE.0).map(Level) {
+        cluster.world.call(cluster.agent, MdsRequest::LevelRaise { level }).unwrap();
+    }
+    let plain = cluster.world.volume(cluster.agent, "plain", VolumeOptions::default());
+    let head = cluster.chain().layers[0].data;
+    let header = |chunk_size: u64| layers::LAYER_HEADER_OFFSET / chunk_size;
+    for (data, indexes) in
+        [(head, vec![3, header(1 << 20), header(1 << 20) + 1]), (plain.volume, vec![header(plain.chunk_size)])]
+    {
+        let MdsReply::Lease(grant) = cluster.layer(LayerRequest::Acquire { data, mode: LeaseMode::Exclusive }) else {
+            panic!("no lease")
+        };
+        let allocate = MdsRequest::ChunkAllocate { volume: data, epoch: grant.epoch, indexes };
+        cluster.world.call(cluster.agent, allocate).unwrap();
+    }
+    let volumes = vec![cluster.volume, plain.volume, VolumeId(u64::MAX)];
+    let request = MdsRequest::Catalog(CatalogRequest::DetailsAndUse { volumes });
+    let Ok(MdsReply::Catalog(CatalogReply::DetailsAndUse(all))) = cluster.world.meta.query(&request) else { panic!() };
+    let used: Vec<u64> = all.into_iter().map(|(_, used)| used).collect();
+    assert_eq!(used, [((GROUPS * 700) << 12) + (1 << 20), 0, 0]);
 }
 
 #[test]

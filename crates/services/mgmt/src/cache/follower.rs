@@ -164,9 +164,9 @@ async fn fetch_changed(local: &Local, known: &std::sync::RwLock<Volumes>, change
     };
     let mut fetched: Fetched = infos.keys().map(|id| (*id, None)).collect();
     let existing: Vec<VolumeInfo> = infos.into_values().flatten().chain(clones).collect();
-    let details = local.cluster.details(&existing.iter().map(|info| info.volume).collect::<Vec<_>>()).await?;
-    for (info, details) in existing.into_iter().zip(details) {
-        fetched.insert(info.volume, Some(Arc::new(CachedVolume::new(info, details))));
+    let details = cairn_admin::usage::with_details(&local.cluster, &existing).await?;
+    for (info, (details, used)) in existing.into_iter().zip(details) {
+        fetched.insert(info.volume, Some(Arc::new(CachedVolume::new(info, details, used))));
     }
     Ok(fetched)
 }

@@ -17,6 +17,8 @@ pub struct CachedVolume {
     pub info: VolumeInfo,
     /// Its limits.
     pub limits: Limits,
+    /// Bytes that it and its snapshots use at most, before replication.
+    pub used: u64,
     encoding: Option<Encoding>,
     sealed_size: u64,
     template: Option<Box<str>>,
@@ -25,10 +27,11 @@ pub struct CachedVolume {
 }
 
 impl CachedVolume {
-    pub(super) fn new(info: VolumeInfo, details: VolumeDetails) -> Self {
+    pub(super) fn new(info: VolumeInfo, details: VolumeDetails, used: u64) -> Self {
         Self {
             info,
             limits: details.limits,
+            used,
             encoding: details.encoding,
             sealed_size: details.sealed_size,
             template: details.template.map(Into::into),
@@ -72,7 +75,7 @@ impl CachedVolume {
             parent: None,
             parent_name: self.parent.as_deref().map(str::to_owned),
         };
-        Volume::new(cluster, &self.info, details)
+        Volume::new(cluster, &self.info, details, self.used)
     }
 }
 
@@ -100,9 +103,9 @@ impl Volumes {
                 other => return Err(Error::unexpected(&other)),
             };
             after = page.last().map(|last| last.name.clone()).unwrap_or_default();
-            let details = local.cluster.details(&page.iter().map(|info| info.volume).collect::<Vec<_>>()).await?;
-            for (info, details) in page.into_iter().zip(details) {
-                all.replace(info.volume, Some(Arc::new(CachedVolume::new(info, details))));
+            let details = cairn_admin::usage::with_details(&local.cluster, &page).await?;
+            for (info, (details, used)) in page.into_iter().zip(details) {
+                all.replace(info.volume, Some(Arc::new(CachedVolume::new(info, details, used))));
             }
             if end {
                 return Ok(all);

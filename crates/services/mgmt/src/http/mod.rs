@@ -2,6 +2,7 @@
 
 pub(crate) mod audit;
 pub mod auth;
+pub(crate) mod checked;
 pub mod cookie;
 pub(crate) mod document;
 pub(crate) mod endpoint;

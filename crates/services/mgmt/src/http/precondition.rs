@@ -3,6 +3,7 @@
 //! A precondition names a path, some fields and a digest of their values. The path is read with the caller's own
 //! credentials and through the guard, so a precondition tells nothing that the caller could not read.
 
+use super::checked::Checked;
 use super::problem::{ApiResult, Problem};
 use super::server::Peer;
 use crate::routes::BASE;
@@ -34,23 +35,34 @@ pub struct Reader(pub Router);
 /// What a precondition is about.
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 pub struct Selection {
-    /// Below [`BASE`], with its query.
+    /// Below [`BASE`], with its query. `#FIELD` at its end selects the list in that field of the answer.
     pub path: String,
     pub fields: Vec<String>,
 }
 
 impl Selection {
-    /// The selected fields of each object in a response. Those of a list are its items, unless `total` is selected.
-    pub fn objects(&self, response: &Value) -> Vec<Map<String, Value>> {
-        let items = response["items"].as_array().filter(|_| !self.fields.iter().any(|name| name == "total"));
-        let select = |object: &Value| -> Map<String, Value> {
-            self.fields.iter().map(|name| (name.clone(), object[name.as_str()].clone())).collect()
-        };
-        match items {
-            Some(items) => items.iter().map(select).collect(),
-            None if response.is_object() => vec![select(response)],
-            None => Vec::new(),
+    /// The path with its query, and the field of the answer that has the list, if it names one.
+    fn target(&self) -> (&str, Option<&str>) {
+        self.path.split_once('#').map_or((&self.path, None), |(target, list)| (target, Some(list)))
+    }
+
+    /// The objects in a response. Those of a list are its items, unless `total` is selected.
+    fn items<'a>(&self, response: &'a Value) -> Vec<&'a Value> {
+        let is_whole = self.fields.iter().any(|name| name == "total");
+        match (self.target().1, response["items"].as_array()) {
+            (Some(list), _) => response[list].as_array().into_iter().flatten().collect(),
+            (None, Some(items)) if !is_whole => items.iter().collect(),
+            (None, _) => Vec::from_iter(response.is_object().then_some(response)),
         }
+    }
+
+    fn select(&self, object: &Value) -> Map<String, Value> {
+        self.fields.iter().map(|name| (name.clone(), object[name.as_str()].clone())).collect()
+    }
+
+    /// The selected fields of each object in a response.
+    pub fn objects(&self, response: &Value) -> Vec<Map<String, Value>> {
+        self.items(response).into_iter().map(|object| self.select(object)).collect()
     }
 
     /// The precondition that an object has these values.
@@ -58,8 +70,9 @@ impl Selection {
         BASE64_URL_SAFE_NO_PAD.encode(serde_json::to_vec(&(self, digest_of(values))).expect("it is JSON"))
     }
 
-    fn is_met(&self, response: &Value, wanted: &str) -> bool {
-        self.objects(response).iter().any(|values| digest_of(values) == wanted)
+    /// The objects whose selected fields have this digest.
+    fn matches<'a>(&self, response: &'a Value, wanted: &str) -> Vec<&'a Value> {
+        self.items(response).into_iter().filter(|object| digest_of(&self.select(object)) == wanted).collect()
     }
 }
 
@@ -69,7 +82,7 @@ impl Reader {
         if !selection.path.starts_with('/') || !(1..=FIELDS_MAX).contains(&selection.fields.len()) {
             return Err(Problem::invalid(format!("give a path such as /volumes/7, and 1 to {FIELDS_MAX} fields")));
         }
-        let request = axum::http::Request::builder().uri(format!("{BASE}{}", selection.path)).body(Body::empty());
+        let request = axum::http::Request::builder().uri(format!("{BASE}{}", selection.target().0)).body(Body::empty());
         let mut request = request.map_err(|_| Problem::invalid("the path must be encoded as in a URL"))?;
         *request.headers_mut() = parts.headers.clone();
         if let Some(peer) = parts.extensions.get::<Peer>() {
@@ -103,12 +116,16 @@ impl Reader {
 pub async fn check(State(reader): State<Reader>, request: Request, next: Next) -> ApiResult<Response> {
     let (mut parts, body) = request.into_parts();
     let preconditions = if parts.method.is_safe() { Vec::new() } else { parse(&parts.headers)? };
+    let mut checked = Checked::default();
     for (selection, wanted) in preconditions {
         let response = reader.read(&parts, &selection).await?;
-        if !selection.is_met(&response, &wanted) {
+        let objects = selection.matches(&response, &wanted);
+        if objects.is_empty() {
             return Err(Problem::changed("the object has changed or is gone since it was read; nothing was done"));
         }
+        checked.add(&selection.path, &objects);
     }
+    parts.extensions.insert(checked);
     parts.extensions.insert(reader);
     Ok(next.run(Request::from_parts(parts, body)).await)
 }
@@ -153,12 +170,20 @@ mod tests {
         let text = own.precondition(&own.objects(&volume("a", "old"))[0]);
         let (read, wanted) = parsed(&text).unwrap().remove(0);
         assert_eq!(read, own);
-        let holds = |response: Value| read.is_met(&response, &wanted);
+        let holds = |response: Value| !read.matches(&response, &wanted).is_empty();
         assert!(holds(json!({"name": "a", "tags": {"state": "old"}, "used": 9})));
         assert!(holds(json!({"items": [volume("b", "old"), volume("a", "old")]})));
         assert!(!holds(json!({"items": [volume("b", "old"), volume("a", "live")]})));
         assert!(!holds(json!({"items": []})) && !holds(Value::Null));
         assert_eq!(json!(selection(&["total"]).objects(&json!({"items": [], "total": 0}))), json!([{"total": 0}]));
+    }
+
+    #[test]
+    fn a_path_can_name_the_list_within_its_answer() {
+        let groups = Selection { path: "/ha#groups".to_owned(), ..selection(&["name"]) };
+        let answer = json!({"name": "outer", "groups": [{"name": "a", "state": "running"}]});
+        assert_eq!((groups.target().0, json!(groups.objects(&answer))), ("/ha", json!([{"name": "a"}])));
+        assert!(groups.objects(&json!({"name": "a"})).is_empty());
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! The keys of encryption at rest. A secret in a request is used once, and is neither stored nor recorded.
 
+use crate::http::checked::{Checked, Kind};
 use crate::prelude::*;
 use cairn_admin::access::Caller;
 use cairn_admin::keys::{self, EncryptionKey, Secret, WrappedKey};
@@ -138,8 +139,13 @@ async fn rotate_encryption_key(
 /// Deletes a key. It is refused while a volume, a file, an object, a bucket or a service has it.
 #[utoipa::path(delete, path = "/keys/{name}", tag = "security", params(("name" = String, Path)),
     responses((status = 204)))]
-async fn delete_encryption_key(_: Admin, app: App, Path(name): Path<String>) -> ApiResult<StatusCode> {
-    let catalog = Catalog::new(app.handle.clone());
+async fn delete_encryption_key(
+    _: Admin,
+    app: App,
+    Path(name): Path<String>,
+    checked: Checked,
+) -> ApiResult<StatusCode> {
+    let (name, catalog) = (checked.id_or_name(Kind::Key, name), Catalog::new(app.handle.clone()));
     let objects = if catalog.layout().await?.is_some() { Some(app.s3.objects(&app).await?) } else { None };
     let delete = async move |local: cairn_admin::Local| {
         let is_new = || cairn_admin::Error::Refused("the S3 store was created meanwhile; try again".to_owned());

@@ -1,5 +1,6 @@
 //! Present figures, their history and the forecast, and the page for Prometheus.
 
+use crate::cache::CachedVolume;
 use crate::prelude::*;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::IntoResponse;
@@ -8,7 +9,7 @@ use cairn_service::{Backoff, Duty};
 use cairn_telemetry::history::{self, Graph, History, POINTS_MAX};
 use cairn_telemetry::{Allocatable, Collector, Forecast, Io, Item, Scope, Snapshot, prometheus};
 use cairn_types::VolumeId;
-use cairn_wire::mds::{ClusterStat, VolumeInfo};
+use cairn_wire::mds::ClusterStat;
 use futures::Stream;
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -120,7 +121,7 @@ async fn collect(app: &App) -> Infallible {
                 let mut snapshot = collector.snapshot(&stat);
                 let volumes = app.cache.volumes();
                 let known = |item: &Item| volumes.get(VolumeId(item.id.parse().ok()?));
-                snapshot.volumes.retain_mut(|item| known(item).map(|volume| describe(item, &volume.info)).is_some());
+                snapshot.volumes.retain_mut(|item| known(item).map(|volume| describe(item, volume)).is_some());
                 drop(volumes);
                 app.metrics.history.record(&snapshot);
                 Live::Known(Known { stat, space, snapshot: Arc::new(snapshot) })
@@ -135,9 +136,9 @@ async fn collect(app: &App) -> Infallible {
     }
 }
 
-fn describe(item: &mut Item, volume: &VolumeInfo) {
-    item.name.clone_from(&volume.name);
-    (item.used_bytes, item.capacity_bytes) = (Some(volume.chunks.saturating_mul(volume.chunk_size)), Some(volume.size));
+fn describe(item: &mut Item, volume: &CachedVolume) {
+    item.name.clone_from(&volume.info.name);
+    (item.used_bytes, item.capacity_bytes) = (Some(volume.used), Some(volume.info.size));
 }
 
 /// The routes below /api/v1.

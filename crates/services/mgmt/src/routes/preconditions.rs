@@ -14,6 +14,7 @@ pub fn routes() -> OpenApiRouter<App> {
 #[into_params(parameter_in = Query)]
 struct PreconditionQuery {
     /// The path of an object or a list below `/api/v1`, with its query. `next_cursor` belongs into that query.
+    /// `#FIELD` at its end selects the list in that field of an object.
     #[param(example = "/volumes/demo")]
     path: String,
     /// The fields that must not change, separated by commas. With `total`, a list counts as one object.

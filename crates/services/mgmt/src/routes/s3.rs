@@ -1,5 +1,6 @@
 //! The users, keys and buckets of S3 object storage. Only admins change them: a key gives access to data.
 
+use crate::http::checked::{Checked, Kind};
 use crate::prelude::*;
 use cairn_objects::admin::{BucketInfo, Credentials, QuotaChange, Status, UserInfo};
 use cairn_objects::catalog::Catalog;
@@ -181,8 +182,8 @@ async fn update_s3_user(
 /// Deletes an S3 user who owns no bucket.
 #[utoipa::path(delete, path = "/s3/users/{name}", tag = "s3", params(("name" = String, Path)),
     responses((status = 204)))]
-async fn delete_s3_user(_: Admin, app: App, Path(name): Path<String>) -> ApiResult<StatusCode> {
-    catalog(&app).delete_user(&name).await?;
+async fn delete_s3_user(_: Admin, app: App, Path(name): Path<String>, checked: Checked) -> ApiResult<StatusCode> {
+    catalog(&app).delete_user(&name, checked.id(Kind::S3User, &name).as_deref()).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -257,7 +258,7 @@ async fn update_s3_bucket(
 /// Deletes a bucket with all its objects, versions and uploads, including locked ones.
 #[utoipa::path(delete, path = "/s3/buckets/{name}", tag = "s3", params(("name" = String, Path)),
     responses((status = 204)))]
-async fn delete_s3_bucket(_: Admin, app: App, Path(name): Path<String>) -> ApiResult<StatusCode> {
-    catalog(&app).delete_bucket(&name).await?;
+async fn delete_s3_bucket(_: Admin, app: App, Path(name): Path<String>, checked: Checked) -> ApiResult<StatusCode> {
+    catalog(&app).delete_bucket(&name, checked.id(Kind::Bucket, &name).as_deref()).await?;
     Ok(StatusCode::NO_CONTENT)
 }

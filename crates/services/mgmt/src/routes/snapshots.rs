@@ -1,6 +1,7 @@
 //! Snapshots.
 
 use super::volumes::{VolumePath, with_volume};
+use crate::http::checked::Checked;
 use crate::http::page::cursor;
 use crate::http::rules::Subject;
 use crate::prelude::*;
@@ -218,9 +219,11 @@ async fn delete_snapshot(
     Operator(caller): Operator,
     app: App,
     Path(path): Path<SnapshotPath>,
+    checked: Checked,
 ) -> ApiResult<StatusCode> {
     app.run(async move |local| {
         let snapshot = snapshots::find(&local.cluster, &caller.scope, &path.volume, &path.name).await?;
+        checked.confirm_snapshot(&snapshot)?;
         local.cluster.delete_snapshot(snapshot.layer).await?;
         Ok(StatusCode::NO_CONTENT)
     })

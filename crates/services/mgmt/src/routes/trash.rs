@@ -1,6 +1,7 @@
 //! The trash, and the task that expires it.
 
 use super::volumes::{changed, shown};
+use crate::http::checked::{Checked, Kind};
 use crate::prelude::*;
 use cairn_admin::trash::{self, TrashedVolume};
 use cairn_admin::volumes::Volume;
@@ -70,9 +71,15 @@ async fn restore_volume(
 /// Deletes a volume of the trash and its snapshots for good.
 #[utoipa::path(delete, path = "/trash/{volume}", tag = "volumes", params(TrashPath), responses((status = 204)),
     extensions(("x-cairn" = json!(Rules::NONE.scoped().for_members().deed("purge", "volume $1 from the trash")))))]
-async fn purge_volume(Operator(caller): Operator, app: App, Path(path): Path<TrashPath>) -> ApiResult<StatusCode> {
+async fn purge_volume(
+    Operator(caller): Operator,
+    app: App,
+    Path(path): Path<TrashPath>,
+    checked: Checked,
+) -> ApiResult<StatusCode> {
+    let volume = checked.id_or_name(Kind::TrashedVolume, path.volume);
     app.run(async move |local| {
-        let entry = trash::find(&local, &caller.scope, &path.volume).await?;
+        let entry = trash::find(&local, &caller.scope, &volume).await?;
         trash::purge(&local, &entry).await.map(|()| StatusCode::NO_CONTENT)
     })
     .await

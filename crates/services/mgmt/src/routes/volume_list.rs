@@ -7,7 +7,6 @@ use cairn_admin::access::Scope;
 use cairn_admin::settings::{has_tags, split_tag};
 use cairn_admin::usage::{self, TagUsage};
 use cairn_admin::volumes::{Volume, is_of_s3};
-use cairn_types::Duration;
 use std::sync::Arc;
 use tokio::sync::Semaphore;
 
@@ -133,12 +132,6 @@ async fn list_volumes(
     let mut found = found.await?.map(|it| it.describe(app.cache.cluster_id()));
     if with_health {
         app.cache.fill_health(&mut found.items).await;
-        let mut items = std::mem::take(&mut found.items);
-        let refined = app.run(async move |local| {
-            cairn_admin::usage::leave_out_headers(&local.cluster, &mut items, Duration::from_secs(1)).await;
-            Ok(items)
-        });
-        found.items = refined.await?;
     }
     let volumes = app.cache.volumes();
     Ok(Json(found.map(|volume| volumes.hide_origin(&caller.scope, volume))))

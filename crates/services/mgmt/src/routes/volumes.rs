@@ -2,6 +2,7 @@
 
 use super::jobs::QueuedJobs;
 use crate::cache::CachedVolume;
+use crate::http::checked::{Checked, Kind};
 use crate::http::rules::Subject;
 use crate::prelude::*;
 use cairn_admin::access::{Scope, tokens};
@@ -158,7 +159,7 @@ pub(super) async fn check_foreign_tags(core: &Core, scope: &Scope, change: &Volu
 
 /// The state of a volume after a change.
 pub(super) async fn changed(local: &Local, volume: VolumeId) -> cairn_admin::Result<Volume> {
-    volumes::show(local, volume).await.map_err(|error| Error::Partial(error.into()))
+    volumes::get(local, volume).await.map_err(|error| Error::Partial(error.into()))
 }
 
 /// The same with `warnings`, and with `check_placement` one more if the chunk servers cannot meet its placement.
@@ -231,7 +232,7 @@ async fn create_volume(
     extensions(("x-cairn" = json!(Rules::NONE.scoped().for_members()))))]
 async fn get_volume(Viewer(caller): Viewer, app: App, Path(path): Path<VolumePath>) -> ApiResult<Json<Volume>> {
     let volume =
-        with_volume(&app, &caller.scope, path.volume, async |local, info| volumes::show(&local, info.volume).await);
+        with_volume(&app, &caller.scope, path.volume, async |local, info| volumes::get(&local, info.volume).await);
     Ok(shown(&app, &caller.scope, volume.await?))
 }
 
@@ -244,6 +245,7 @@ async fn update_volume(
     Operator(caller): Operator,
     app: App,
     Path(path): Path<VolumePath>,
+    checked: Checked,
     Json(update): Json<VolumeUpdate>,
 ) -> ApiResult<Json<Volume>> {
     let settings = update.settings()?;
@@ -253,7 +255,8 @@ async fn update_volume(
     let is_placing = is_placing(&caller.scope, &change);
     check_foreign_tags(&app, &caller.scope, &change).await?;
     name.iter().try_for_each(|name| caller.scope.check_name(name))?;
-    let volume = change_volume(&app, &caller.scope, path.volume, async move |local, info| {
+    let volume = checked.id_or_name(Kind::Volume, path.volume);
+    let volume = change_volume(&app, &caller.scope, volume, async move |local, info| {
         let name = name.filter(|name| *name != info.name);
         if let Some(name) = name.clone() {
             volumes::rename(&local.cluster, info.volume, name).await?;
@@ -277,8 +280,9 @@ async fn delete_volume(
     app: App,
     Path(path): Path<VolumePath>,
     Query(query): Query<DeleteQuery>,
+    checked: Checked,
 ) -> ApiResult<StatusCode> {
-    change_volume(&app, &caller.scope, path.volume, async move |local, info| {
+    change_volume(&app, &caller.scope, checked.id_or_name(Kind::Volume, path.volume), async move |local, info| {
         let choice = Choice { trash: query.trash, retention_seconds: query.keep_seconds };
         if let Plan::Trash(seconds) = trash::plan(&local, &info, choice).await? {
             return trash::put(&local, info.volume, seconds).await.map(|()| Ok(StatusCode::NO_CONTENT));
@@ -302,10 +306,12 @@ async fn resize_volume(
     Operator(caller): Operator,
     app: App,
     Path(path): Path<VolumePath>,
+    checked: Checked,
     Json(Resize { size, shrink }): Json<Resize>,
 ) -> ApiResult<Json<Volume>> {
     volumes::check_size(size)?;
-    let volume = change_volume(&app, &caller.scope, path.volume, async move |local, info| {
+    let volume = checked.id_or_name(Kind::Volume, path.volume);
+    let volume = change_volume(&app, &caller.scope, volume, async move |local, info| {
         if size >= info.size {
             cairn_admin::locks::check_resizable(&local.cluster, &info).await?;
             volumes::grow(&local.cluster, info.volume, size).await?;
@@ -331,11 +337,13 @@ async fn roll_back_volume(
     Operator(caller): Operator,
     app: App,
     Path(path): Path<VolumePath>,
+    checked: Checked,
     Json(to): Json<Rollback>,
 ) -> ApiResult<Json<Volume>> {
-    let scope = caller.scope.clone();
-    let volume = change_volume(&app, &caller.scope, path.volume, async move |local, info| {
+    let (scope, volume) = (caller.scope.clone(), checked.id_or_name(Kind::Volume, path.volume));
+    let volume = change_volume(&app, &caller.scope, volume, async move |local, info| {
         let target = local.cluster.snapshot_of(info.volume, &to.snapshot).await?;
+        checked.confirm_snapshot(&target)?;
         match &to.keep_as {
             Some(name) => rollback::keeping(&local, &scope, &target, name).await?,
             None => volumes::rollback(&local, &target).await?,

@@ -95,13 +95,13 @@ pub async fn list(local: &Local, scope: &Scope) -> Result<Vec<Entry>> {
     if infos.is_empty() {
         return Ok(Vec::new());
     }
-    let details = local.cluster.details(&infos.iter().map(|it| it.volume).collect::<Vec<_>>()).await?;
+    let details = crate::usage::with_details(&local.cluster, &infos).await?;
     let records = store(local).list::<TrashRecord>(PREFIX).await?;
     let mut records: BTreeMap<_, _> = records.into_iter().map(|it| (it.key.clone(), it)).collect();
     let mut entries = Vec::new();
-    for (info, details) in infos.into_iter().zip(details) {
+    for (info, (details, used)) in infos.into_iter().zip(details) {
         if scope.allows(|key| details.tags.get(key).map(String::as_str)) {
-            let volume = Volume::new(local.client.cluster().unwrap_or_default(), &info, details);
+            let volume = Volume::new(local.client.cluster().unwrap_or_default(), &info, details, used);
             entries.push(Entry { record: records.remove(&key(info.volume)), info, volume });
         }
     }
@@ -168,7 +168,7 @@ async fn describe_one(local: &Local, entry: Entry) -> Result<TrashedVolume> {
         name: entry.name().to_owned(),
         size: entry.info.size,
         allocated: entry.info.chunks.saturating_mul(entry.info.chunk_size),
-        used: crate::usage::without_headers(&entry.volume, snapshots.len()),
+        used: entry.volume.used,
         snapshots: snapshots.len() as u64,
         deleted_ns: entry.deleted_ns(),
         expires_ns,

@@ -1,7 +1,7 @@
 //! Finding and listing volumes, snapshots, templates and jobs.
 
 use crate::{Cluster, Error};
-use cairn_types::VolumeId;
+use cairn_types::{Duration, Level, VolumeId};
 use cairn_wire::mds::catalog::{CatalogReply, CatalogRequest, Settings, VolumeDetails};
 use cairn_wire::mds::jobs::{JobInfo, JobReply, JobRequest, MoveInfo};
 use cairn_wire::mds::layers::{ChainOf, LayerReply, LayerRequest, SnapshotInfo};
@@ -110,6 +110,24 @@ impl Cluster {
             match self.call(MdsRequest::Catalog(CatalogRequest::Details { volumes })).await? {
                 MdsReply::Catalog(CatalogReply::Details(page)) if !page.is_empty() => {
                     all.extend(page.into_iter().map(|(_, details)| details));
+                }
+                other => return Err(Error::unexpected(&other)),
+            }
+        }
+        Ok(all)
+    }
+
+    /// The same, each with the bytes that the volume uses. Those are unknown below [`Level::USED_SPACE`].
+    pub async fn details_and_use(&self, volumes: &[VolumeId]) -> Result<Vec<(VolumeDetails, Option<u64>)>, Error> {
+        if !self.reaches(Level::USED_SPACE, Duration::ZERO).await? {
+            return Ok(self.details(volumes).await?.into_iter().map(|details| (details, None)).collect());
+        }
+        let mut all = Vec::with_capacity(volumes.len());
+        while all.len() < volumes.len() {
+            let volumes = volumes[all.len()..].iter().take(LIST_MAX).copied().collect();
+            match self.call(MdsRequest::Catalog(CatalogRequest::DetailsAndUse { volumes })).await? {
+                MdsReply::Catalog(CatalogReply::DetailsAndUse(page)) if !page.is_empty() => {
+                    all.extend(page.into_iter().map(|(details, used)| (details, Some(used))));
                 }
                 other => return Err(Error::unexpected(&other)),
             }

@@ -8,6 +8,7 @@ use anyhow::Result;
 use cairn_admin::dependents::{self, Dependent, Operation};
 use cairn_admin::health::{self, VolumeHealth};
 use cairn_admin::settings::{has_tags, split_tag};
+use cairn_admin::usage::with_details;
 use cairn_admin::volumes::{Volume, is_of_s3};
 use cairn_admin::{Local, locks};
 use cairn_export::Cluster;
@@ -59,7 +60,7 @@ fn dependent_json(dependent: &Dependent, is_held: bool) -> Value {
 pub(super) async fn one(local: &Local, volume: VolumeId, count_space: Option<bool>) -> Result<Report> {
     let (cluster, cluster_id) = (&local.cluster, local.client.cluster().unwrap_or_default());
     let info = cluster.volume(&volume.0.to_string()).await?;
-    let details = cluster.details(&[volume]).await?.remove(0);
+    let (details, used) = with_details(cluster, std::slice::from_ref(&info)).await?.remove(0);
     let (snapshots, space, dependents) = match count_space {
         Some(wait) => (
             cluster.snapshots(Some(volume)).await?,
@@ -71,9 +72,7 @@ pub(super) async fn one(local: &Local, volume: VolumeId, count_space: Option<boo
     let usage_of = |it: &SnapshotInfo| space.as_ref().and_then(|space| space.snapshots.get(&it.layer)).copied();
     let snapshots = Vec::from_iter(snapshots.iter().map(|it| (it.label.name.clone(), usage_of(it))));
     let usage = space.map(|space| space.volume);
-    let mut shown = [Volume::new(cluster_id, &info, details.clone())];
-    cairn_admin::usage::leave_out_headers(cluster, &mut shown, SPACE_PATIENCE).await;
-    let (mut json, used) = (serde_json::to_value(&shown[0])?, shown[0].used);
+    let mut json = serde_json::to_value(Volume::new(cluster_id, &info, details.clone(), used))?;
     if count_space.is_some() {
         json["space"] = usage_json(usage.as_ref());
         json["snapshots"] =
@@ -166,9 +165,7 @@ fn print_snapshots(snapshots: Vec<(String, Option<Usage>)>) {
 
 /// A warning about a volume that is not healthy.
 pub(super) async fn bad_health(local: &Local, volume: VolumeId) -> Result<Option<String>> {
-    let info = local.cluster.volume(&volume.0.to_string()).await?;
-    let details = local.cluster.details(&[volume]).await?.remove(0);
-    let mut shown = [Volume::new(local.client.cluster().unwrap_or_default(), &info, details)];
+    let mut shown = [cairn_admin::volumes::get(local, volume).await?];
     health::fill(local, &mut shown, HEALTH_PATIENCE).await?;
     let health = shown[0].health.filter(|it| *it != VolumeHealth::Healthy);
     Ok(health.map(|it| format!("its health is {}; see `cairn explain volume:{}`", it.name(), volume.0)))
@@ -177,16 +174,17 @@ pub(super) async fn bad_health(local: &Local, volume: VolumeId) -> Result<Option
 /// The volumes that have all of `tags`. Those of the S3 store are left out unless they are asked for.
 pub(super) async fn list(context: &Context, local: &Local, tags: &[String], all: bool, health: bool) -> Result<Report> {
     let (cluster, cluster_id) = (&local.cluster, local.client.cluster().unwrap_or_default());
-    let (volumes, details) = cairn_admin::volumes::list(cluster).await?;
+    let volumes = cairn_admin::volumes::infos(cluster).await?;
+    let details = with_details(cluster, &volumes).await?;
     let wanted: Vec<_> = tags.iter().map(|word| split_tag(word)).collect();
     let matches = |details: &VolumeDetails| has_tags(&wanted, |key| details.tags.get(key).map(String::as_str));
-    let listed = volumes.iter().zip(details).filter(|(_, details)| matches(details));
+    let listed = volumes.iter().zip(details).filter(|(_, (details, _))| matches(details));
     let listed = listed.filter(|(info, _)| all || context.json() || !tags.is_empty() || !is_of_s3(&info.name));
-    let mut listed: Vec<_> = listed.map(|(info, details)| Volume::new(cluster_id, info, details)).collect();
+    let mut listed: Vec<_> =
+        listed.map(|(info, (details, used))| Volume::new(cluster_id, info, details, used)).collect();
     // Scripts poll this list, also while the metadata servers are busy with a repair.
     if health || !context.json() {
         health::fill(local, &mut listed, HEALTH_PATIENCE).await?;
-        cairn_admin::usage::leave_out_headers(cluster, &mut listed, SPACE_PATIENCE).await;
     }
     let forwarders = if context.json() { Default::default() } else { locks::forwarders(cluster).await? };
     let row = move |volume: &Volume| {
