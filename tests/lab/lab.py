@@ -193,6 +193,10 @@ class Host:
             raise RuntimeError(f"on {self.name}, `{line}` ended with {code}:\n{said}")
         return said
 
+    def run_confirmed(self, line: str) -> str:
+        """Runs a line on a terminal that answers yes."""
+        return self.run(f"script --quiet --return --command {shlex.quote(line)} /dev/null", "y\n")
+
     def interrupt(self, command: str, text: str) -> None:
         """Runs a command, and kills it when it prints this text."""
         found = f"grep -qF {shlex.quote(text)} $log"

@@ -60,7 +60,7 @@ class Site:
                 if "node init" in command:
                     output = host.run(command, "a password\n")
                 else:
-                    output = host.run(f"script --quiet --return --command {shlex.quote(command)} /dev/null", "y\n")
+                    output = host.run_confirmed(command)
                 print(f"{host.name}# {line}\n{output}", flush=True)
                 said += output
         return said
@@ -303,7 +303,7 @@ def hosts(site: Site) -> None:
     with site.task(disks=4):
         site.lab.cut_power([node[4]])
         site.members.remove(node[4])
-        site.explains("node remove node4")
+        site.explains("node delete node4")
         site.follow("hosts.md", "Removing a host", 1)
         node[2].run("cairn node join --disk /srv/disk1 --yes")
         site.members.append(node[2])

@@ -6,7 +6,10 @@ node1 and node2 are HA nodes, and node3 is not.
 
 import argparse
 import fcntl
+import re
+import shlex
 import time
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -25,8 +28,9 @@ FAULTS = [
     (2, "cairn-csd@srv-disk1-cs"),
     (3, "cairn-mdsd@var-lib-cairn-stor1-mds"),
 ]
-# Cairn's other commands would remove something, or run a server in the foreground.
-HARMLESS = (" stat", " ha status", " --dry-run")
+# These are alternatives to a repair, so `last_resorts` runs each in a scene of its own.
+LAST_RESORTS = re.compile(r" (ha leave|(service|mds|node) delete|(cs|mds) run|disk replace|node join) ")
+NEW_DISK = "NEW_DEVICE_OR_MOUNT_POINT"
 
 
 def group(site: Site, name: str) -> Any:
@@ -58,17 +62,36 @@ def join(site: Site) -> None:
     nodes_are_up(site)
 
 
-def run_remedies(site: Site, host: Host) -> list[str]:
-    """Runs the commands of `explain` on a host, as they are printed, and returns them."""
-    commands = [it["command"] for finding in site.ask("explain")["findings"] for it in finding["commands"]]
-    for command in dict.fromkeys(commands):
-        is_only_parsed = command.startswith("cairn ") and not command.endswith(HARMLESS)
-        code, said = host.attempt(f"{command} --help" if is_only_parsed else command)
+def commands(site: Site) -> list[str]:
+    """What `explain` prints now, each command once."""
+    findings = (site.ask("explain") or {"findings": []})["findings"]
+    return list(dict.fromkeys(it["command"] for finding in findings for it in finding["commands"]))
+
+
+def printed(site: Site, words: str) -> str:
+    """Waits until `explain` prints a command with these words, and returns it."""
+    found: list[str] = []
+
+    def look() -> list[str]:
+        found.extend(it for it in commands(site) if f" {words}" in it)
+        return found
+
+    wait(f"explain prints `{words}`", look, 120)
+    print(f"    {found[0]}", flush=True)
+    return found[0]
+
+
+def run_remedies(site: Site, host: Host) -> None:
+    """Runs the commands of `explain` that inspect and repair on a host, as they are printed."""
+    for command in commands(site):
+        # A disk can be added only once the operator has one.
+        if LAST_RESORTS.search(command) or command.endswith("disk create DEVICE_OR_MOUNT_POINT"):
+            continue
+        code, said = host.attempt(command)
         print(f"{host.name}# {command}", flush=True)
         # For a unit that is not active, `systemctl status` ends with 3.
         assert code == 0 or (code == 3 and command.startswith("systemctl status")), f"{command}: {code}\n{said}"
         assert "No entries" not in said, f"{command} names a unit that has never run"
-    return commands
 
 
 def units(site: Site) -> None:
@@ -150,17 +173,70 @@ def planned_stop(site: Site) -> None:
     wait("the resources run", lambda: all(group(site, it).get("state") == "running" for it in ("app", "web-ip")))
 
 
+def crash(site: Site, host: Host, unit: str, kind: str) -> None:
+    """Kills a server. Each of the two ways to start it that `explain` prints must work. It is left dead."""
+    kill = f"systemctl kill --signal=KILL {unit} && systemctl stop {unit}"
+    host.run(kill)
+    by_hand = printed(site, f"{kind} run")
+    run_remedies(site, host)
+    assert is_active(host, unit), unit
+    site.settle(4)
+
+    host.run(kill)
+    printed(site, f"{kind} run")
+    host.run(f"systemd-run --collect --unit=by-hand --service-type=exec sh -c {shlex.quote('exec ' + by_hand)}")
+    host.run(f"systemctl reset-failed {unit} || true")
+    site.settle(4)
+    host.run("systemctl kill --signal=KILL by-hand")
+
+
+def last_resorts(site: Site) -> None:
+    first, second, third = site.members
+    second.run("systemctl stop cairn-ha-agent@stor1")
+    first.run_confirmed(printed(site, "service delete nfs"))
+    first.run_confirmed(printed(site, "ha leave"))
+    assert [it["name"] for it in site.ask("ha status")["nodes"]] == ["node1"]
+    assert [it["host"] for it in site.ask("service list") if it["service"] == "nfs"] == ["node3"]
+    second.run("cairn ha join --interface eth1 --unit app.service && systemctl start cairn-ha-agent@stor1")
+    nodes_are_up(site)
+
+    crash(site, second, "cairn-csd@srv-disk1-cs", "cs")
+    replace = printed(site, "disk replace")
+    second.pull("sdb")
+    second.plug("sdc")
+    second.run_confirmed(replace.replace(NEW_DISK, "/dev/sdc"))
+    site.check(disks=4)
+
+    crash(site, third, "cairn-mdsd@var-lib-cairn-stor1-mds", "mds")
+    delete, create = printed(site, "mds delete"), printed(site, "node join")
+    first.run_confirmed(delete)
+    third.run_confirmed(create)
+    site.check(disks=4)
+
+    site.lab.cut_power([third])
+    site.members.remove(third)
+    first.run_confirmed(printed(site, "node delete node3"))
+    assert len(site.ask("stat")["mds"]) == 2 and not any("node3" in it for it in commands(site))
+
+
 def shutdown_without_quorum(site: Site) -> None:
-    site.lab.cut_power([site.node[2], site.node[3]])
-    begun = time.monotonic()
-    site.node[1].shut_down()
-    seconds = time.monotonic() - begun
-    print(f"    without a quorum, node1 shuts down in {seconds:.0f} s", flush=True)
-    assert seconds < 55, "a unit has waited for its time limit"
+    """The first time, the resources keep running until the lease ends, which takes 10 s."""
+    host = site.node[1]
+    runs_on(site, "app", "node1")
+    site.lab.cut_power([site.node[2]])
+    for seconds_max in (25, 15):
+        host.boot()
+        wait("the agent runs", lambda: is_active(host, "cairn-ha-agent@stor1"))
+        begun = time.monotonic()
+        host.shut_down()
+        seconds = time.monotonic() - begun
+        print(f"    without a quorum, node1 shuts down in {seconds:.0f} s", flush=True)
+        assert seconds < seconds_max, (host.dir / "console.log").read_text()[-4000:]
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
+def play(description: str | None, *parts: Callable[[Site], None]) -> None:
+    """Sets up a cluster of the executable that the command line names, and plays the parts on it."""
+    parser = argparse.ArgumentParser(description=description)
     parser.add_argument("binary", type=Path, help="the executable to test")
     parser.add_argument("--keep", action="store_true", help="leave the hosts running afterwards")
     args, lab = parser.parse_args(), Lab()
@@ -170,7 +246,7 @@ def main() -> None:
         try:
             site = Site(lab, lab.package(args.binary.resolve()))
             site.set_up()
-            for part in (join, units, links, remedies, upgrade, planned_stop, path_mtu, shutdown_without_quorum):
+            for part in parts:
                 print(f"--- {part.__name__}", flush=True)
                 part(site)
         finally:
@@ -179,4 +255,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    play(__doc__, join, units, links, remedies, upgrade, planned_stop, path_mtu, last_resorts, shutdown_without_quorum)

@@ -138,6 +138,20 @@ abandoned() {
   step works
 }
 
+# The driver answers, but its new devices cannot be opened, as in a container. From Linux 6.16 ublk is tried first.
+unusable_ublk() {
+  name=of-nbd
+  mkdir /dev/ublkc{0..15}
+  fails_with "open /dev/ublkc" cairn volume attach "$name" --driver ublk
+  cairn volume attach "$name" > /dev/null
+  [[ $(readlink "/dev/cairn/$name") = /dev/nbd* && -z $(ls /sys/class/ublk-char) ]]
+  has_mib "/dev/cairn/$name" 96
+  if is_at_least 6.16; then grep -q "gets an NBD device" /var/log/cairn/device-*.log; fi
+  cairn volume detach "$name"
+  rmdir /dev/ublkc{0..15}
+  step NBD takes the place of ublk
+}
+
 through_the_agent() {
   cairn agent 2> /var/log/cairn/agent.log &
   await grep -q running /var/log/cairn/agent.log
@@ -170,5 +184,6 @@ if [ $status != 0 ]; then
   dmesg | tail -n 40 >&2
   exit 1
 fi
+if is_at_least 6.5; then unusable_ublk; fi
 through_the_agent
 [ -z "$(find /dev/cairn -mindepth 1 ! -name by-id ! -name .state)" ]

@@ -370,6 +370,12 @@ fn high_availability_watches_its_hosts_and_the_commands_of_explain_repair_them()
 
 #[test]
 #[ignore = "soak"]
+fn a_stop_a_start_and_an_upgrade_with_systemd_go_on_after_a_kill_at_each_step() {
+    run_in_lab("interrupted.py", &[]);
+}
+
+#[test]
+#[ignore = "soak"]
 fn a_rolling_upgrade_from_the_last_release_keeps_a_writer_going() {
     run_in_lab("procedures.py", &["--from".as_ref(), V0_3_0.binary().as_os_str(), V0_3_0.commit.as_ref()]);
 }

@@ -150,18 +150,12 @@ impl Server {
         device: Rc<dyn BlockDevice>,
         dir: &'a Path,
     ) -> LocalBoxFuture<'a, io::Result<Self>> {
-        Box::pin(async move {
-            let first = match Self::start(preferred, id, None, Rc::clone(&device), dir).await {
-                Err(error) if preferred == Driver::Ublk => error,
-                started => return started,
-            };
-            tracing::warn!("{id} gets an NBD device: {first}");
-            let second = match off_thread(|| Driver::choose(Some(Driver::Nbd))).await {
-                Ok(driver) => Self::start(driver, id, None, device, dir).await,
-                Err(error) => Err(error),
-            };
-            second.map_err(|second| io::Error::new(second.kind(), format!("{first}; {second}")))
-        })
+        Box::pin(with_fallback(preferred, id, async move |driver| {
+            if driver != preferred {
+                off_thread(move || Driver::choose(Some(driver))).await?;
+            }
+            Self::start(driver, id, None, Rc::clone(&device), dir).await
+        }))
     }
 
     async fn start_as(
@@ -218,6 +212,16 @@ pub fn protect_from_memory_pressure() {
     }
 }
 
+/// Calls `start` with the preferred driver, and with NBD if ublk has failed.
+async fn with_fallback<T>(preferred: Driver, id: &str, start: impl AsyncFn(Driver) -> io::Result<T>) -> io::Result<T> {
+    let first = match start(preferred).await {
+        Err(error) if preferred == Driver::Ublk => error,
+        started => return started,
+    };
+    tracing::warn!("{id} gets an NBD device: {first}");
+    start(Driver::Nbd).await.map_err(|second| io::Error::new(second.kind(), format!("{first}; {second}")))
+}
+
 /// Runs `probe`, and if it fails, once more after loading the kernel module.
 fn load<T>(module: &str, probe: fn() -> io::Result<T>) -> io::Result<T> {
     probe().or_else(|_| {
@@ -233,4 +237,27 @@ fn failed(what: &str) -> impl FnOnce(io::Error) -> io::Error {
 
 async fn off_thread<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
     tokio::task::spawn_blocking(work).await?
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Driver::{Nbd, Ublk};
+    use super::*;
+    use futures::FutureExt;
+
+    #[test]
+    fn nbd_takes_the_place_of_ublk_that_fails_and_both_errors_are_told() {
+        let outcome = |preferred: Driver, working: &[Driver]| {
+            let start = async |driver: Driver| match working.contains(&driver) {
+                true => Ok(driver.name().to_owned()),
+                false => Err(io::Error::other(format!("no {}", driver.name()))),
+            };
+            let started = with_fallback(preferred, "id", start).now_or_never().expect("nothing waits");
+            started.unwrap_or_else(|error| error.to_string())
+        };
+        assert_eq!(outcome(Ublk, &[Ublk, Nbd]), "ublk");
+        assert_eq!(outcome(Ublk, &[Nbd]), "nbd");
+        assert_eq!(outcome(Ublk, &[]), "no ublk; no nbd");
+        assert_eq!(outcome(Nbd, &[Ublk]), "no nbd");
+    }
 }

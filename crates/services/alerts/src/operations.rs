@@ -33,7 +33,9 @@ pub struct AlertList {
 impl AlertList {
     /// The one alert that is known while the metadata servers do not answer this host.
     pub fn of_outage(cluster: &str, reason: &str) -> Self {
-        let alert = crate::outage_alert(cluster, &cairn_client::cluster::host_name(), reason, crate::now());
+        let stage = crate::explain::awaits_start(cluster).then_some(cairn_ha::model::Stage::StopServers);
+        let observer = cairn_client::cluster::host_name();
+        let alert = crate::rules::outage_alert_in(stage, cluster, &observer, reason, crate::now());
         Self { alerts: vec![ActiveAlert { alert, silenced: false }], monitored: false }
     }
 }

@@ -1,10 +1,13 @@
 //! The host of a node: finding the node of a host, and following a host's new name or address.
 
 use crate::Result;
-use crate::model::Cluster;
+use crate::model::{Cluster, Stage};
 use crate::records::{self, update};
 use cairn_service::Store;
 use std::net::IpAddr;
+
+/// The key of the record that changes with the [`stage`].
+pub const STAGE_KEY: &str = records::CLUSTER;
 
 /// The names of the nodes, by the ids of their hosts.
 pub async fn nodes(store: &Store) -> Result<std::collections::BTreeMap<String, String>> {
@@ -22,11 +25,14 @@ pub async fn node_called(store: &Store, name: &str) -> Result<String> {
     })
 }
 
+/// How far `cluster stop` or `cluster start` has come.
+pub async fn stage(store: &Store) -> Result<Option<Stage>, cairn_service::Error> {
+    Ok(store.get::<Cluster>(STAGE_KEY).await?.and_then(|it| it.value.stage))
+}
+
 /// True from the step of `cluster stop` that stops the clients until `cluster start` starts them.
 pub async fn are_clients_stopped(store: &Store) -> Result<bool> {
-    use crate::model::Stage::StartClients;
-    let stage = store.get::<Cluster>(records::CLUSTER).await?.and_then(|it| it.value.stage);
-    Ok(stage.is_some_and(|stage| stage != StartClients))
+    Ok(stage(store).await?.is_some_and(|stage| stage != Stage::StartClients))
 }
 
 /// Records the name and the address of a host, if it is a node and they have changed.

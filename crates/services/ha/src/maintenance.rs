@@ -153,7 +153,7 @@ async fn hold(local: &Local, name: &str, seconds: u64, until: u64) -> Result<()>
 }
 
 /// Ends the holds whose time is over, and after the last one restores the timeout unless an operator has changed it.
-pub(crate) async fn apply_hold(local: &Local) -> Result<()> {
+pub async fn apply_hold(local: &Local) -> Result<()> {
     let (store, now) = (store(local), wall_seconds());
     let Some(old) = store.get::<Cluster>(records::CLUSTER).await?.and_then(|it| it.value.hold) else { return Ok(()) };
     let is_over = old.until.values().all(|until| *until <= now);
@@ -247,6 +247,10 @@ pub async fn enter(local: &Local, stage: Option<Stage>) -> Result<()> {
     }
     update(&store(local), |snapshot, change| {
         change.state.cluster.stage = stage;
+        // This hold never expires, so it must not outlast the stop.
+        if let (None, Some(hold)) = (stage, &mut change.state.cluster.hold) {
+            hold.until.remove(WHOLE_CLUSTER);
+        }
         if snapshot.state.cluster.stage.is_some() != stage.is_some() {
             let text = if stage.is_some() { "the cluster is being stopped" } else { "the cluster was started" };
             change.event(Info, MAINTENANCE, text.to_owned());
@@ -254,7 +258,7 @@ pub async fn enter(local: &Local, stage: Option<Stage>) -> Result<()> {
         Ok(())
     })
     .await?;
-    if stage.is_none() { end_hold(local, WHOLE_CLUSTER).await } else { Ok(()) }
+    if stage.is_none() { apply_hold(local).await } else { Ok(()) }
 }
 
 /// What a stage still waits for. It fails when the hook of a node has failed.

@@ -49,6 +49,11 @@ pub fn awaits_start(units: &Units) -> bool {
     !Stopped::read(units).request.is_empty()
 }
 
+/// The metadata servers of all hosts that `cluster stop` has told to stop, while [`awaits_start`] is true.
+pub(crate) fn stopped_metadata_servers(units: &Units) -> Vec<SocketAddr> {
+    Stopped::read(units).watched.into_iter().map(|(addr, _)| addr).collect()
+}
+
 /// True from `cluster stop` until this host has done its part in `cluster start`.
 pub(crate) fn has_record(units: &Units) -> bool {
     units.cluster_dir().join(FILE).exists()
@@ -106,6 +111,9 @@ pub(crate) fn stop_servers(units: &Units, servers: Vec<String>) -> Result<()> {
 
 /// Starts the servers of this host that are enabled or were stopped with the cluster, and returns those.
 pub fn start_servers(units: &Units) -> Result<Vec<String>> {
+    if let Err(error) = cairn_env_real::remove_unfinished(&units.cluster_dir(), &["stopped"]) {
+        tracing::warn!("could not delete the temporary files of an interrupted start: {error}");
+    }
     let mut stopped = Stopped::read(units);
     let listed = units.list()?;
     let mut servers = names(listed.iter().filter(|unit| unit.is_server() && unit.is_enabled));

@@ -2,10 +2,11 @@
 
 use crate::inventory::{Host, Inventory};
 use crate::tasks::{self, Reply, Task};
-use crate::{Error, LOOK_EVERY, Result, Say, refuse};
+use crate::units::Units;
+use crate::{Error, LOOK_EVERY, Result, Say, poll, power, refuse};
 use cairn_admin::cluster::accepts;
 use cairn_bridge::{Site, manager};
-use cairn_ha::maintenance::{absent, enter, pending};
+use cairn_ha::maintenance::{absent, apply_hold, enter, pending};
 use cairn_ha::model::Stage;
 use cairn_service::Local;
 use cairn_types::text::escape;
@@ -19,6 +20,10 @@ pub const STEP_SECONDS_MAX: u64 = 86_400;
 const AGENT_SECONDS_MAX: u64 = 20;
 /// How long the mirrors may take to give up their witness.
 const WITNESS_SECONDS_MAX: u64 = 30;
+/// How long servers that were told to stop may take to end.
+const END_SECONDS_MAX: u64 = 45;
+const STOPPED: &str =
+    "all hosts can be powered off; afterwards run `cairn cluster start` on a host with a metadata server";
 
 /// One stop or start of the cluster.
 pub struct Shutdown<'a> {
@@ -39,6 +44,25 @@ pub struct Stopping {
 }
 
 impl Shutdown<'_> {
+    /// True when an earlier stop has reached its last step, and the metadata servers have ended, so that no cluster is
+    /// left to ask. It waits for those that are about to end.
+    pub async fn has_stopped(&self, units: &Units) -> Result<bool> {
+        let (mds, is_ending) = (power::stopped_metadata_servers(units), power::is_stopped(units));
+        if mds.is_empty() {
+            return Ok(false);
+        }
+        let have_ended = async || {
+            let accepted = futures::future::join_all(mds.iter().copied().map(accepts)).await;
+            Ok::<_, Error>((!accepted.contains(&true)).then_some(()))
+        };
+        let seconds = if is_ending { END_SECONDS_MAX.min(self.timeout_seconds) } else { 0 };
+        let has_stopped = poll(seconds, have_ended).await?.is_some();
+        if has_stopped {
+            (self.say)(&format!("the cluster is stopped already: {STOPPED}"));
+        }
+        Ok(has_stopped)
+    }
+
     /// Stops the HA resources and the clients, and tells the servers to stop. The cluster ends some seconds later.
     pub async fn stop(&self, local: &Local) -> Result<Stopping> {
         self.pass(local, Stage::StopResources, "stopping the HA resources", None).await?;
@@ -82,9 +106,7 @@ impl Shutdown<'_> {
                 other_hosts.join(", ")
             ));
         }
-        (self.say)(
-            "all hosts can be powered off; afterwards run `cairn cluster start` on a host with a metadata server",
-        );
+        (self.say)(STOPPED);
         Ok(())
     }
 
@@ -92,7 +114,8 @@ impl Shutdown<'_> {
     pub async fn start(&self, local: &Local) -> Result<()> {
         if !is_stopped(local).await? {
             (self.say)("the cluster is not stopped");
-            return Ok(());
+            // An earlier start may have been interrupted in its last step.
+            return apply_hold(local).await;
         }
         (self.say)("waiting for the chunk servers and agents");
         self.wait(async || absent(local).await).await?;

@@ -195,6 +195,11 @@ pub async fn separate_clone(client: &LocalClient, key: &str, node: &Node) -> Res
     let (trust, mut is_shared) = (client.trust(), true);
     let own = trust.host_key().unwrap_or_default();
     let change = |roster: &mut Roster| {
+        // An interrupted attempt has done this.
+        if roster.nodes.get(own).is_some_and(|own| own.host == node.host) {
+            is_shared = false;
+            return Ok(None);
+        }
         // A clone that joined by itself has a key of its own already.
         let first = roster.nodes.get(own).and_then(|own| {
             let same_id = roster.nodes.iter().filter(|(_, it)| it.host == own.host && it.expelled_ns.is_none());

@@ -1,16 +1,26 @@
-//! Each procedure is killed at each of its flushes and steps, and is repeated. It must end as one that was not killed.
+//! Each procedure is killed at each of its flushes, steps and commits, and is repeated. It must end as one that was not
+//! killed. `tests/lab/interrupted.py` has the parts that need systemd.
 
 use super::{Device, done};
 use crate::by_hand::{Node, PASSWORD, active, voters};
 use crate::needs;
 use cairn_tests::cluster::scratch;
+use cairn_tests::hosts::{self, Fabric, Network};
 use cairn_tests::process::{self, HANGS, poll, try_poll};
+use cairn_types::Level;
 use serde_json::Value;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::Duration;
 
 const KILLED: i32 = 128 + libc::SIGKILL;
-const POINTS_MAX: u32 = 100;
+const POINTS_MAX: u32 = 150;
+/// How long the servers may take to reach the state that is expected.
+const SETTLE_TIME_MAX: Duration = Duration::from_secs(60);
+/// Names the only procedures to play, separated by commas.
+const SELECTION: &str = "CAIRN_TEST_TABLE";
+/// The one command that exits with 1 when it has been done says this.
+const FINALIZED: &str = "nothing to finalize";
 /// Each is a file system of its own, so that a store gets its default size.
 const DISKS: [&str; 2] = ["disk1", "disk2"];
 /// Servers and sessions write these when they see fit.
@@ -21,6 +31,8 @@ struct Scene {
     nodes: Vec<Node>,
     port: u16,
     device: Option<Device>,
+    /// For hosts that must not have each other's address.
+    network: Option<Network>,
     scratch: tempfile::TempDir,
 }
 
@@ -43,7 +55,7 @@ impl Scene {
     fn new() -> Self {
         let scratch = scratch();
         let nodes = ["etc1", "etc2"].map(|name| Node::new(scratch.path(), name)).into();
-        let scene = Self { nodes, port: crate::nbd::free_port(), device: None, scratch };
+        let scene = Self { nodes, port: crate::nbd::free_port(), device: None, network: None, scratch };
         for disk in DISKS {
             std::fs::create_dir(scene.path(disk)).expect("create a directory");
             let mut mount = Command::new("mount");
@@ -58,8 +70,9 @@ impl Scene {
     }
 
     fn host_options(&self, number: usize) -> String {
+        let ip = self.nodes[number - 1].host.as_ref().map_or(format!("127.0.40.{number}"), |host| host.addr.clone());
         let port = self.port;
-        format!("-a 127.0.40.{number}:{port} --disk disk{number} --little-space --no-units --state-dir var{number}")
+        format!("-a {ip}:{port} --disk disk{number} --little-space --no-units --state-dir var{number}")
     }
 
     fn init_line(&self) -> String {
@@ -74,6 +87,16 @@ impl Scene {
 
     fn init(&mut self) {
         done(&self.nodes[0], &self.init_line());
+        self.start_first();
+    }
+
+    /// Creates the cluster, and runs these commands on its host.
+    fn init_with(&mut self, lines: &[&str]) {
+        self.init();
+        lines.iter().for_each(|line| drop(done(&self.nodes[0], line)));
+    }
+
+    fn start_first(&mut self) {
         self.start(0, &["var1", "disk1"]);
         let has_counted = |stat: &Value| stat["health"] != "unknown";
         self.nodes[0].wait_for("the first host serves", |stat| active(stat) == 1 && has_counted(stat));
@@ -119,7 +142,10 @@ impl Scene {
         }
         let (keys, ha) = (first.json(&["node", "list"]), first.json(&["ha", "status"]));
         lines.push(format!("{} keys, {} invitations", items(&keys["nodes"]).count(), keys["invitations"]));
-        lines.push(format!("{} HA nodes, maintenance {}", items(&ha["nodes"]).count(), ha["maintenance"]));
+        lines.push(format!("level {}, stage {}", first.json(&["upgrade"])["level"], ha["stage"]));
+        let drained = items(&ha["nodes"]).filter(|node| node["draining"] == true).count();
+        let held = Vec::from_iter(ha["maintenance"].as_object()?.keys());
+        lines.push(format!("{} HA nodes, {drained} drained, maintenance {held:?}", items(&ha["nodes"]).count()));
         lines.extend(first.done(&["get-config"]).lines().filter(|it| it.contains("offline_tout")).map(str::to_owned));
         Some(lines.join("\n") + "\n")
     }
@@ -150,7 +176,10 @@ struct Procedure {
 
 const FIRST_HOST: &str = "-a 127.0.40.1 --no-units --state-dir var1 -y";
 
-const PROCEDURES: [Procedure; 9] = [
+const JOIN_HA: &str = "ha join --name first";
+const DRAIN: &str = "node drain first --force --for 8h";
+
+const PROCEDURES: [Procedure; 15] = [
     Procedure {
         name: "node init",
         host: 0,
@@ -245,18 +274,95 @@ const PROCEDURES: [Procedure; 9] = [
         },
         places: &[],
         servers: (1, 1),
-        effect: "0 HA nodes, maintenance {}\nmds.wd.offline_tout=300\n",
+        effect: "0 HA nodes, 0 drained, maintenance []\nmds.wd.offline_tout=300\n",
     },
     Procedure {
         name: "ha join",
         host: 0,
         prepare: |scene| {
             scene.init();
-            "ha join --name first".to_owned()
+            JOIN_HA.to_owned()
         },
         places: &[],
         servers: (1, 1),
         effect: "1 HA nodes",
+    },
+    Procedure {
+        name: "node drain",
+        host: 0,
+        prepare: |scene| {
+            scene.init_with(&[JOIN_HA]);
+            DRAIN.to_owned()
+        },
+        places: &[],
+        servers: (1, 1),
+        effect: "1 drained, maintenance [\"first\"]\nmds.wd.offline_tout=28800\n",
+    },
+    Procedure {
+        name: "node resume",
+        host: 0,
+        prepare: |scene| {
+            scene.init_with(&[JOIN_HA, DRAIN]);
+            "node resume first".to_owned()
+        },
+        places: &[],
+        servers: (1, 1),
+        effect: "1 HA nodes, 0 drained, maintenance []\nmds.wd.offline_tout=300\n",
+    },
+    Procedure {
+        name: "cluster stop",
+        host: 0,
+        prepare: |scene| {
+            scene.init();
+            "cluster stop --yes".to_owned()
+        },
+        places: &[],
+        servers: (1, 1),
+        effect: "stage \"stop_servers\"\n0 HA nodes, 0 drained, maintenance []\nmds.wd.offline_tout=86400\n",
+    },
+    Procedure {
+        name: "cluster start",
+        host: 0,
+        prepare: |scene| {
+            scene.init_with(&["cluster stop --yes"]);
+            "cluster start".to_owned()
+        },
+        places: &[],
+        servers: (1, 1),
+        effect: "stage null\n0 HA nodes, 0 drained, maintenance []\nmds.wd.offline_tout=300\n",
+    },
+    Procedure {
+        name: "upgrade --finalize",
+        host: 0,
+        prepare: |scene| {
+            scene.nodes[0].level = Some(Level::OLDEST_PEER.0);
+            done(&scene.nodes[0], &scene.init_line());
+            scene.nodes[0].level = None;
+            scene.start_first();
+            let is_ready = || (scene.nodes[0].json(&["upgrade"])["ready_level"] == Level::CURRENT.0).then_some(());
+            poll("the sessions of the previous release have ended", HANGS, is_ready);
+            "upgrade --finalize".to_owned()
+        },
+        places: &[],
+        servers: (1, 1),
+        effect: "level 5,",
+    },
+    Procedure {
+        name: "node new-id",
+        host: 1,
+        prepare: |scene| {
+            let network = scene.network.insert(Network::new(Fabric::Switch, &["original", "clone"]).expect("hosts"));
+            for (node, host) in scene.nodes.iter_mut().zip(network.hosts()) {
+                node.host = Some(host.again().expect("the same host"));
+            }
+            scene.init();
+            let mut copy = Command::new("cp");
+            process::run(copy.arg("-a").arg(scene.path("etc1")).arg(scene.path("etc2")), HANGS).must_succeed("cp");
+            "node new-id".to_owned()
+        },
+        places: &[],
+        servers: (1, 1),
+        effect: "2 keys, 0 invitations",
     },
 ];
 
@@ -269,13 +375,17 @@ impl Procedure {
         if let Some(point) = point {
             let mut command = node.command(&words);
             command.env("LD_PRELOAD", library).env("KILL_AT", point.to_string());
+            command.env("KILL_AT_LOG", scene.path("var1/hand/mds/log"));
             let outcome = process::run_verb(&mut command, PASSWORD);
             if outcome.code != KILLED {
                 outcome.must_succeed(self.name);
                 return None;
             }
         }
-        node.with_password(&words, PASSWORD).must_succeed(&format!("{}, after a kill at {point:?}", self.name));
+        let outcome = node.with_password(&words, PASSWORD);
+        if point.is_none() || !outcome.stderr.contains(FINALIZED) {
+            outcome.must_succeed(&format!("{}, after a kill at {point:?}", self.name));
+        }
         scene.start(self.host, self.places);
         let what = format!("the servers serve after {}, killed at {point:?}", self.name);
         scene.nodes[0].wait_for(&what, |stat| (voters(stat), active(stat)) == self.servers);
@@ -286,11 +396,12 @@ impl Procedure {
     fn expected(&self, library: &Path) -> String {
         let (scene, mut last) = (self.play(library, None).expect("nothing kills it"), None);
         let is_right = |state: &String| state.contains(self.effect) && !state.contains(".new.");
-        poll(&format!("{} has its effect", self.name), HANGS, || {
+        let settled = try_poll(SETTLE_TIME_MAX, || {
             let state = scene.state().filter(is_right);
             let before = std::mem::replace(&mut last, state.clone());
             state.filter(|state| before.as_ref() == Some(state))
-        })
+        });
+        settled.unwrap_or_else(|| panic!("{} lacks its effect:\n{}", self.name, scene.state().unwrap_or_default()))
     }
 }
 
@@ -301,16 +412,22 @@ fn every_procedure_that_is_killed_at_any_flush_or_step_and_repeated_ends_as_if_i
     if !process::is_root() || !Path::new("/dev/loop-control").exists() {
         return process::skip("mounts and loop devices need root");
     }
+    if !hosts::available(Fabric::Switch) {
+        return;
+    }
     let (build, mut compiler) = (scratch(), Command::new("cc"));
     let library = build.path().join("kill_at.so");
     compiler.args(["-shared", "-fPIC", "-x", "c", "-", "-o"]).arg(&library);
     process::run_with_input(&mut compiler, include_str!("kill_at.c"), HANGS).must_succeed("cc");
-    for procedure in &PROCEDURES {
+    let selection = std::env::var(SELECTION).unwrap_or_default();
+    let is_named = |procedure: &Procedure| selection.split(',').any(|name| name == procedure.name);
+    for procedure in PROCEDURES.iter().filter(|it| is_named(it) || !PROCEDURES.iter().any(is_named)) {
         let (expected, mut count) = (procedure.expected(&library), 0);
         while let Some(scene) = procedure.play(&library, Some(count + 1)) {
             count += 1;
             assert!(count < POINTS_MAX, "{} has no end", procedure.name);
-            let state = try_poll(HANGS, || scene.state().filter(|it| *it == expected)).or_else(|| scene.state());
+            let state =
+                try_poll(SETTLE_TIME_MAX, || scene.state().filter(|it| *it == expected)).or_else(|| scene.state());
             assert_eq!(state.as_ref(), Some(&expected), "{}, killed at point {count}", procedure.name);
         }
         assert!(count > 0, "{} was never killed", procedure.name);

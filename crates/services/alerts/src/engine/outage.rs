@@ -5,11 +5,13 @@
 //! each send their own: a duplicate is better than no message.
 
 use super::{BACKOFF, Engine};
+use crate::Alert;
 use crate::channel::Channel;
 use crate::deliver::{self, Message};
 use crate::records::{self, INSTANCES, Instance, Settings};
-use crate::rules::OUTAGE;
-use crate::{Alert, outage_alert};
+use crate::rules::{OUTAGE, outage_alert_in};
+use cairn_ha::hosts::{STAGE_KEY, stage};
+use cairn_ha::model::Stage;
 use cairn_service::{Backoff, Batch, Duty, Error, Subscription};
 use cairn_wire::mds::Severity;
 use std::collections::BTreeMap;
@@ -32,6 +34,8 @@ const SECOND: Duration = Duration::from_secs(1);
 struct Memory {
     settings: Settings,
     instances: BTreeMap<String, Instance>,
+    /// How far `cluster stop` has come.
+    stage: Option<Stage>,
 }
 
 struct Watcher<'a> {
@@ -90,9 +94,10 @@ pub async fn watch(engine: &Engine) {
 }
 
 async fn settings_changed(changes: &mut Option<Subscription>) {
+    let keys = || Settings::PREFIXES.iter().chain([&INSTANCES, &STAGE_KEY]);
     while let Some(subscription) = changes {
         match subscription.next().await {
-            Ok(changed) if Settings::PREFIXES.iter().chain([&INSTANCES]).any(|it| changed.touches(it)) => return,
+            Ok(changed) if keys().any(|it| changed.touches(it)) => return,
             Ok(_) => {}
             Err(_) => break,
         }
@@ -117,7 +122,8 @@ async fn probe(
     if !is_stale {
         return Ok(None);
     }
-    Ok(Some(Memory { settings: Settings::load(&store).await?, instances: records::by_name(&store, INSTANCES).await? }))
+    let (settings, instances) = (Settings::load(&store).await?, records::by_name(&store, INSTANCES).await?);
+    Ok(Some(Memory { settings, instances, stage: stage(&store).await? }))
 }
 
 impl Watcher<'_> {
@@ -140,7 +146,7 @@ impl Watcher<'_> {
         let (engine, now) = (self.engine, crate::now());
         let reason = if self.reason.is_empty() { "requests get no reply" } else { &self.reason };
         let since = now.saturating_sub(self.unanswered_seconds);
-        let alert = outage_alert(&engine.cluster, &engine.instance.host, reason, since);
+        let alert = outage_alert_in(self.memory.stage, &engine.cluster, &engine.instance.host, reason, since);
         if self.memory.settings.is_silenced(&alert, now) || self.is_preceded().await {
             return;
         }

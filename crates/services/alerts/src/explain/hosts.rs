@@ -2,9 +2,9 @@
 
 use super::note;
 use crate::Severity::{Critical, Warning};
+use crate::rules::{is_planned, stopped};
 use crate::timeline::SECOND_NS;
 use crate::{Alert, Error, Finding, Subject, View, utc};
-use cairn_ha::model::Stage;
 use cairn_hosts::inventory::{Host, Inventory};
 use cairn_hosts::services::{self, Kind, Placed, State};
 use cairn_hosts::tasks::{self, Reply, Task};
@@ -21,20 +21,6 @@ use std::time::Duration;
 const PATIENCE: Duration = Duration::from_secs(2);
 /// A clock that is further off than this is wrong.
 const CLOCK_SECONDS_MAX: i64 = 5;
-/// The rules that apply because `cluster stop` has stopped the portals and the services.
-const CLIENT_RULES: [&str; 8] = [
-    "s3-gateway-missing",
-    "iscsi-gateway-missing",
-    "nvme-gateway-missing",
-    "gateway-down",
-    "peer-unreachable",
-    "replication-late",
-    "mirror-degraded",
-    "failover-unavailable",
-];
-/// Those that apply because it has stopped the servers.
-const SERVER_RULES: [&str; 6] =
-    ["chunk-server-down", "metadata-server-down", "data-lost", "chunks-offline", "writes-blocked", "repair-suspended"];
 
 /// What is known of the hosts at one moment.
 pub(super) struct Hosts {
@@ -77,6 +63,9 @@ impl Hosts {
             let planned = self.planned(view, host);
             let excuse = planned.as_ref().filter(|finding| finding.severity != Warning);
             for alert in alerts.iter_mut().filter(|alert| alert.host.as_ref() == Some(&host.name)) {
+                if is_planned(view.ha.stage, &alert.rule) {
+                    continue;
+                }
                 if alert.rule.ends_with("server-down") {
                     self.amend_down(view, host, excuse, alert);
                 } else if let Some(excuse) = excuse.filter(|_| alert.rule == "gateway-down") {
@@ -96,13 +85,12 @@ impl Hosts {
         }
         added.extend(clocks(&self.reports).into_iter().map(|(host, finding)| (Some(host), finding)));
         added.extend(view.ha.stage.map(|_| (None, stopped("Its HA resources, clients and servers stay stopped."))));
-        for alert in alerts.iter_mut() {
+        for alert in alerts.iter_mut().filter(|alert| !is_planned(view.ha.stage, &alert.rule)) {
             if let Some(kind) = alert.rule.strip_suffix("-gateway-missing").and_then(|it| it.parse::<Kind>().ok()) {
                 let place = Finding::new(Critical, "", "")
                     .run(format!("cairn service create {kind} --hosts all"), "Or let the agents run it");
                 alert.explanation.commands.extend(place.for_cluster(&view.stat.name).commands);
             }
-            excuse_by_stop(view, alert);
         }
         alerts.extend(added.into_iter().map(|(host, finding)| Alert {
             id: String::new(),
@@ -203,21 +191,6 @@ impl Hosts {
     }
 }
 
-/// What a planned stop has caused is no emergency. A server keeps its remedies, because the start may wait for it.
-fn excuse_by_stop(view: &View, alert: &mut Alert) {
-    let Some(stage) = view.ha.stage else { return };
-    let is_of_servers = stage == Stage::StopServers && SERVER_RULES.contains(&alert.rule.as_str());
-    if !is_of_servers && !CLIENT_RULES.contains(&alert.rule.as_str()) {
-        return;
-    }
-    let mut finding = stopped(&alert.explanation.effect).for_cluster(&view.stat.name);
-    finding.cause = format!("{} {}", finding.cause, alert.explanation.cause);
-    if alert.rule.ends_with("server-down") {
-        finding.commands.append(&mut alert.explanation.commands);
-    }
-    (alert.severity, alert.explanation) = (finding.severity, finding);
-}
-
 fn as_planned(what: &str, effect: String, planned: &Finding) -> Finding {
     Finding { cause: format!("{what}, as planned. {}", planned.cause), effect, ..planned.clone() }
 }
@@ -226,11 +199,6 @@ fn lost_host(finding: Finding, host: &Host) -> Finding {
     finding
         .run(format!("cairn node delete {}", shell_quote(&host.name)), "If the host is lost for good, remove it")
         .run("cairn node invite", "If it was installed again, give it a token for `cairn node join`")
-}
-
-fn stopped(effect: &str) -> Finding {
-    Finding::new(Warning, "An operator has stopped the cluster with `cairn cluster stop`.", effect)
-        .run("cairn cluster start", "On a host with a metadata server, start it")
 }
 
 fn misplaced(host: &str, servers: &[(String, IpAddr)], address: Option<IpAddr>) -> Finding {
@@ -299,6 +267,11 @@ fn span(seconds: u64) -> String {
     let units = [(86_400, "day"), (3600, "hour"), (60, "minute")];
     let (size, name) = units.into_iter().find(|(size, _)| seconds >= 2 * size).unwrap_or((1, "second"));
     crate::finding::count((seconds + size / 2) / size, name)
+}
+
+/// True when `cluster stop` has reached this host, and `cluster start` has not.
+pub(crate) fn awaits_start(cluster: &str) -> bool {
+    Units::find(cluster).is_some_and(|units| cairn_hosts::power::awaits_start(&units))
 }
 
 /// Why the metadata servers do not answer.
@@ -392,17 +365,13 @@ mod tests {
     }
 
     #[test]
-    fn what_a_planned_stop_causes_is_no_emergency() {
-        let worst = |stage: Option<Stage>| {
-            let mut view = crate::fixtures::view();
-            (view.ha.stage, view.unserved.s3, view.stat.chunks.offline) = (stage, true, 1);
-            let mut alerts = super::super::conditions(&view);
-            alerts.iter_mut().for_each(|alert| excuse_by_stop(&view, alert));
-            alerts.iter().map(|alert| alert.explanation.severity.label()).collect::<Vec<_>>().join(" ")
-        };
-        assert_eq!(worst(None), "SUPER-CRITICAL CRITICAL");
-        assert_eq!(worst(Some(Stage::StopClients)), "SUPER-CRITICAL WARNING");
-        assert_eq!(worst(Some(Stage::StopServers)), "WARNING WARNING");
+    fn a_stopped_cluster_is_to_be_started_and_none_of_its_hosts_removed() {
+        let text = explained(|view, _, _| {
+            switch_off(view);
+            (view.ha.stage, view.unserved.s3) = (Some(cairn_ha::model::Stage::StopServers), true);
+        });
+        assert!(text.contains("cairn -c stor1 cluster start"), "{text}");
+        assert!(!text.contains("node delete") && !text.contains("service create"), "{text}");
     }
 
     #[test]

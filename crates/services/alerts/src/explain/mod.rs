@@ -18,6 +18,7 @@ use serde::Serialize;
 use utoipa::ToSchema;
 
 pub use events::event_codes;
+pub(crate) use hosts::awaits_start;
 
 /// Findings of one explanation; a large outage has hundreds of similar ones.
 const FINDINGS_MAX: usize = 20;

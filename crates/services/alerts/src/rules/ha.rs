@@ -107,7 +107,8 @@ pub(super) fn nodes(view: &View) -> Vec<Condition> {
         let finding = Finding::new(Warning, cause, "Its resources run on other nodes if they fit there.")
             .run(format!("systemctl status {unit}"), format!("On {name}, see whether the agent runs"))
             .run(format!("systemctl start {unit}"), format!("On {name}, start it"))
-            .run(format!("systemctl disable {other} && systemctl enable {unit}"), "If it was not started at boot")
+            .run(format!("systemctl enable {unit}"), "If it was not started at boot, enable it")
+            .run(format!("systemctl disable {other}"), "Then disable the agent that would displace it")
             .run(format!("cairn ha leave --node {name}"), "If the host is gone for good, remove it");
         Condition::new(Subject::HaNode(name.clone()), format!("The HA node {name} is {state}"), finding)
     };

@@ -9,6 +9,7 @@ mod ha;
 mod masked;
 mod mirrors;
 mod performance;
+mod planned;
 mod protection;
 mod servers;
 mod services;
@@ -16,6 +17,7 @@ mod upkeep;
 
 use crate::Severity::{Critical, SuperCritical, Unknown, Warning};
 use crate::{Alert, Finding, Severity, Subject, View};
+use cairn_ha::model::Stage;
 use cairn_wire::mds::CsInfo;
 use serde::Serialize;
 use utoipa::ToSchema;
@@ -23,6 +25,7 @@ use utoipa::ToSchema;
 pub use gateways::Unserved;
 pub(crate) use ha::agent_unit;
 pub(crate) use masked::is_masked;
+pub(crate) use planned::{is_planned, stopped};
 pub use protection::Protection;
 pub(crate) use upkeep::{failed_job, is_same_work};
 
@@ -145,8 +148,10 @@ pub fn evaluate(view: &View) -> Vec<Condition> {
             (Check::Figures(check), Some(figures)) => check(view, figures),
             (Check::Figures(_), None) | (Check::Outage, _) => Vec::new(),
         };
-        let complete =
-            |it: Condition| Condition { rule: rule.name, finding: it.finding.for_cluster(&view.stat.name), ..it };
+        let complete = |it: Condition| {
+            let finding = planned::excuse(view.ha.stage, rule.name, it.finding).for_cluster(&view.stat.name);
+            Condition { rule: rule.name, finding, ..it }
+        };
         all.extend(found.into_iter().map(complete));
     }
     all.sort_by_key(|condition| std::cmp::Reverse(condition.finding.severity));
@@ -155,6 +160,11 @@ pub fn evaluate(view: &View) -> Vec<Condition> {
 
 /// The alert for metadata servers that have not answered `observer`, a host name, since a time.
 pub fn outage_alert(cluster: &str, observer: &str, reason: &str, since: u64) -> Alert {
+    outage_alert_in(None, cluster, observer, reason, since)
+}
+
+/// The same for an observer that knows in which stage of `cluster stop` the cluster last was.
+pub(crate) fn outage_alert_in(stage: Option<Stage>, cluster: &str, observer: &str, reason: &str, since: u64) -> Alert {
     let finding = Finding::new(
         SuperCritical,
         format!("A majority of the metadata servers is down, or {observer} cannot reach them ({reason})."),
@@ -167,7 +177,8 @@ pub fn outage_alert(cluster: &str, observer: &str, reason: &str, since: u64) -> 
     .run("systemctl start cairn-mdsd.target", "On those hosts, start it")
     .run("cairn metadata recover --help", "Only if a majority of their directories is permanently lost");
     let summary = format!("The metadata servers do not answer {observer}");
-    let condition = Condition::new(Subject::Cluster, summary, finding.for_cluster(cluster));
+    let condition =
+        Condition::new(Subject::Cluster, summary, planned::excuse(stage, OUTAGE, finding).for_cluster(cluster));
     Condition { rule: OUTAGE, ..condition }.into_alert(since, since)
 }
 
@@ -184,19 +195,19 @@ const fn rule(
 /// All rules.
 #[rustfmt::skip]
 pub static RULES: &[Rule] = &[
-    rule(OUTAGE, &[SuperCritical], 20, Check::Outage,
+    rule(OUTAGE, &[Warning, SuperCritical], 20, Check::Outage,
         "The metadata servers have no quorum or cannot be reached."),
     rule("data-lost", &[Critical], 0, Check::State(data::lost),
         "Volumes, files or objects have ranges that no reachable replica can read."),
-    rule("chunks-offline", &[SuperCritical], 10, Check::State(data::offline),
+    rule("chunks-offline", &[Warning, SuperCritical], 10, Check::State(data::offline),
         "Some chunks have no reachable current replica, so their reads and writes wait."),
-    rule("writes-blocked", &[SuperCritical], 10, Check::State(data::blocked),
+    rule("writes-blocked", &[Warning, SuperCritical], 10, Check::State(data::blocked),
         "Some chunks have fewer replicas than the minimum, so their writes wait."),
     rule("io-latency", &[SuperCritical], MINUTE, Check::Figures(performance::io_latency),
         "Reads or writes take more than 1 second on average across the cluster."),
     rule("allocation-failing", &[Critical], 5, Check::State(data::allocation),
         "A new chunk could not be placed within the last 75 seconds."),
-    rule("repair-suspended", &[Critical], 10, Check::State(data::suspended),
+    rule("repair-suspended", &[Warning, Critical], 10, Check::State(data::suspended),
         "Automatic repair is suspended because too many servers are offline."),
     rule("ha-resource-down", &[Critical], 10, Check::State(ha::groups),
         "An HA resource has failed too often, fits on no node, or cannot be stopped."),
@@ -204,11 +215,11 @@ pub static RULES: &[Rule] = &[
         "An HA resource runs on a node that is not to run it, or its unit is enabled. Critical if it runs."),
     rule("ha-link-down", &[Warning, Critical], 10, Check::State(ha::links),
         "An interface for floating addresses has no link. Critical if an address cannot leave it."),
-    rule("s3-gateway-missing", &[Critical], 30, Check::State(gateways::s3),
+    rule("s3-gateway-missing", &[Warning, Critical], 30, Check::State(gateways::s3),
         "The S3 store has buckets, and no gateway is running."),
-    rule("iscsi-gateway-missing", &[Critical], 30, Check::State(gateways::iscsi),
+    rule("iscsi-gateway-missing", &[Warning, Critical], 30, Check::State(gateways::iscsi),
         "A started iSCSI target has no running gateway on its addresses."),
-    rule("nvme-gateway-missing", &[Critical], 30, Check::State(gateways::nvme),
+    rule("nvme-gateway-missing", &[Warning, Critical], 30, Check::State(gateways::nvme),
         "An NVMe subsystem is started, and no gateway is running."),
     rule("gateway-down", &[Warning], 30, Check::State(services::down),
         "An NFS server, or one of several iSCSI, NVMe/TCP or S3 gateways, is not running."),

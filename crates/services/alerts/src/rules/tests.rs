@@ -308,7 +308,14 @@ fn the_prometheus_rules_cover_every_built_in_rule() {
 
 #[test]
 fn the_catalogue_lists_the_severities_that_each_rule_raises() {
-    let all: Vec<Condition> = CASES.iter().flat_map(|(change, _)| conditions(change)).collect();
+    let when_stopped = |change: &fn(&mut View)| {
+        conditions(|view| {
+            change(view);
+            view.ha.stage = Some(Stage::StopServers);
+        })
+    };
+    let all: Vec<Condition> =
+        CASES.iter().flat_map(|(change, _)| [conditions(change), when_stopped(change)].concat()).collect();
     assert!(all.iter().all(|condition| !condition.finding.commands.is_empty()));
     for rule in RULES.iter().filter(|rule| rule.name != OUTAGE) {
         let seen: std::collections::BTreeSet<_> =
@@ -331,6 +338,22 @@ fn a_server_that_is_down_is_explained_with_its_times_and_its_neighbors() {
     assert!(alone.cause.contains("was stopped and has been down since 1970-01-01 00:15:00 UTC"), "{alone:?}");
     assert!(alone.cause.contains("suspect the process") && alone.effect.contains("1970-01-01 00:20:00"), "{alone:?}");
     assert!(finding(CsState::Inactive).cause.contains("suspect the host"));
+}
+
+#[test]
+fn what_a_planned_stop_causes_is_no_emergency_and_lost_data_still_is() {
+    let severities = |stage: Option<Stage>| {
+        let found = conditions(|view| {
+            lose(view);
+            (view.ha.stage, view.unserved.s3, view.stat.chunks.offline) = (stage, true, 1);
+        });
+        let of = |rule: &str| found.iter().find(|it| it.rule == rule).expect(rule).finding.severity;
+        let outage = outage_alert_in(stage, "stor1", "node1", "why", 0);
+        [of("s3-gateway-missing"), of("chunks-offline"), outage.severity, of("data-lost")]
+    };
+    assert_eq!(severities(None), [Critical, SuperCritical, SuperCritical, Critical]);
+    assert_eq!(severities(Some(Stage::StopClients)), [Warning, SuperCritical, SuperCritical, Critical]);
+    assert_eq!(severities(Some(Stage::StopServers)), [Warning, Warning, Warning, Critical]);
 }
 
 #[test]

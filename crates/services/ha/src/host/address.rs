@@ -18,6 +18,10 @@ struct Link {
     ifname: String,
     #[serde(default)]
     flags: Vec<String>,
+    /// The bridge or bond of which it is a port.
+    master: Option<String>,
+    /// Set for a link that leads into a container.
+    link_netnsid: Option<i64>,
     #[serde(default)]
     address: String,
     #[serde(default)]
@@ -50,11 +54,19 @@ async fn links(runner: &Runner, object: &str) -> Result<Vec<Link>, String> {
     serde_json::from_str(&json).map_err(|error| format!("read the output of ip: {error}"))
 }
 
+/// The ports of its guests give a bridge a carrier. So if it has other ports, one of those must have one too.
+fn is_connected(links: &[Link], name: &str, is_tap: impl Fn(&str) -> bool) -> bool {
+    let is_uplink = |it: &&Link| it.master.as_deref() == Some(name) && it.link_netnsid.is_none() && !is_tap(&it.ifname);
+    let mut uplinks = links.iter().filter(is_uplink).peekable();
+    links.iter().any(|link| link.ifname == name && link.has_carrier())
+        && (uplinks.peek().is_none() || uplinks.any(Link::has_carrier))
+}
+
 /// For each of these interfaces, whether it exists, is up and has a carrier.
 pub async fn carriers(runner: &Runner, interfaces: &[String]) -> Result<BTreeMap<String, bool>, String> {
     let links = if interfaces.is_empty() { Vec::new() } else { links(runner, "link").await? };
-    let has_carrier = |name: &String| links.iter().any(|link| link.ifname == *name && link.has_carrier());
-    Ok(interfaces.iter().map(|name| (name.clone(), has_carrier(name))).collect())
+    let is_tap = |name: &str| std::path::Path::new("/sys/class/net").join(name).join("tun_flags").exists();
+    Ok(interfaces.iter().map(|name| (name.clone(), is_connected(&links, name, is_tap))).collect())
 }
 
 pub struct Floating<'a> {
@@ -187,5 +199,27 @@ impl Floating<'_> {
 
     pub async fn withdraw(&self) -> Result<(), String> {
         self.hook("down").await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_bridge_whose_cable_is_cut_has_no_link_although_its_guests_do() {
+        let links: Vec<Link> = serde_json::from_str(
+            r#"[{"ifindex": 1, "ifname": "cut", "flags": ["UP", "LOWER_UP"]},
+                {"ifindex": 2, "ifname": "eth0", "flags": ["NO-CARRIER", "UP"], "master": "cut"},
+                {"ifindex": 3, "ifname": "vnet0", "flags": ["UP", "LOWER_UP"], "master": "cut"},
+                {"ifindex": 4, "ifname": "veth0", "flags": ["UP", "LOWER_UP"], "master": "cut", "link_netnsid": 0},
+                {"ifindex": 5, "ifname": "bond0", "flags": ["UP", "LOWER_UP"]},
+                {"ifindex": 6, "ifname": "eth1", "flags": [], "master": "bond0"},
+                {"ifindex": 7, "ifname": "eth2", "flags": ["UP", "LOWER_UP"], "master": "bond0"}]"#,
+        )
+        .unwrap();
+        let connected = ["cut", "eth0", "eth1", "missing", "bond0", "eth2"]
+            .map(|name| is_connected(&links, name, |port| port.starts_with("vnet")));
+        assert_eq!(connected, [false, false, false, false, true, true]);
     }
 }

@@ -45,6 +45,11 @@ impl Properties {
             ("not-found", _) => Err(format!("the unit {name} is not installed on this host")),
             // One unit could otherwise be two resources.
             ("loaded", id) if id != name => Err(format!("{name} is an alias; give the name {id}")),
+            // `systemctl disable` does not undo this.
+            ("loaded", _) if self.get("UnitFileState") == "enabled-runtime" => Err(format!(
+                "{name} is enabled in /run; on each node run `systemctl disable --runtime {name}`, or turn off the \
+                 generator's setting that enables it"
+            )),
             ("loaded", _) if self.is_enabled() => Err(format!(
                 "{name} is enabled, so systemd starts it at boot; run `systemctl disable {name}` on each node"
             )),
@@ -146,7 +151,7 @@ mod tests {
             ("a.service", "loaded", "inactive", "disabled", Sighting::Absent, ""),
             ("a.service", "loaded", "deactivating", "static", Sighting::Running, ""),
             ("a.service", "loaded", "failed", "enabled", Sighting::Enabled, "systemctl disable a.service"),
-            ("a.service", "loaded", "active", "enabled-runtime", Sighting::Running, "is enabled"),
+            ("a.service", "loaded", "active", "enabled-runtime", Sighting::Running, "disable --runtime a.service"),
             ("a.service", "not-found", "inactive", "", Sighting::Absent, "not installed"),
             ("a.service", "masked", "inactive", "masked", Sighting::Absent, "it is masked"),
             ("b.service", "loaded", "active", "disabled", Sighting::Running, "give the name b.service"),

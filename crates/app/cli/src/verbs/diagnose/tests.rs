@@ -9,6 +9,28 @@ use std::collections::BTreeSet;
 
 const DIRECTORY: &str = "/srv/it's a \"disk\"; $(echo x) `echo y`\n*";
 
+/// A fenced node with a dead link, and a failed group with a stray of each kind.
+fn troubled_ha() -> cairn_ha::status::Status {
+    use cairn_ha::model::{Kind, Stray};
+    let mut ha = cairn_ha::status::example("fenced", "failed");
+    ha.nodes[0].dead_links.push("eth1".into());
+    let group = &mut ha.groups[0];
+    for (name, kind) in [
+        ("script", Kind::Script { script: "web".into(), args: vec![DIRECTORY.into()] }),
+        ("unit", Kind::Unit { unit: r"app@a\x2db.service".into() }),
+        ("domain", Kind::Domain { domain: "vm1".into() }),
+        ("address", Kind::Address { address: "192.0.2.9/24".parse().unwrap(), interface: None }),
+    ] {
+        group.resources.push(cairn_ha::status::ResourceStatus {
+            name: name.into(),
+            kind,
+            ..group.resources[0].clone()
+        });
+        group.strays.push(cairn_ha::status::StrayStatus::new(name, "node2", &Stray { runs: true, error: None }));
+    }
+    ha
+}
+
 /// A cluster in which nearly every rule applies.
 fn troubled() -> View {
     let mds = |id| MdsInfo {
@@ -66,7 +88,7 @@ fn troubled() -> View {
         quota: Some(1),
         shortfalls: vec![Shortfall { why: "why".into(), root: true, volume_count: 0, volumes: Vec::new() }],
         failing_channels: vec![FailingChannel { name: "ops".into(), error: "why".into() }],
-        ha: cairn_ha::status::example("fenced", "failed"),
+        ha: troubled_ha(),
         drives: vec![cairn_hardware::health::Drive { health: "warning", wear_percent: Some(99), ..Default::default() }],
         protection: cairn_alerts::Protection {
             replications: ["late", "diverged"]

@@ -66,12 +66,15 @@ fn stop(context: &Context, patience: &Patience, yes: bool) -> Result<()> {
         Some(false) => bail!("nothing was stopped"),
         None => return Err(usage("this stops the whole cluster; confirm it with --yes")),
     }
-    let sequence = patience.sequence();
+    let (sequence, runtime) =
+        (patience.sequence(), tokio::runtime::Builder::new_current_thread().enable_all().build()?);
+    if let Some(units) = Units::find(context.name()?)
+        && runtime.block_on(sequence.has_stopped(&units))?
+    {
+        return Ok(());
+    }
     let stopping = context.with_local(async |local| Ok(sequence.stop(local).await?))?;
-    Ok(tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()?
-        .block_on(sequence.await_servers(stopping))?)
+    Ok(runtime.block_on(sequence.await_servers(stopping))?)
 }
 
 fn start(context: &Context, patience: &Patience) -> Result<()> {

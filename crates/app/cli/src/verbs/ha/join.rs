@@ -57,8 +57,10 @@ pub struct JoinArgs {
 
 pub fn join(context: &Context, args: &JoinArgs) -> Result<Report> {
     let host = host(context)?;
-    if host.is_quickstart() && (args.watchdog || !args.interfaces.is_empty()) {
-        return Err(usage("a quickstart leaves this machine alone, so it takes neither --watchdog nor --interface"));
+    if host.is_quickstart() && (args.watchdog || !args.interfaces.is_empty() || !args.units.is_empty()) {
+        return Err(usage(
+            "a quickstart leaves this machine alone, so it takes neither --watchdog nor --interface nor --unit",
+        ));
     }
     if let Some(path) = &args.watchdog_device {
         let known = std::fs::metadata(path).with_context(|| format!("look for {}", path.display()))?;
