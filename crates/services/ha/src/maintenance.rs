@@ -277,7 +277,7 @@ pub async fn pending(local: &Local, stage: Stage) -> Result<Vec<String>> {
     if stage == Stage::StopClients {
         let stat = cluster::stat(&local.client).await?;
         let busy = stat.clients.iter().filter(|it| it.leases > 0 && it.purpose != cairn_wire::mds::jobs::AGENT_PURPOSE);
-        pending.extend(busy.map(|it| format!("the busy client {} ({} on {})", it.client, it.purpose, it.host_name)));
+        pending.extend(busy.map(|it| format!("the client {} ({} on {}, busy)", it.client, it.purpose, it.host_name)));
     }
     Ok(pending)
 }
