@@ -43,7 +43,7 @@ export async function reread(seen: Seen | Seen[]): Promise<Precondition> {
 
 async function rereadOne({ path: first, values }: Seen): Promise<string> {
   const fields = Object.keys(values).join(",");
-  for (let path = first; ; ) {
+  for (let path = first; ;) {
     const page: { items: { values: unknown; precondition: string }[]; next_cursor?: string | null } = await call(
       api.GET("/preconditions", { params: { query: { path, fields } } }),
     );

@@ -261,7 +261,7 @@ impl CurrentMetrics {
         // Idle volumes are not reported.
         let mut idle = Item { age_ms: snapshot.cluster.age_ms, ..Item::new(scope, id, "") };
         let id = id.parse().ok().filter(|_| scope == Scope::Volume)?;
-        describe(&mut idle, &app.cache.volumes().get(VolumeId(id))?.info);
+        describe(&mut idle, app.cache.volumes().get(VolumeId(id))?);
         Some(Self::new(snapshot.time, &idle))
     }
 }
