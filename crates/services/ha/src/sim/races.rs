@@ -2,7 +2,7 @@
 
 use super::PLANTED;
 use super::machine::Guard;
-use super::world::World;
+use super::world::{STEP_MS, World};
 use crate::operations::{Move, enable_in, move_in};
 
 const TIMINGS: u64 = 24;
@@ -27,10 +27,20 @@ fn sweep(bug: &'static str, race: impl Fn(&mut World, usize, u64) -> Result<(), 
 #[test]
 fn a_node_is_cut_off_while_the_timeout_is_shortened() {
     sweep("shorter_timeout_applies_at_once", |world, owner, timing| {
-        for (seconds, millis) in [(60, 3000), (15, timing * 100)] {
+        let set_timeout = |world: &mut World, seconds: u64| {
             world.administer(|_, change| Ok(std::mem::replace(&mut change.state.cluster.config.lock_timeout, seconds)));
-            world.run(millis)?;
+        };
+        set_timeout(world, 60);
+        world.run(3000)?;
+        // Only a cut between the first short renewal and its read is dangerous, and that is one step. Each seed has its
+        // rounds at other times, so the timings count from a renewal: then one of them is that step.
+        let node = world.machines[owner].node.clone();
+        let revision = world.store.revision(&node);
+        while world.store.revision(&node) == revision {
+            world.run(STEP_MS)?;
         }
+        set_timeout(world, 15);
+        world.run(timing * STEP_MS)?;
         world.machines[owner].cut_until = FOREVER;
         Ok(())
     });
