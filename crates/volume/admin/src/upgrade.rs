@@ -3,9 +3,12 @@
 use crate::{Error, Result, cluster};
 use cairn_client::LocalClient;
 use cairn_types::{Level, NodeId};
-use cairn_wire::mds::{MdsReply, MdsRequest, MemberLevel};
+use cairn_wire::mds::{MdsReply, MdsRequest, MemberLevel, SESSION_TERM};
 use serde::Serialize;
+use std::time::{Duration, Instant};
 use utoipa::ToSchema;
+
+const LOOK_EVERY: Duration = Duration::from_millis(500);
 
 /// A server or a client.
 #[derive(Clone, Debug, Serialize, ToSchema)]
@@ -69,8 +72,28 @@ pub async fn status(client: &LocalClient) -> Result<UpgradeStatus> {
     })
 }
 
+impl UpgradeStatus {
+    /// Only clients that the leader does not hear keep the cluster from the next level.
+    fn waits_for_sessions(&self) -> bool {
+        let behind = || self.members.iter().filter(|it| it.level.is_none_or(|level| level <= self.level));
+        let is_silent_client = |it: &UpgradeMember| it.kind == "CLIENT" && it.level.is_none();
+        self.leader_level > self.level && behind().next().is_some() && behind().all(is_silent_client)
+    }
+}
+
+/// Waits until the sessions of killed clients have expired. One of them may be an earlier attempt to finalize.
+async fn outlast_sessions(client: &LocalClient, mut latest: UpgradeStatus) -> Result<UpgradeStatus> {
+    let deadline = Instant::now() + 2 * SESSION_TERM;
+    while latest.waits_for_sessions() && Instant::now() < deadline {
+        tokio::time::sleep(LOOK_EVERY).await;
+        latest = status(client).await?;
+    }
+    Ok(latest)
+}
+
 /// Raises the cluster from `status`, one level at a time, to the highest level that every process has. Returns that.
 pub async fn finalize(client: &LocalClient, status: &UpgradeStatus) -> Result<Level> {
+    let status = outlast_sessions(client, status.clone()).await?;
     let cluster = Level(status.level);
     if status.leader_level <= status.level {
         let text = format!("nothing to finalize: the cluster is at {cluster}, and so is the metadata leader");
