@@ -59,7 +59,11 @@ impl Runner {
             let wish = wishes.iter().find(|wish| wish.kind == kind);
             let outcome = match wish {
                 Some(wish) => service.provide(wish, before.as_ref(), is_paused).map(Some),
-                None => service.withdraw().map(|()| None),
+                None => service.withdraw().map(|was_there| {
+                    // An agent that has just started has not seen the service that it withdraws.
+                    self.departed.extend(was_there.then_some((kind, DEPARTURE_ROUNDS)));
+                    None
+                }),
             };
             let now = outcome.unwrap_or_else(|error| {
                 let (revision, detail) = (wish.map_or(0, |wish| wish.revision), Some(error.to_string()));
@@ -93,13 +97,14 @@ impl Service<'_> {
         std::fs::read(self.settings_file()).ok().map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
     }
 
-    fn withdraw(&self) -> Result<()> {
-        if self.settings().is_some_and(|text| text.starts_with(MARK)) {
+    fn withdraw(&self) -> Result<bool> {
+        let is_placed = self.settings().is_some_and(|text| text.starts_with(MARK));
+        if is_placed {
             self.units.disable(&[self.unit()])?;
             std::fs::remove_file(self.settings_file()).map_err(failed)?;
             tracing::info!("the service {} was stopped and disabled", self.kind);
         }
-        Ok(())
+        Ok(is_placed)
     }
 
     fn provide(&self, wish: &Wish, before: Option<&(u32, Report)>, is_paused: bool) -> Result<(u32, Report)> {
