@@ -42,6 +42,9 @@ pub(super) fn groups(view: &View) -> Vec<Condition> {
 fn stray_remedy(view: &View, group: &GroupStatus, stray: &StrayStatus, finding: Finding) -> Finding {
     let (node, resource) = (&stray.node, &stray.resource);
     match group.kind_of(resource) {
+        // This may be the node that is to run it.
+        Some(Kind::Unit { unit }) if stray.state == "enabled" => finding
+            .run(format!("systemctl disable {}", shell_quote(unit)), format!("On {node}, leave its start to Cairn")),
         Some(Kind::Unit { unit }) => finding
             .run(format!("systemctl disable --now {}", shell_quote(unit)), format!("On {node}, stop it for good")),
         Some(Kind::Domain { domain }) => {
@@ -71,7 +74,7 @@ pub(super) fn strays(view: &View) -> Vec<Condition> {
         let (severity, predicate, effect) = match (runs, group.obstacle()) {
             (true, Some(_)) => (Critical, "runs where it should not", "The cluster does not start it meanwhile."),
             (true, None) => (Critical, "runs where it should not", "Two instances can corrupt the data they share."),
-            (false, _) => (Warning, "is enabled in systemd", "That node cannot take it, and runs it after a boot."),
+            (false, _) => (Warning, "is enabled in systemd", "That node cannot start it, but runs it after a boot."),
         };
         let finding = Finding::new(severity, format!("The HA resource {}.", causes.join("; ")), effect)
             .run("cairn ha status", "Show where it is to run");

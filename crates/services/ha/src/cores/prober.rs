@@ -2,8 +2,9 @@
 //!
 //! A stray unit is stopped. Every stray is reported in the node's lease, where the owner of its group sees it.
 //!
-//! Invariants: a resource is probed or stopped only while the supervisor is known not to have it. A domain or unit is
-//! not ordered to start while another node reports it running, or while this node is stopping it.
+//! Invariants: a resource is looked for or stopped only while the supervisor is known not to have it. Of a unit that it
+//! runs, a probe asks only whether it is enabled. A domain or unit is not ordered to start while another node reports
+//! it running, or while this node is stopping it.
 
 use super::{Order, Progress, Report, Want};
 use crate::model::{Facts, Kind, Resource, Snapshot, Stray};
@@ -24,7 +25,7 @@ const STRAYS_MAX: usize = 256;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Sighting {
     Absent,
-    /// A unit that does not run, but would after a boot.
+    /// A unit that does not run as a stray, but would after a boot.
     Enabled,
     Running,
 }
@@ -45,6 +46,8 @@ pub struct Probe {
     pub remedy: Remedy,
     /// The group may run on this node, which must therefore be able to tell.
     pub is_allowed: bool,
+    /// It is a unit that the supervisor runs, so only [`Sighting::Enabled`] counts.
+    pub is_own: bool,
 }
 
 struct Watch {
@@ -54,6 +57,8 @@ struct Watch {
     seen_at: Millis,
     /// The latest orders let the supervisor run it.
     is_ordered: bool,
+    /// Somebody has enabled the unit while the supervisor runs it.
+    is_own_enabled: bool,
     sighting: Option<Sighting>,
     stop_error: Option<String>,
     pending: Option<(u64, Remedy)>,
@@ -68,6 +73,7 @@ impl Watch {
             seen_version,
             seen_at,
             is_ordered: false,
+            is_own_enabled: false,
             sighting: None,
             stop_error: None,
             pending: None,
@@ -76,7 +82,10 @@ impl Watch {
     }
 
     fn stray(&self) -> Option<Stray> {
-        let sighting = self.sighting.filter(|it| *it != Sighting::Absent && !self.is_ordered)?;
+        if self.is_ordered {
+            return self.is_own_enabled.then_some(Stray { runs: false, error: None });
+        }
+        let sighting = self.sighting.filter(|it| *it != Sighting::Absent)?;
         Some(Stray { runs: sighting == Sighting::Running, error: self.stop_error.clone() })
     }
 
@@ -136,10 +145,12 @@ impl Prober {
         let active = orders.values().filter(|order| order.want != Want::Stop);
         let ordered: BTreeSet<&String> = active.flat_map(|order| &order.resources).map(|it| &it.name).collect();
         for (name, watch) in &mut self.watches {
-            watch.is_ordered = ordered.contains(name);
+            if watch.is_ordered != ordered.contains(name) {
+                watch.is_ordered = !watch.is_ordered;
+                // A probe that is under way may see the supervisor's start, or asks the wrong question.
+                (watch.pending, watch.due, watch.is_own_enabled) = (None, 0, false);
+            }
             if watch.is_ordered {
-                // A probe that is under way may see the supervisor's start.
-                (watch.pending, watch.due) = (None, 0);
                 watch.sighting.get_or_insert(Sighting::Absent);
             }
         }
@@ -197,7 +208,8 @@ impl Prober {
                 }
                 let remedy = watch.remedy(self.wanted_here.contains(name));
                 let is_due = now >= watch.due || remedy == Remedy::Stop;
-                if is_due && is_settled && !watch.is_ordered && watch.pending.is_none() {
+                let may_probe = !watch.is_ordered || (is_running && matches!(resource.kind, Kind::Unit { .. }));
+                if is_due && is_settled && may_probe && watch.pending.is_none() {
                     let is_routine = watch.due != 0 && watch.sighting == Some(Sighting::Absent);
                     due.push(((is_routine, watch.due, !resource.kind.is_exclusive()), resource, remedy, is_allowed));
                 }
@@ -214,8 +226,10 @@ impl Prober {
                 self.next_routine = now + ROUTINE_GAP_MS;
             }
             self.next_id += 1;
-            self.watches.get_mut(&resource.name).expect("just found").pending = Some((self.next_id, remedy));
-            probes.push(Probe { id: self.next_id, resource: resource.clone(), remedy, is_allowed });
+            let watch = self.watches.get_mut(&resource.name).expect("just found");
+            watch.pending = Some((self.next_id, remedy));
+            let is_own = watch.is_ordered;
+            probes.push(Probe { id: self.next_id, resource: resource.clone(), remedy, is_allowed, is_own });
         }
         probes
     }
@@ -226,6 +240,7 @@ impl Prober {
         let Some(watch) = self.watches.get_mut(&probe.resource.name).filter(is_awaited) else { return false };
         let before = watch.sighting;
         match (probe.remedy, outcome) {
+            (_, Ok(sighting)) if probe.is_own => watch.is_own_enabled = sighting == Sighting::Enabled,
             (Remedy::None, Err(_)) => watch.sighting = before.or(Some(Sighting::Absent)),
             (_, Err(error)) => watch.stop_error = Some(error),
             (Remedy::Stop | Remedy::Kill, Ok(Sighting::Running)) => {
@@ -233,7 +248,7 @@ impl Prober {
             }
             (_, Ok(sighting)) => (watch.sighting, watch.stop_error) = (Some(sighting), None),
         }
-        let period_ms = if watch.sighting == Some(Sighting::Absent) { PERIOD_MS } else { STRAY_PERIOD_MS };
+        let period_ms = if watch.stray().is_none() { PERIOD_MS } else { STRAY_PERIOD_MS };
         (watch.pending, watch.due) = (None, now + period_ms);
         watch.sighting != before && watch.resource.kind.is_exclusive()
     }

@@ -153,6 +153,7 @@ impl<'a> Scheduler<'a> {
             if group.owner.is_none() {
                 purge(group);
             }
+            self.excuse_dead_links(group);
             let is_wanted = group.enabled && !group.failed && !is_stopped && group.wanted().next().is_some();
             let is_drained = |owner: &String| change.state.members.get(owner).is_some_and(|it| it.draining);
             let must_move = group.owner.as_ref().is_some_and(is_drained) && group.target.is_none() && !group.pinned;
@@ -163,6 +164,16 @@ impl<'a> Scheduler<'a> {
                 self.leave_dead_link(change, name, group);
             }
         });
+    }
+
+    /// An address fails at once when its interface is gone, before the link counts as dead. That must not bar the node,
+    /// or keep the group stopped, when the link is back.
+    fn excuse_dead_links(&self, group: &mut Group) {
+        let mut failed_on = group.failed_on.clone();
+        failed_on.retain(|node| self.snapshot.dead_link(node, group).is_none());
+        if failed_on.len() < group.failed_on.len() {
+            (group.failed_on, group.failed) = (failed_on, false);
+        }
     }
 
     /// A group that fits nowhere else keeps running, because the link may return.

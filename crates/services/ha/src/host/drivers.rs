@@ -67,7 +67,7 @@ impl Job {
     }
 
     /// Finds out whether the resource runs here. What this host has not allowed is none of the cluster's business.
-    pub async fn probe(&self, remedy: Remedy) -> Result<Sighting, String> {
+    pub async fn probe(&self, remedy: Remedy, is_own: bool) -> Result<Sighting, String> {
         let runs = match &self.resource.kind {
             Kind::Unit { unit } if self.service(unit).is_allowed() => {
                 let service = self.service(unit);
@@ -76,7 +76,7 @@ impl Job {
                     Remedy::Stop => service.run(&Action::Stop).await?,
                     Remedy::Kill => service.run(&Action::Kill).await?,
                 }
-                return service.look().await;
+                return service.look(is_own).await;
             }
             Kind::Domain { domain } if self.settings.libvirt_uri.is_some() => {
                 Domain { runner: &self.runner, settings: &self.settings, name: domain }.is_running().await?

@@ -44,8 +44,8 @@ impl Probes {
         while let Some(joined) = self.running.try_join_next() {
             let (probe, outcome) = joined.expect("a probe neither panics nor is aborted");
             let name = &probe.resource.name;
-            // A node that may not run a domain needs no running libvirt.
-            if let Some(error) = outcome.as_ref().err().filter(|_| probe.is_allowed) {
+            // A node that may not run a domain needs no running libvirt. The monitor speaks for a unit that runs here.
+            if let Some(error) = outcome.as_ref().err().filter(|_| probe.is_allowed && !probe.is_own) {
                 self.duty.note_failure(name, error);
                 self.failing.insert(name.clone());
             } else if self.failing.remove(name) {
@@ -68,10 +68,11 @@ impl Probes {
 async fn run(host: Host, store: &Store, probe: &Probe) -> Outcome {
     let settings = host.settings().map_err(|error| error.to_string())?.ok_or("this host has left")?;
     let (node, resource, remedy) = (settings.node.clone(), probe.resource.clone(), probe.remedy);
+    let is_own = probe.is_own;
     resource.check()?;
     let work = async move |runner: Runner| {
         let job = Job { host, settings, resource, runner, trip_at: Rc::default(), gateways: Gateways::default() };
-        job.probe(remedy).await
+        job.probe(remedy, is_own).await
     };
     let sighting = Runner::within(Duration::from_secs(probe.resource.timeout_seconds), work).await?;
     if remedy != Remedy::None && sighting != Sighting::Running {

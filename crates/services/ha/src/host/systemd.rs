@@ -32,8 +32,9 @@ impl Properties {
         matches!(self.get("UnitFileState"), "enabled" | "enabled-runtime")
     }
 
-    fn sighting(&self) -> Sighting {
-        match (self.is_inactive(), self.is_enabled()) {
+    /// `is_own` says that the supervisor runs it.
+    fn sighting(&self, is_own: bool) -> Sighting {
+        match (is_own || self.is_inactive(), self.is_enabled()) {
             (false, _) => Sighting::Running,
             (true, true) => Sighting::Enabled,
             (true, false) => Sighting::Absent,
@@ -81,8 +82,8 @@ impl Service<'_> {
         if shown.get("ActiveState").is_empty() { Err("systemd does not tell its state".to_owned()) } else { Ok(shown) }
     }
 
-    pub async fn look(&self) -> Result<Sighting, String> {
-        Ok(self.show().await?.sighting())
+    pub async fn look(&self, is_own: bool) -> Result<Sighting, String> {
+        Ok(self.show().await?.sighting(is_own))
     }
 
     /// Waits neither for `ExecStop=` nor for `TimeoutStopSec=`. The stop job replaces a start that is still queued, and
@@ -159,7 +160,8 @@ mod tests {
             let shown = Properties(format!("Id={id}\nLoadState={load}\nActiveState={active}\nUnitFileState={file}\n"));
             let said = shown.check_startable("a.service").err().unwrap_or_default();
             assert!(said.contains(refusal) && said.is_empty() == refusal.is_empty(), "{said}");
-            assert_eq!(shown.sighting(), sighting, "{active} {file}");
+            assert_eq!(shown.sighting(false), sighting, "{active} {file}");
+            assert_eq!(shown.sighting(true) == Sighting::Enabled, file.starts_with("enabled"), "{active} {file}");
         }
     }
 }

@@ -51,6 +51,8 @@ pub struct Machine {
     pub running: BTreeSet<String>,
     /// The resources that somebody has started behind the supervisor's back.
     pub strays: BTreeSet<String>,
+    /// The units that systemd would start at boot.
+    pub enabled: BTreeSet<String>,
     pub has_carrier: bool,
     pub is_isolated: bool,
     pub agent: Option<Process>,
@@ -83,6 +85,7 @@ impl Machine {
             rate,
             running: BTreeSet::new(),
             strays: BTreeSet::new(),
+            enabled: BTreeSet::new(),
             has_carrier: true,
             is_isolated: false,
             agent: None,
@@ -190,7 +193,10 @@ impl Machine {
                 outside.violation = Some(format!("lost owner: a probe stopped {name} on {}", self.node));
             }
         }
-        if self.running.contains(name) || self.strays.contains(name) { Sighting::Running } else { Sighting::Absent }
+        if !probe.is_own && (self.running.contains(name) || self.strays.contains(name)) {
+            return Sighting::Running;
+        }
+        if self.enabled.contains(name) { Sighting::Enabled } else { Sighting::Absent }
     }
 
     fn begin(&mut self, time: Millis, id: u64, resource: String, action: Action, rng: &mut Rng) {

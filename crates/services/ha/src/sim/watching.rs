@@ -82,6 +82,19 @@ fn a_stray_is_found_at_the_start_of_an_agent_and_from_time_to_time() {
 }
 
 #[test]
+fn a_unit_that_is_enabled_where_it_runs_is_reported_and_left_running() {
+    let mut world = settled(5);
+    add_on(&mut world, "nginx", "a");
+    world.run(10_000).unwrap();
+    world.machines[0].enabled.insert("nginx".to_owned());
+    world.run(40_000).unwrap();
+    assert_eq!((world.hosts_of("nginx"), reporters(&world, "nginx")), (vec!["a"], vec!["a"]));
+    world.machines[0].enabled.clear();
+    world.run(15_000).unwrap();
+    assert_eq!((reporters(&world, "nginx"), world.outside.starts["nginx"]), (vec![], 1));
+}
+
+#[test]
 fn a_group_is_started_while_its_node_stops_a_stray_of_it() {
     expose("start_overtakes_the_stop_of_a_stray", "lost owner", || {
         let mut world = settled(3);

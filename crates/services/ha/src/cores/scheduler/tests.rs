@@ -91,3 +91,18 @@ fn a_drained_node_gives_up_its_groups_and_gets_none() {
     assert_eq!(schedule(&mut snapshot), "cd");
     assert_eq!(snapshot.state.groups["g1"].owner.as_deref(), Some("b"), "only its owner hands it over");
 }
+
+#[test]
+fn failures_on_a_node_whose_link_is_dead_do_not_count_when_it_is_back() {
+    let mut snapshot = cluster(&[Mode::RoundRobin], [60; 4]);
+    run_on(&mut snapshot, "b", &[0]);
+    let group = snapshot.state.groups.get_mut("g0").unwrap();
+    group.hand_over(None);
+    (group.failed, group.failed_on) = (true, ["b", "c", "d"].map(str::to_owned).into());
+    assert_eq!(schedule(&mut snapshot), "-");
+    snapshot.leases.get_mut("c").unwrap().1.facts.dead_links.insert("eth0".to_owned());
+    assert_eq!(schedule(&mut snapshot), "-");
+    snapshot.leases.get_mut("c").unwrap().1.facts.dead_links.clear();
+    assert_eq!(schedule(&mut snapshot), "c");
+    assert_eq!(snapshot.state.groups["g0"].failed_on, ["b", "d"]);
+}
