@@ -262,6 +262,8 @@ class Host:
         denied = ",".join(f"CAP_{it.upper()}" for it in DENIED)
         options = f"--boot --quiet --keep-unit --register=no --drop-capability={denied} --system-call-filter=@aio"
         options += " --console=read-only --link-journal=no --resolv-conf=off --timezone=off"
+        # For floating addresses. With a network namespace that it did not make, nspawn drops this.
+        options += " --capability=CAP_NET_ADMIN"
         places = [f"--machine={self.name}", f"--directory={root}", f"--network-namespace-path={network}"]
         os.environ["SYSTEMD_NSPAWN_UNIFIED_HIERARCHY"] = "1"
         os.execvp("systemd-nspawn", ["systemd-nspawn", *options.split(), *places, *devices])

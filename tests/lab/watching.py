@@ -50,22 +50,26 @@ def nodes_are_up(site: Site) -> None:
     wait("the nodes are up", lambda: [it["state"] for it in site.ask("ha status")["nodes"]] == ["up", "up"])
 
 
+def add_interface(site: Site, number: int) -> None:
+    """The far end of the pair stands for the port of a switch."""
+    site.node[number].run("ip link add eth1 up type veth peer name port && ip link set port up")
+    site.node[number].run(f"ip address add 10.0.1.1{number}/24 dev eth1")
+
+
 def join(site: Site) -> None:
     for number in (1, 2):
         host = site.node[number]
-        # The far end of the pair stands for the port of a switch.
-        host.run("ip link add eth1 up type veth peer name port && ip link set port up")
-        host.run(f"ip address add 10.0.1.1{number}/24 dev eth1")
+        add_interface(site, number)
         host.run(f'printf "{UNIT}" >/etc/systemd/system/app.service && systemctl enable --now app')
         host.run("cairn ha join --interface eth1 --unit app.service")
         host.run("systemctl disable --now cairn-agent@stor1 && systemctl enable --now cairn-ha-agent@stor1")
     nodes_are_up(site)
 
 
-def commands(site: Site) -> list[str]:
-    """What `explain` prints now, each command once."""
+def commands(site: Site) -> dict[str, str]:
+    """What `explain` prints now: each command once, with its purpose."""
     findings = (site.ask("explain") or {"findings": []})["findings"]
-    return list(dict.fromkeys(it["command"] for finding in findings for it in finding["commands"]))
+    return {it["command"]: it["purpose"] for finding in findings for it in finding["commands"]}
 
 
 def printed(site: Site, words: str) -> str:
@@ -81,12 +85,15 @@ def printed(site: Site, words: str) -> str:
     return found[0]
 
 
-def run_remedies(site: Site, host: Host) -> None:
-    """Runs the commands of `explain` that inspect and repair on a host, as they are printed."""
-    for command in commands(site):
+def run_remedies(site: Site, faulty: Host) -> None:
+    """Runs the commands of `explain` that inspect and repair, on the host that each names or else on the faulty one."""
+    # A dry run shows what to do if the repair fails, so it comes before the repair.
+    for command, purpose in sorted(commands(site).items(), key=lambda it: not it[0].endswith("--dry-run")):
         # A disk can be added only once the operator has one.
         if LAST_RESORTS.search(command) or command.endswith("disk create DEVICE_OR_MOUNT_POINT"):
             continue
+        named = re.match(r"On node(\d)", purpose)
+        host = site.node[int(named[1])] if named else faulty
         code, said = host.attempt(command)
         print(f"{host.name}# {command}", flush=True)
         # For a unit that is not active, `systemctl status` ends with 3.
@@ -109,6 +116,12 @@ def units(site: Site) -> None:
     wait("the event is logged", lambda: "node2" in first.run("cairn event list --code HAM-2005"))
     assert is_active(first, "app")
 
+    process = first.run("systemctl enable --quiet app && systemctl show --property=MainPID app")
+    site.explains("app is enabled on node1")
+    run_remedies(site, first)
+    site.explains("Nothing needs attention")
+    assert first.run("systemctl show --property=MainPID app") == process
+
     first.run("cairn ha move app node2 --wait")
     second.run("touch /run/slow && systemctl kill --kill-whom=main --signal=STOP cairn-ha-agent@stor1")
     wait("the unit fails over", lambda: is_active(first, "app"), 60)
@@ -127,6 +140,16 @@ def links(site: Site) -> None:
     site.explains("node2 has no link on eth1")
     run_remedies(site, site.node[2])
     site.node[2].run("ip link set port up")
+    site.explains("Nothing needs attention")
+
+    # Without its interface the address fails, on each node in turn. It must return with the interface.
+    for number in (2, 1):
+        site.node[number].run("ip link delete eth1")
+    site.explains("node1 has no link on eth1")
+    wait("the address has failed", lambda: group(site, "web-ip").get("state") != "running", 60)
+    for number in (1, 2):
+        add_interface(site, number)
+    wait("the address runs again", lambda: group(site, "web-ip").get("state") == "running", 60)
     site.explains("Nothing needs attention")
 
 
@@ -199,6 +222,8 @@ def last_resorts(site: Site) -> None:
     assert [it["host"] for it in site.ask("service list") if it["service"] == "nfs"] == ["node3"]
     second.run("cairn ha join --interface eth1 --unit app.service && systemctl start cairn-ha-agent@stor1")
     nodes_are_up(site)
+    wait("the deleted service stops", lambda: not is_active(second, "cairn-nfs@stor1"), 60)
+    wait("its alert ends", lambda: not any("gateway-down" in it for it in commands(site)), 60)
 
     crash(site, second, "cairn-csd@srv-disk1-cs", "cs")
     replace = printed(site, "disk replace")
