@@ -109,6 +109,8 @@ pub struct Disk {
     pub(crate) options: DiskOptions,
     pub(crate) filler: Filler,
     pub(crate) warning: Option<String>,
+    /// No device is behind it, so a request cannot hang.
+    pub(crate) is_in_memory: bool,
 }
 
 fn system(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> OpenDiskError {
@@ -199,6 +201,7 @@ impl Disk {
         let warning = (options.direct && !is_direct)
             .then(|| format!("{}: the file system cannot bypass the page cache; latencies will vary", path.display()));
         Ok(Disk {
+            is_in_memory: sys::is_in_memory(&file),
             file,
             path: path.to_owned(),
             size: size / DISK_ALIGNMENT * DISK_ALIGNMENT,

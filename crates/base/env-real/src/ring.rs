@@ -6,6 +6,7 @@
 //!   request that timed out keeps its slot until then, and its late completion is dropped;
 //! - at most [`IN_FLIGHT_MAX`] requests per disk are in the kernel, so the submission queue can never be full; the rest
 //!   waits in user space, under the same deadline;
+//! - a small request to a file in memory is carried out at once, and its completion waits like any other;
 //! - only the thread that made the ring uses it (`SINGLE_ISSUER`).
 #![allow(unsafe_code, reason = "submission entries carry raw pointers; the slot table keeps their targets alive")]
 
@@ -31,6 +32,9 @@ pub const DISKS_MAX: usize = 8;
 pub const IN_FLIGHT_MAX: usize = 128;
 /// The kernel takes no more pieces in one request (`UIO_MAXIOV`); longer writes go in several.
 const IO_VECTORS_MAX: usize = 1024;
+/// Up to this size, copying to or from a file in memory costs less than waking a worker of the kernel for it, as
+/// io_uring would.
+const AT_ONCE_MAX: u64 = 128 << 10;
 /// How long a dropped ring waits for the kernel before it leaks what is still in use.
 const DROP_WAIT: Duration = Duration::from_secs(2);
 /// A store without requests for so long is quiet: its file may be filled far ahead.
@@ -109,6 +113,8 @@ pub struct Ring {
     engine: Engine,
     /// Scratch space of [`Ring::drain`].
     arrived: Vec<Completion>,
+    /// Completions of the requests that were carried out at once.
+    executed: Vec<Completion>,
     disks: Vec<DiskState>,
     slots: Vec<Slot>,
     free: Vec<u32>,
@@ -147,6 +153,7 @@ impl Ring {
         Ring {
             engine,
             arrived: Vec::new(),
+            executed: Vec::new(),
             disks: Vec::new(),
             slots: Vec::new(),
             free: Vec::new(),
@@ -183,7 +190,8 @@ impl Ring {
         Ok(DiskIndex(index as u8))
     }
 
-    /// Becomes readable when completions wait. Must be made inside a tokio runtime.
+    /// Becomes readable when completions arrive, except those that [`Ring::has_work`] shows right after
+    /// [`Ring::submit`]. Must be made inside a tokio runtime.
     ///
     /// # Errors
     /// When no descriptor is left.
@@ -264,17 +272,18 @@ impl Ring {
 
     /// True when [`Ring::drain`] would find something, or [`Ring::submit`] left something behind.
     pub fn has_work(&mut self) -> bool {
-        !self.done.is_empty() || self.engine.has_work()
+        !self.done.is_empty() || !self.executed.is_empty() || self.engine.has_work()
     }
 
     /// True when completions wait; looks at memory only, unless the kernel asks to be entered for them.
     pub fn poll_completions(&mut self) -> bool {
-        self.engine.poll_completions()
+        !self.executed.is_empty() || self.engine.poll_completions()
     }
 
     /// Collects all completions at hand.
     pub fn drain(&mut self, out: &mut Vec<(DiskIndex, DiskDone)>) {
         let mut arrived = std::mem::take(&mut self.arrived);
+        arrived.append(&mut self.executed);
         self.engine.reap(&mut arrived);
         for (ticket, result) in arrived.drain(..) {
             self.complete(ticket, result);
@@ -365,7 +374,7 @@ impl Ring {
         self.push_entry(ticket);
     }
 
-    /// Gives what is left of a slot's request to the submission queue.
+    /// Gives what is left of a slot's request to the submission queue, or carries it out.
     fn push_entry(&mut self, ticket: u64) {
         let op = self.slots[ticket as u32 as usize].op.as_mut().expect("a launched slot holds its request");
         let flags = if self.disks[op.disk].disk.options.write_through { libc::RWF_DSYNC } else { 0 };
@@ -399,9 +408,15 @@ impl Ring {
             Work::Fill => Call::Write { from: self.zeros.as_ptr(), len: left as u32, flags: 0 },
             Work::Flush => Call::Flush,
         };
+        let (command, disk) = (Command { ticket, disk: op.disk, offset, call }, &self.disks[op.disk].disk);
+        if disk.is_in_memory && left <= AT_ONCE_MAX {
+            // SAFETY: the call points into buffers and io vectors that the slot owns.
+            self.executed.push((ticket, unsafe { command.execute(&disk.file) }));
+            return;
+        }
         // SAFETY: the call points into buffers and io vectors that the slot owns. The slot is emptied only in
         // `complete`, when the engine has answered, and leaked by `Drop` when it has not.
-        unsafe { self.engine.push(Command { ticket, disk: op.disk, offset, call }) };
+        unsafe { self.engine.push(command) };
     }
 
     fn complete(&mut self, ticket: u64, result: i32) {
@@ -481,7 +496,10 @@ impl Drop for Ring {
         let give_up = crate::clock::monotonic() + DROP_WAIT;
         let in_kernel = |ring: &Ring| ring.slots.iter().any(|slot| slot.op.is_some());
         while in_kernel(self) && crate::clock::monotonic() < give_up {
-            self.engine.wait(50);
+            if self.executed.is_empty() {
+                self.engine.wait(50);
+            }
+            self.arrived.append(&mut self.executed);
             self.engine.reap(&mut self.arrived);
             for (ticket, _) in self.arrived.drain(..) {
                 if let Some(op) = self.slots[ticket as u32 as usize].op.take() {

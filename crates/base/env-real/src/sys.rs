@@ -299,6 +299,17 @@ pub fn free_bytes(path: &Path) -> io::Result<u64> {
     Ok(figures.f_bavail.saturating_mul(figures.f_frsize))
 }
 
+/// True for a regular file on tmpfs. The node of a device is on such a file system too, but its data are not.
+pub fn is_in_memory(file: &File) -> bool {
+    let mut figures = std::mem::MaybeUninit::<libc::statfs>::zeroed();
+    // SAFETY: the descriptor is open, and the structure is ours and lives through the call.
+    let is_known = unsafe { libc::fstatfs(file.as_raw_fd(), figures.as_mut_ptr()) } == 0;
+    // SAFETY: zeroed memory is a valid value of this plain structure.
+    let kind = unsafe { figures.assume_init() }.f_type;
+    // The C libraries differ in the types of these two.
+    is_known && i128::from(kind) == i128::from(libc::TMPFS_MAGIC) && file.metadata().is_ok_and(|it| it.is_file())
+}
+
 /// Renames a file, refusing to replace another.
 pub fn rename_new(from: &Path, to: &Path) -> io::Result<()> {
     let (from_c, to_c) = (CString::new(from.as_os_str().as_bytes())?, CString::new(to.as_os_str().as_bytes())?);

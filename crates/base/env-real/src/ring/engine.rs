@@ -4,7 +4,7 @@ use super::pool::Pool;
 use super::uring::Uring;
 use std::fs::File;
 use std::io;
-use std::os::fd::{AsFd, BorrowedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 
 /// A system call on a disk. The pointers lead into a slot of the ring.
 #[derive(Clone, Copy)]
@@ -22,6 +22,30 @@ pub(super) struct Command {
     pub disk: usize,
     pub offset: u64,
     pub call: Call,
+}
+
+impl Command {
+    /// Makes the system call on this thread, and returns its result in the form of io_uring. Linux transfers less than
+    /// 2 GiB per call, so the count fits.
+    ///
+    /// # Safety
+    /// The memory that the command points to must be valid, and otherwise unused if the command writes to it.
+    pub unsafe fn execute(&self, file: &File) -> i32 {
+        let (fd, offset) = (file.as_raw_fd(), self.offset as libc::off_t);
+        // SAFETY: the caller vouches for the memory.
+        let result = unsafe {
+            match self.call {
+                Call::Read { into, len } => libc::pread(fd, into.cast(), len as usize, offset),
+                Call::Write { from, len, flags } => {
+                    let part = libc::iovec { iov_base: from.cast_mut().cast(), iov_len: len as usize };
+                    libc::pwritev2(fd, &raw const part, 1, offset, flags)
+                }
+                Call::WriteVectored { parts, count, flags } => libc::pwritev2(fd, parts, count as i32, offset, flags),
+                Call::Flush => libc::fdatasync(fd) as isize,
+            }
+        };
+        if result < 0 { -io::Error::last_os_error().raw_os_error().unwrap_or(libc::EIO) } else { result as i32 }
+    }
 }
 
 /// A ticket and its result: the number of bytes transferred, or a negative errno.

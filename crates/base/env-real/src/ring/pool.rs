@@ -2,11 +2,11 @@
 //!
 //! Each disk has its own queue and workers, so a disk that hangs does not delay the others. Workers start on demand.
 
-use super::engine::{Call, Command, Completion};
+use super::engine::{Command, Completion};
 use std::collections::VecDeque;
 use std::fs::File;
 use std::io::{self, Read, Write};
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
+use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::net::UnixStream;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 
@@ -124,7 +124,8 @@ impl DiskQueue {
 
     fn work(&self) {
         while let Some(job) = self.next_job() {
-            let result = self.execute(&job);
+            // SAFETY: the caller of `Pool::push` keeps the memory valid until this job's completion is reaped.
+            let result = unsafe { job.0.execute(&self.file) };
             let mut list = lock(&self.completions.list);
             if list.is_empty() {
                 // This fails only when the pool has been dropped.
@@ -142,23 +143,5 @@ impl DiskQueue {
             state.idle -= 1;
         }
         state.jobs.pop_front()
-    }
-
-    /// Returns the result in the form of io_uring. Linux transfers less than 2 GiB per call, so the count fits.
-    fn execute(&self, Job(command): &Job) -> i32 {
-        let (fd, offset) = (self.file.as_raw_fd(), command.offset as libc::off_t);
-        // SAFETY: the caller of `Pool::push` keeps the memory valid until this job's completion is reaped.
-        let result = unsafe {
-            match command.call {
-                Call::Read { into, len } => libc::pread(fd, into.cast(), len as usize, offset),
-                Call::Write { from, len, flags } => {
-                    let part = libc::iovec { iov_base: from.cast_mut().cast(), iov_len: len as usize };
-                    libc::pwritev2(fd, &raw const part, 1, offset, flags)
-                }
-                Call::WriteVectored { parts, count, flags } => libc::pwritev2(fd, parts, count as i32, offset, flags),
-                Call::Flush => libc::fdatasync(fd) as isize,
-            }
-        };
-        if result < 0 { -io::Error::last_os_error().raw_os_error().unwrap_or(libc::EIO) } else { result as i32 }
     }
 }
