@@ -14,7 +14,7 @@ use cairn_env::block::{BlockError, BlockOp, BlockReply, BlockResult, Extent};
 use cairn_stdx::Rng;
 use cairn_types::{BLOCK_SIZE_U64, ClientId, Epoch, InodeId, VolumeId};
 use cairn_wire::mds::{LeaseMode, MdsError, MdsReply, MdsRequest, RenameMode};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// What a client has in flight.
 #[derive(Debug)]
@@ -135,6 +135,10 @@ const SEEDS_DROP: [u64; 2] = [0, 10];
 /// Most chunks that such a trim takes.
 const DROPPED_MAX: u64 = 3;
 
+/// In the seeds of this range that this number divides, most writes have a flush of their own, and so come to carry it.
+const SEEDS_LOG_AMONG: std::ops::Range<u64> = 1 << 51..1 << 53;
+const SEEDS_LOG_OF: u64 = 19;
+
 /// How long a mood lasts.
 const MOOD_NS: u64 = 6 * SECOND;
 
@@ -164,6 +168,8 @@ pub(super) struct Load {
     known: BTreeMap<(usize, u64), u64>,
     /// Files this client made and nobody else touches.
     files: Vec<String>,
+    /// The volumes on which a writer of a log flushes next.
+    flushes_next: BTreeSet<usize>,
 }
 
 impl Load {
@@ -179,6 +185,7 @@ impl Load {
             in_flight: 0,
             known: BTreeMap::new(),
             files: Vec::new(),
+            flushes_next: BTreeSet::new(),
         }
     }
 
@@ -403,6 +410,22 @@ impl Scenario {
         (first, count.min(units - first))
     }
 
+    /// Turns most choices of a change into a write and a flush by turns, in the seeds for that.
+    fn keep_rhythm(&mut self, client: usize, volume: usize, choice: u64) -> u64 {
+        const WRITE: u64 = 50;
+        const FLUSH: u64 = 82;
+        let writes_log = SEEDS_LOG_AMONG.contains(&self.seed) && self.seed.is_multiple_of(SEEDS_LOG_OF);
+        if !writes_log || !(44..91).contains(&choice) {
+            return choice;
+        }
+        let flushes_next = &mut self.loads[client].flushes_next;
+        if flushes_next.insert(volume) {
+            return WRITE;
+        }
+        flushes_next.remove(&volume);
+        FLUSH
+    }
+
     fn act_on_blocks(&mut self, client: usize, volume: usize, handle: VolumeHandle) {
         if self.goes_beyond(client, volume, handle) {
             return;
@@ -416,7 +439,7 @@ impl Scenario {
             _ if self.only_reads(client) || self.loads[client].shared[volume] => choice % 40,
             Mood::Fill if choice < 60 => return self.fill(client, volume, handle),
             Mood::Drain if choice < 60 => return self.drain(client, volume, handle),
-            _ => choice,
+            _ => self.keep_rhythm(client, volume, choice),
         };
         match choice {
             0..40 => self.read(client, volume, handle, first, count),

@@ -3,7 +3,7 @@
 //! - [`ops`]: what users ask, cut into *parts* of one chunk and at most 1 MiB; range locks order them.
 //! - [`map`]: the chunk map cache and the preparation of a chunk (fence, create, raise) before it is used.
 //! - [`write`], [`read`]: one part at the replicas, [`damaged`]: where bits flip on the way. [`flush`]: durability and
-//!   settling ([`tracker`]).
+//!   settling ([`tracker`]). [`rhythm`]: writes that carry their flush.
 //! - [`explain`]: what it waits for, in words. [`fail`]: replicas that fail, [`full`]: that have no room.
 //! - [`reconcile`]: making replicas equal after a take-over. [`lost`]: chunks that were given up.
 //! - [`blocked`]: writes that wait for their chunk, and must not hold up the others.
@@ -20,6 +20,7 @@ mod map;
 mod ops;
 mod read;
 mod reconcile;
+mod rhythm;
 mod tracker;
 mod write;
 
@@ -43,6 +44,7 @@ pub(crate) use ops::Done;
 use ops::Op;
 pub(crate) use read::is_good;
 use reconcile::Reconcile;
+use rhythm::Rhythm;
 use std::cell::Cell;
 use std::collections::{BTreeSet, VecDeque};
 use std::rc::Rc;
@@ -189,6 +191,7 @@ pub(crate) struct Volume {
     budgeted: u64,
     throttled: VecDeque<u64>,
     settling: bool,
+    rhythm: Rhythm,
     last_traffic: Instant,
     ticking: bool,
     settles_unanswered: u32,
@@ -255,6 +258,7 @@ impl Volume {
             budgeted: 0,
             throttled: VecDeque::new(),
             settling: false,
+            rhythm: Rhythm::default(),
             last_traffic: Instant(0),
             ticking: false,
             settles_unanswered: 0,

@@ -184,7 +184,8 @@ impl Volume {
             self.last_traffic = ctx.io.now;
         }
         match self.check(op) {
-            Ok(kind) => {
+            Ok(mut kind) => {
+                self.rhythm.note(&mut kind);
                 self.add_reserved_op(ctx, (kind, reserve), Done::User(done), false);
                 self.pump(ctx);
             }

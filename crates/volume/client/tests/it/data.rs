@@ -206,3 +206,41 @@ fn many_writes_in_flight_stay_within_bounds_and_all_end() {
         assert_eq!(world.read(client, handle, i * 4096, 1).unwrap(), [(last % 250) as u8]);
     }
 }
+
+/// Flushes, and says whether that ended while the chunk servers stood still.
+fn flush_ends_locally(world: &mut World, client: usize, handle: cairn_client::VolumeHandle) -> bool {
+    (1..=3).for_each(|server| world.pause(server, true));
+    let flush = world.submit(client, handle, BlockOp::Flush);
+    world.run_for(SECOND / 100);
+    let is_local = world.is_done(flush);
+    (1..=3).for_each(|server| world.pause(server, false));
+    world.finish(flush, 10 * SECOND).unwrap();
+    is_local
+}
+
+#[test]
+fn a_write_carries_the_flush_that_always_follows_it() {
+    let (mut world, client, volume, handle) = ready(68);
+    let mut block = 0u8;
+    let mut round = |world: &mut World, writes: u8| {
+        for _ in 0..writes {
+            world.write(client, handle, u64::from(block) * 4096, &[block + 1; 4096]);
+            block += 1;
+        }
+        flush_ends_locally(world, client, handle)
+    };
+    let rounds = [1, 1, 1, 1, 1, 1, 1, 1, 2, 1, 1, 1, 1, 1, 1, 1];
+    let local: Vec<usize> = (0..rounds.len()).filter(|nth| round(&mut world, rounds[*nth])).collect();
+    assert_eq!(local, [6, 7, 15]);
+    // One more, and the power fails before any server flushes on its own.
+    world.write(client, handle, 17 * 4096, &[18; 4096]);
+    world.flush(client, handle);
+    world.kill(client);
+    (1..=3).for_each(|server| world.power_cut(server));
+    (1..=3).for_each(|server| world.start_cs(server));
+    world.run_for(15 * SECOND);
+    let other = world.add_client();
+    let theirs = world.open(other, volume);
+    let written: Vec<u8> = (1..=18).flat_map(|value| [value; 4096]).collect();
+    assert!(world.read(other, theirs, 0, 18 * 4096).unwrap() == written);
+}
