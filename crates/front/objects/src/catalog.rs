@@ -5,10 +5,12 @@
 
 use crate::encryption::KnownKeys;
 use crate::model::{Grant, Usage, Versioning};
+use crate::recency::{CHANGE_WAIT, Recency};
 use crate::scheme::{SCHEME, Scheme, template_settings};
 use crate::shard_map::ShardMap;
 use crate::splits::read_layout;
 use crate::{index, lock, random_u64};
+use cairn_env_real::clock::monotonic;
 use cairn_export::Cluster;
 pub(crate) use cairn_records::s3::{BUCKETS, GATEWAYS, LAYOUT, VOLUME_PREFIX};
 use cairn_service::{Batch, Error, Handle, Local, Record, Store};
@@ -323,6 +325,7 @@ pub struct Catalog {
     /// The numbers of the last read of the generation that was started, and of the last that succeeded.
     started: AtomicU64,
     finished: tokio::sync::Mutex<u64>,
+    recency: Mutex<Recency>,
     /// Keeps the changes of this process from conflicting with each other.
     changing: tokio::sync::Mutex<()>,
     usage: tokio::sync::Mutex<Option<(Instant, BTreeMap<u64, Usage>)>>,
@@ -340,6 +343,7 @@ impl Catalog {
             is_finalized: AtomicBool::new(false),
             started: AtomicU64::new(0),
             finished: Default::default(),
+            recency: Mutex::default(),
             changing: Default::default(),
             usage: Default::default(),
         }
@@ -358,11 +362,15 @@ impl Catalog {
     /// True from cluster level 4 on, when no gateway runs that ignores encryption, access controls or key limits.
     pub async fn is_finalized(&self) -> Result<bool, Error> {
         if !self.is_finalized.load(Ordering::Relaxed) {
-            let reply = self.handle.call(MdsRequest::Levels).await?;
-            let is_reached = matches!(reply, MdsReply::Levels { cluster, .. } if cluster >= Level::CONTINUITY);
+            let is_reached = self.has_level(Level::CONTINUITY).await?;
             self.is_finalized.fetch_or(is_reached, Ordering::Relaxed);
         }
         Ok(self.is_finalized.load(Ordering::Relaxed))
+    }
+
+    async fn has_level(&self, level: Level) -> Result<bool, Error> {
+        let reply = self.handle.call(MdsRequest::Levels).await?;
+        Ok(matches!(reply, MdsReply::Levels { cluster, .. } if cluster >= level))
     }
 
     /// Refuses a feature unless the cluster [is finalized](Catalog::is_finalized).
@@ -373,14 +381,33 @@ impl Catalog {
 
     /// A view that reflects every change made before this call. Concurrent calls share one read.
     pub async fn refresh(&self) -> Result<Arc<View>, Error> {
+        self.refresh_unless(|| false).await
+    }
+
+    /// A view that reflects every change that had returned before this call. Frequent calls need few reads.
+    pub async fn recent(&self) -> Result<Arc<View>, Error> {
+        let arrived = monotonic();
+        let is_covered = || lock(&self.recency).covers(arrived);
+        if is_covered() {
+            return Ok(self.view());
+        }
+        let wants_level = lock(&self.recency).wants_level(arrived);
+        if wants_level && self.has_level(Level::RECENT_CATALOG).await? {
+            lock(&self.recency).allow();
+        }
+        self.refresh_unless(is_covered).await
+    }
+
+    async fn refresh_unless(&self, is_covered: impl Fn() -> bool) -> Result<Arc<View>, Error> {
         let earlier = self.started.load(Ordering::SeqCst);
         let mut finished = self.finished.lock().await;
-        if *finished <= earlier {
-            let number = self.started.fetch_add(1, Ordering::SeqCst) + 1;
+        if *finished <= earlier && !is_covered() {
+            let (number, begun) = (self.started.fetch_add(1, Ordering::SeqCst) + 1, monotonic());
             let generation = self.store.get::<Generation>(GENERATION).await?.map_or(0, |it| it.revision);
             if self.view().generation != generation {
                 *lock(&self.current) = View::new(self.store.clone(), generation);
             }
+            lock(&self.recency).note_read(begun);
             *finished = number;
         }
         Ok(self.view())
@@ -393,6 +420,17 @@ impl Catalog {
 
     /// Commits the batch that `plan` makes from a current view, if any. It is called again after a conflict.
     pub(crate) async fn change<T, E, F>(&self, plan: impl Fn(Arc<View>) -> F) -> Result<T, E>
+    where
+        E: From<Error>,
+        F: Future<Output = Result<(Option<Batch>, T), E>>,
+    {
+        let outcome = self.commit(plan).await;
+        // Also without a commit: "it exists already" may tell of a change that is only a moment old.
+        tokio::time::sleep(CHANGE_WAIT).await;
+        outcome
+    }
+
+    async fn commit<T, E, F>(&self, plan: impl Fn(Arc<View>) -> F) -> Result<T, E>
     where
         E: From<Error>,
         F: Future<Output = Result<(Option<Batch>, T), E>>,

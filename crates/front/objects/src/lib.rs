@@ -25,6 +25,7 @@ mod objects;
 pub mod policy;
 #[doc(hidden)] // Public for the schema lock and a fuzz target.
 pub mod protocol;
+mod recency;
 mod scheme;
 mod shard;
 mod shard_map;

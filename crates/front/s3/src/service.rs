@@ -125,7 +125,7 @@ impl Service {
         extra: &mut hyper::HeaderMap,
     ) -> Result<Response<Body>> {
         // From here on the request sees every change of users and buckets that preceded it.
-        let view = self.objects.catalog().refresh().await?;
+        let view = self.objects.catalog().recent().await?;
         let (request, body) = request.into_parts();
         let in_host = header(&request.headers, "host").and_then(|host| self.domains.bucket_of(host));
         let path = percent_encoding::percent_decode_str(request.uri.path()).decode_utf8_lossy().into_owned();
