@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Measures `cairn bench --suite paths` and Vitastor in alternating runs, and prints the medians.
+"""Measures `cairn bench --suite paths` and Vitastor in alternating runs, and prints median rates and CPU times.
 
 It needs etcd, etcdctl, node, lp_solve and fio. The method is in docs/performance.md.
 """
@@ -17,6 +17,7 @@ import time
 from collections import defaultdict
 from collections.abc import Iterator
 from pathlib import Path
+from typing import NamedTuple
 
 # By the names of the suite: direction, block size, depth, and further options of fio.
 LOADS = {
@@ -33,6 +34,18 @@ OSD_BYTES = 1 << 30
 OSD_COUNT = 3
 PG_COUNT = 16
 START_SECONDS_MAX = 120
+
+
+class Run(NamedTuple):
+    rate: float
+    # Of the client and all servers, for each operation.
+    cpu_us: float
+
+
+def cpu_seconds(pid: int) -> float:
+    """User and system time of a process, with that of its threads and of io_uring's workers."""
+    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
 def output(*words: object, **variables: str) -> str:
@@ -96,16 +109,23 @@ class Vitastor:
             child.kill()
             child.wait()
 
-    def rate(self, load: str, *more: str) -> float:
-        """Operations per second."""
+    def cpu_seconds(self) -> float:
+        return sum(cpu_seconds(child.pid) for child in self.children)
+
+    def run(self, load: str, *more: str) -> Run:
         direction, block, depth, *options = load.split()
         engine, report = self.tree / "build/src/client/libfio_vitastor.so", self.scratch / "fio.json"
+        before = self.cpu_seconds()
         output("fio", "--thread", "--name=bench", f"--ioengine={engine}", f"--conf={self.config}", "--pool=1",
                "--inode=1", f"--size={SIZE}", "--direct=1", f"--rw={direction}", f"--bs={block}", f"--iodepth={depth}",
                "--output-format=json", f"--output={report}", *options, *more, LD_PRELOAD=str(engine))
+        servers = self.cpu_seconds() - before
         text = report.read_text()
         job = json.loads(text[text.index("{"):])["jobs"][0]
-        return float(job["read"]["iops"] + job["write"]["iops"])
+        # fio's own figure leaves out its start, and is a percentage of the job's time in milliseconds.
+        client = (job["usr_cpu"] + job["sys_cpu"]) / 100 * job["job_runtime"] / 1000
+        operations = job["read"]["total_ios"] + job["write"]["total_ios"]
+        return Run(job["read"]["iops"] + job["write"]["iops"], (servers + client) * 1e6 / operations)
 
 
 @contextlib.contextmanager
@@ -114,10 +134,14 @@ def running(tree: Path, directory: Path) -> Iterator[Vitastor]:
         cluster = Vitastor(tree, Path(scratch))
         try:
             cluster.start()
-            cluster.rate("write 1m 8 --end_fsync=1")
+            cluster.run("write 1m 8 --end_fsync=1")
             yield cluster
         finally:
             cluster.stop()
+
+
+def median(runs: list[Run]) -> Run:
+    return Run(statistics.median(run.rate for run in runs), statistics.median(run.cpu_us for run in runs))
 
 
 def main() -> None:
@@ -129,24 +153,26 @@ def main() -> None:
     parser.add_argument("--runtime", type=int, default=3, help="seconds for each load")
     parser.add_argument("--topology", default="hyperconverged,remote")
     args = parser.parse_args()
-    timed = ["--time_based", f"--runtime={args.runtime}", "--ramp_time=500ms"]
-    rates: dict[str, dict[str, list[float]]] = defaultdict(lambda: defaultdict(list))
+    runs: dict[str, dict[str, list[Run]]] = defaultdict(lambda: defaultdict(list))
     for _ in range(args.rounds):
         with running(args.vitastor.resolve(), args.dir) as cluster:
             for name, load in LOADS.items():
-                rates["Vitastor"][name].append(cluster.rate(load, *timed))
+                # A run of its own warms up, because fio does not count the operations of a ramp.
+                cluster.run(load, "--time_based", "--runtime=500ms")
+                runs["Vitastor"][name].append(cluster.run(load, "--time_based", f"--runtime={args.runtime}"))
         for cairn in args.cairn:
             rows = output(cairn, "-o", "json", "bench", "--suite", "paths", "--raw-dir", args.dir, "--size", SIZE,
                           "--runtime", args.runtime, "--topology", args.topology, CAIRN_KEEP_AWAKE="0")
             for row in json.loads(rows):
                 for path in ("library", "vhost", "nbd"):
-                    rates[f"{cairn}, {row['topology']}, {path}"][row["load"]].append(row[path]["iops"])
-    for title, loads in rates.items():
-        print(f"\n{title}\n{'load':<26}{'op/s':>9}{'least':>9}{'most':>9}  over Vitastor")
-        for name, runs in loads.items():
-            median = statistics.median(runs)
-            ratio = median / statistics.median(rates["Vitastor"][name])
-            print(f"{name:<26}{median:>9.0f}{min(runs):>9.0f}{max(runs):>9.0f}{ratio:>15.2f}")
+                    run = Run(row[path]["iops"], row[path]["cpu_us"])
+                    runs[f"{cairn}, {row['topology']}, {path}"][row["load"]].append(run)
+    for title, loads in runs.items():
+        print(f"\n{title}\n{'load':<26}{'op/s':>9}{'least':>9}{'most':>9}  over Vitastor  cpu us/op  Vitastor's")
+        for name, own in loads.items():
+            ours, theirs, rates = median(own), median(runs["Vitastor"][name]), [run.rate for run in own]
+            print(f"{name:<26}{ours.rate:>9.0f}{min(rates):>9.0f}{max(rates):>9.0f}{ours.rate / theirs.rate:>15.2f}"
+                  f"{ours.cpu_us:>11.1f}{theirs.cpu_us:>12.1f}")
 
 
 if __name__ == "__main__":

@@ -109,9 +109,13 @@ pub struct BenchArgs {
     #[arg(long)]
     suite: Option<String>,
     /// With `--suite management`: percentage of the hosts, volumes and subscribers to use. With `--suite files`: of the
-    /// files. With `--suite scale`: of the hosts, replicas and writers.
+    /// files. With `--suite scale`: of the hosts, replicas and writers. With `--suite s3`: of the keys.
     #[arg(long, value_name = "PERCENT", default_value_t = 100, value_parser = clap::value_parser!(u8).range(1..=100))]
     scale: u8,
+    /// With `--suite s3`: keys in the large bucket. Default: a million, or fewer with a smaller `--size`.
+    #[arg(long, value_name = "N", requires = "suite")]
+    #[arg(value_parser = clap::value_parser!(u32).range(i64::from(s3::KEYS_MIN)..=2_000_000))]
+    keys: Option<u32>,
     /// With `--suite paths` in a temporary cluster: where the replicas are. Default: hyperconverged,remote.
     #[arg(long, value_enum, value_name = "LIST", value_delimiter = ',', requires = "suite")]
     topology: Vec<topology::Topology>,

@@ -18,11 +18,15 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 const CONNECTIONS: usize = 16;
+/// Fill the large bucket between the measurements. With more of them, more PUTs share a commit.
+const CONNECTIONS_FILLING: usize = 128;
 const SIZE_DEFAULT: u64 = 5 << 30;
 /// Objects in the large bucket at the default size.
 const OBJECTS_DEFAULT: u64 = 1_000_000;
 /// The rate of PUTs in it is compared with that at so many objects.
 const KEYS_FEW: u64 = 10_000;
+/// The large bucket has no fewer, whatever the scale.
+pub(super) const KEYS_MIN: u32 = 1000;
 /// Each measurement of a rate writes at most this many bytes.
 const WRITTEN_MAX: u64 = 1 << 30;
 
@@ -43,6 +47,7 @@ impl Server {
     /// Runs `request` for the numbers up to `count`, or until `time` is over. Returns how many ended, and their rate.
     fn load(
         &self,
+        connections: usize,
         count: u64,
         time: Duration,
         request: impl Fn(&Client<'_>, u64) -> Result<()> + Sync,
@@ -54,7 +59,7 @@ impl Server {
             numbers.take_while(|n| *n < count).try_for_each(|n| request(&client, n))
         };
         std::thread::scope(|scope| {
-            let threads: Vec<_> = (0..CONNECTIONS).map(|_| scope.spawn(work)).collect();
+            let threads: Vec<_> = (0..connections).map(|_| scope.spawn(work)).collect();
             threads.into_iter().try_for_each(|thread| thread.join().expect("a connection does not panic"))
         })?;
         let done = next.into_inner().min(count);
@@ -65,12 +70,12 @@ impl Server {
     fn rates(&self, bucket: &str, size: u64, time: Duration, written_max: u64) -> Result<[f64; 2]> {
         let body = vec![0x5a_u8; size as usize];
         let put = |client: &Client<'_>, n: u64| client.put(&format!("/{bucket}/{size}-{n}"), size, &body[..]);
-        let (written, put_rate) = self.load(written_max / size, time, put)?;
+        let (written, put_rate) = self.load(CONNECTIONS, written_max / size, time, put)?;
         let get = |client: &Client<'_>, n: u64| {
             ensure!(client.get(&format!("/{bucket}/{size}-{}", n % written))? == size, "an object has a wrong size");
             Ok(())
         };
-        Ok([put_rate, self.load(u64::MAX, time, get)?.1])
+        Ok([put_rate, self.load(CONNECTIONS, u64::MAX, time, get)?.1])
     }
 }
 
@@ -175,17 +180,17 @@ fn encryption_lines(cairn: &Server, time: Duration) -> Result<Vec<Line>> {
 
 fn bucket_lines(cairn: &Server, count: u64) -> Result<[Line; 2]> {
     let key = |n: u64| format!("{:016x}", n.wrapping_mul(0x9e37_79b9_7f4a_7c15));
-    let fill = |from: u64, to: u64| {
+    let fill = |connections: usize, from: u64, to: u64| {
         let put = |client: &Client<'_>, n: u64| client.put(&format!("/many/{}", key(from + n)), 16, "sixteen bytes...");
-        cairn.load(to - from, Duration::MAX, put).map(|(_, rate)| rate)
+        cairn.load(connections, to - from, Duration::MAX, put).map(|(_, rate)| rate)
     };
     // The late sample is long, so that it includes the sweeps of the index.
     let (client, few, sample) = (cairn.connect(), KEYS_FEW.min(count / 10), count / 4);
     client.put("/many", 0, "")?;
-    fill(0, few)?;
-    let early = fill(few, 2 * few)?;
-    fill(2 * few, count)?;
-    let late = fill(count, count + sample)?;
+    fill(CONNECTIONS_FILLING, 0, few)?;
+    let early = fill(CONNECTIONS, few, 2 * few)?;
+    fill(CONNECTIONS_FILLING, 2 * few, count)?;
+    let late = fill(CONNECTIONS, count, count + sample)?;
     let time_page = |n: u32| {
         let begun = Instant::now();
         // These keys lie in the lower half, so that pages are full.
@@ -207,13 +212,15 @@ pub fn run(context: &Context, args: &BenchArgs) -> Result<Report> {
     if !(16 << 20..=SIZE_DEFAULT).contains(&size) {
         return Err(usage("--size takes 16M to 5G in this suite"));
     }
+    let keys = args.keys.map_or(OBJECTS_DEFAULT * size / SIZE_DEFAULT, u64::from) * u64::from(args.scale) / 100;
+    let keys = keys.max(KEYS_MIN.into());
     if !suite::is_in_own_quickstart() {
         if Command::new("minio").arg("--version").output().is_err() {
             bail!("this suite compares with MinIO; put `minio` on the PATH");
         }
-        let [space, size, seconds] =
-            [(size.max(2 << 30) + (2 << 30)).next_multiple_of(1 << 20), size, seconds].map(|it| it.to_string());
-        let words = ["bench", "--suite", "s3", "--size", &size, "--runtime", &seconds];
+        let space = (size.max(2 << 30) + (2 << 30)).next_multiple_of(1 << 20);
+        let [space, size, seconds, keys] = [space, size, seconds, keys].map(|it| it.to_string());
+        let words = ["bench", "--suite", "s3", "--size", &size, "--runtime", &seconds, "--keys", &keys];
         return suite::run_in_quickstart(context, args, &["--no-mount", "--cs-size", &space], &words);
     }
     let variable = |name: &str| std::env::var(name).with_context(|| format!("read {name}"));
@@ -235,6 +242,6 @@ pub fn run(context: &Context, args: &BenchArgs) -> Result<Report> {
     }
     drop(minio);
     lines.extend(encryption_lines(&cairn, time)?);
-    lines.extend(bucket_lines(&cairn, OBJECTS_DEFAULT * size / SIZE_DEFAULT)?);
+    lines.extend(bucket_lines(&cairn, keys)?);
     report_of(&lines)
 }
