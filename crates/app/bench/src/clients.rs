@@ -93,8 +93,17 @@ impl Vhost {
         Ok(Self { queue, buffers, block_size: shape.block_size, completions, _connection: connection })
     }
 
-    fn collect(&mut self) -> Result<impl Iterator<Item = &Completion>> {
-        let mut limit = ANSWER_MAX;
+    /// Waits for the only request in flight. False when it has not ended within `limit`.
+    pub fn wait_at_most(&mut self, limit: Duration) -> Result<bool> {
+        match self.collect(limit).map(|mut completions| completions.next().map(|completion| completion.ret)) {
+            Ok(Some(0)) => Ok(true),
+            Ok(Some(code)) => anyhow::bail!("a request failed: {}", std::io::Error::from_raw_os_error(-code)),
+            Err(error) if error.errno().raw_os_error() != libc::ETIME => Err(error.into()),
+            Ok(None) | Err(_) => Ok(false),
+        }
+    }
+
+    fn collect(&mut self, mut limit: Duration) -> blkio::Result<impl Iterator<Item = &Completion>> {
         let count = self.queue.do_io(&mut self.completions, 1, Some(&mut limit), None)?;
         // SAFETY: `do_io` has filled this many.
         Ok(self.completions[..count].iter().map(|completion| unsafe { completion.assume_init_ref() }))
@@ -113,7 +122,7 @@ impl Client for Vhost {
     }
 
     fn wait(&mut self, completed: &mut Vec<usize>) -> Result<()> {
-        for completion in self.collect()? {
+        for completion in self.collect(ANSWER_MAX)? {
             ensure!(completion.ret == 0, "a request failed: {}", std::io::Error::from_raw_os_error(-completion.ret));
             completed.push(completion.user_data);
         }

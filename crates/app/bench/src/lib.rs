@@ -24,6 +24,7 @@ pub mod load;
 mod management;
 mod overhead;
 mod paths;
+mod pauses;
 mod recovery;
 pub mod report;
 mod s3;
@@ -56,8 +57,8 @@ use std::time::Duration;
 /// Roles whose CPU counts as that of the servers.
 pub const SERVER_ROLES: [&str; 2] = ["mds", "cs"];
 
-const SUITES: &str = "core, paths, recovery, congestion, files, snapshots, encoding, management, overhead, targets, \
-    bridge, security, journal, scale, s3 or backup";
+const SUITES: &str = "core, paths, pauses, recovery, congestion, files, snapshots, encoding, management, overhead, \
+    targets, bridge, security, journal, scale, s3 or backup";
 
 /// Part of a volume that is used.
 const SIZE_DEFAULT: u64 = 1 << 30;
@@ -103,9 +104,10 @@ pub struct BenchArgs {
     #[arg(long, default_value_t = 0)]
     fsync: u32,
     /// Runs a suite: `core` or `paths` (in a temporary quickstart cluster unless a cluster is named), `recovery`,
-    /// `congestion`, `files`, `snapshots`, `encoding`, `management`, `overhead`, `targets`, `bridge`, `security`, `s3`
-    /// or `backup` (always in a temporary one). `congestion` needs `unshare` and `tc` on the PATH, `s3` needs `minio`,
-    /// and `backup` needs `rclone`. `journal` and `scale` need no cluster, and work in `--raw-dir`.
+    /// `pauses`, `congestion`, `files`, `snapshots`, `encoding`, `management`, `overhead`, `targets`, `bridge`,
+    /// `security`, `s3` or `backup` (always in a temporary one). `congestion` needs `unshare` and `tc` on the PATH,
+    /// `s3` needs `minio`, and `backup` needs `rclone`.
+    /// `journal` and `scale` need no cluster, and work in `--raw-dir`.
     #[arg(long)]
     suite: Option<String>,
     /// With `--suite management`: percentage of the hosts, volumes and subscribers to use. With `--suite files`: of the
@@ -115,6 +117,12 @@ pub struct BenchArgs {
     /// With `--suite paths` in a temporary cluster: where the replicas are. Default: hyperconverged,remote.
     #[arg(long, value_enum, value_name = "LIST", value_delimiter = ',', requires = "suite")]
     topology: Vec<topology::Topology>,
+    /// With `--suite pauses`: the events to measure. Default: all.
+    #[arg(long, value_enum, value_name = "LIST", value_delimiter = ',', requires = "suite")]
+    events: Vec<pauses::Event>,
+    /// With `--suite pauses`: another `cairn` that runs the servers and front ends, to compare releases.
+    #[arg(long, value_name = "FILE", requires = "suite")]
+    executable: Option<PathBuf>,
     /// With `--suite files`: a directory on another file system to compare with.
     #[arg(long, value_name = "DIR", requires = "suite")]
     peer_dir: Option<PathBuf>,
@@ -186,10 +194,14 @@ pub fn run(cluster: &Cluster, args: &BenchArgs) -> Result<Report> {
     if !args.topology.is_empty() && args.suite.as_deref() != Some("paths") {
         return Err(usage("--topology is for --suite paths"));
     }
+    if (!args.events.is_empty() || args.executable.is_some()) && args.suite.as_deref() != Some("pauses") {
+        return Err(usage("--events and --executable are for --suite pauses"));
+    }
     if let Some(name) = &args.suite {
         return match name.as_str() {
             "core" => suite::run(cluster, args),
             "paths" => comparison::run(cluster, args),
+            "pauses" => pauses::run(cluster, args),
             "recovery" => recovery::run(cluster, args),
             "congestion" => congestion::run(cluster, args),
             "files" => files::run(cluster, args),

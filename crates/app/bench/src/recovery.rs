@@ -388,8 +388,10 @@ pub(super) async fn wait_until_whole(client: &LocalClient) -> Result<()> {
     wait_until("all chunks are healthy", is_whole).await
 }
 
-/// The chunk servers of the quickstart cluster and those this suite makes.
+/// The servers of one role in the quickstart cluster, and those this suite makes.
 pub(super) struct Lab {
+    /// `cs` or `mds`.
+    role: &'static str,
     dir: PathBuf,
     exe: PathBuf,
     /// Number in the directory's name, process.
@@ -399,18 +401,22 @@ pub(super) struct Lab {
 
 impl Lab {
     pub(super) fn new(dir: PathBuf) -> Result<Self> {
+        Self::of(dir, "cs", std::env::current_exe()?)
+    }
+
+    pub(super) fn of(dir: PathBuf, role: &'static str, exe: PathBuf) -> Result<Self> {
         let text = std::fs::read_to_string(dir.join("pids")).context("read the processes of the quickstart cluster")?;
-        let words = text.lines().filter_map(|line| line.strip_prefix("cs")?.split_once(' '));
+        let words = text.lines().filter_map(|line| line.strip_prefix(role)?.split_once(' '));
         let pids = words.filter_map(|(number, pid)| Some((number.parse().ok()?, pid.parse().ok()?))).collect();
-        Ok(Self { dir, exe: std::env::current_exe()?, pids, own: Vec::new() })
+        Ok(Self { role, dir, exe, pids, own: Vec::new() })
     }
 
     fn repository(&self, number: usize) -> PathBuf {
-        self.dir.join(format!("cs{number}"))
+        self.dir.join(format!("{}{number}", self.role))
     }
 
     fn log(&self, number: usize) -> PathBuf {
-        self.dir.join("log").join(format!("cs{number}.log"))
+        self.dir.join("log").join(format!("{}{number}.log", self.role))
     }
 
     /// The last line of a server's log with these words in it.
@@ -426,9 +432,13 @@ impl Lab {
     }
 
     pub(super) fn number(&self, info: &CsInfo) -> Result<usize> {
-        let name = Path::new(&info.repository).file_name().and_then(|name| name.to_str());
-        let number = name.and_then(|name| name.strip_prefix("cs")?.parse().ok());
-        number.with_context(|| format!("{} is not a server directory of a quickstart cluster", info.repository))
+        self.number_of(&info.repository)
+    }
+
+    pub(super) fn number_of(&self, repository: &str) -> Result<usize> {
+        let name = Path::new(repository).file_name().and_then(|name| name.to_str());
+        let number = name.and_then(|name| name.strip_prefix(self.role)?.parse().ok());
+        number.with_context(|| format!("{repository} is not a server directory of a quickstart cluster"))
     }
 
     fn pid(&self, number: usize) -> u32 {
@@ -446,7 +456,7 @@ impl Lab {
     }
 
     /// Ends a process and waits until it is gone; one of the quickstart's stays a zombie until that ends.
-    fn end(&mut self, number: usize, signal: libc::c_int) -> Result<()> {
+    pub(super) fn end(&mut self, number: usize, signal: libc::c_int) -> Result<()> {
         let pid = self.signal(number, signal)?;
         if let Some(at) = self.own.iter().position(|child| child.id() == pid) {
             self.own.swap_remove(at).wait()?;
@@ -477,7 +487,7 @@ impl Lab {
         std::fs::remove_dir_all(self.repository(number)).context("remove the directory of the lost server")
     }
 
-    fn make_server(&self, number: usize) -> Result<()> {
+    pub(super) fn make_server(&self, number: usize) -> Result<()> {
         let (other, _) = self.pids.first().context("a server is left")?;
         let store = self.repository(*other).join("store");
         let size = std::fs::metadata(store).context("look at the size of another store")?.len();
@@ -490,10 +500,10 @@ impl Lab {
         Ok(())
     }
 
-    fn start(&mut self, number: usize) -> Result<()> {
+    pub(super) fn start(&mut self, number: usize) -> Result<()> {
         let log = std::fs::File::options().create(true).append(true).open(self.log(number))?;
         let mut command = Command::new(&self.exe);
-        command.args(["cs", "run", "-r"]).arg(self.repository(number));
+        command.args([self.role, "run", "-r"]).arg(self.repository(number));
         let child = command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).spawn()?;
         self.pids.push((number, child.id()));
         self.own.push(child);

@@ -67,7 +67,7 @@ pub fn run(cluster: &Cluster, args: &BenchArgs) -> Result<Report> {
 pub fn run_in_quickstart(cluster: &Cluster, args: &BenchArgs, options: &[&str], words: &[&str]) -> Result<Report> {
     let exe = std::env::current_exe()?;
     let dir = raw_dir(args).join(format!("cairn-bench-{}", std::process::id()));
-    let mut command = std::process::Command::new(&exe);
+    let mut command = std::process::Command::new(executable(args)?);
     let unless = |suites: &[&str], flag| args.suite.as_deref().is_none_or(|it| !suites.contains(&it)).then_some(flag);
     let unused = [unless(&["targets", "overhead"], "--no-targets"), unless(&["s3", "backup", "overhead"], "--no-s3")];
     let unused = unused.into_iter().flatten();
@@ -83,6 +83,14 @@ pub fn run_in_quickstart(cluster: &Cluster, args: &BenchArgs, options: &[&str], 
     let removed = std::fs::remove_dir_all(&dir).with_context(|| format!("remove {}", dir.display()));
     let ended = if status.success() { Ok(()) } else { Err(anyhow!("the suite ended with {status}")) };
     Ok(Report::rendered(&String::from_utf8_lossy(&stdout)).checked(ended).checked(removed))
+}
+
+/// The `cairn` that runs the servers.
+pub fn executable(args: &BenchArgs) -> Result<PathBuf> {
+    match &args.executable {
+        Some(path) => path.canonicalize().with_context(|| format!("find {}", path.display())),
+        None => Ok(std::env::current_exe()?),
+    }
 }
 
 /// True in the process that [`run_in_quickstart`] has started.

@@ -59,7 +59,7 @@ struct Sample {
 }
 
 /// A process that is ended with this value.
-struct Daemon(Child);
+pub(super) struct Daemon(pub Child);
 
 impl Drop for Daemon {
     fn drop(&mut self) {
@@ -214,7 +214,7 @@ fn drive_nvme(options: &Options, namespace: u32, load: &Load, count: u64, size: 
     Ok(seconds)
 }
 
-fn output(command: &mut Command) -> Result<String> {
+pub(super) fn output(command: &mut Command) -> Result<String> {
     let program = command.get_program().to_string_lossy().into_owned();
     let output = command.stdin(Stdio::null()).output().with_context(|| format!("run {program}"))?;
     ensure!(output.status.success(), "{program} failed: {}", String::from_utf8_lossy(&output.stderr).trim());
@@ -225,7 +225,7 @@ fn cairn(words: &[&str]) -> Result<String> {
     output(Command::new(std::env::current_exe()?).args(words))
 }
 
-fn free_address() -> Result<SocketAddr> {
+pub(super) fn free_address() -> Result<SocketAddr> {
     Ok(TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?)
 }
 

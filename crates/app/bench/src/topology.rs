@@ -211,7 +211,7 @@ impl Server {
 }
 
 #[expect(unsafe_code, reason = "prctl(2) between fork and exec")]
-fn die_with_parent(command: &mut Command) {
+pub(super) fn die_with_parent(command: &mut Command) {
     // SAFETY: prctl is async-signal-safe and touches nothing of the parent.
     unsafe {
         command.pre_exec(|| {
