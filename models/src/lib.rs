@@ -2,13 +2,14 @@
 //!
 //! A model is a set of rules over a small state; [`explore`] visits every reachable state and checks the invariant in
 //! each. [`lease`] has leases, epochs, versions and take-over; [`settle`] has settled marks, power cuts and
-//! reconciling; [`mirror`] has two sites and their witness.
+//! reconciling; [`mirror`] has two sites and their witness; [`take_over`] has proofs of death and contested leases.
 
 // These tests mostly compute, so they are optimized.
 
 pub mod lease;
 pub mod mirror;
 pub mod settle;
+pub mod take_over;
 
 use cairn_stdx::FixedSet;
 use std::collections::VecDeque;

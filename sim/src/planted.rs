@@ -5,6 +5,7 @@ use crate::checkers::shadow::Invariant;
 use crate::damage::Scene as Damage;
 use crate::many::run_many;
 use crate::overload::Scene;
+use crate::overload::take_over::Scene as TakeOver;
 use crate::run::{Options, Outcome, run};
 use crate::scenario::{
     SEEDS_APART_OF, SEEDS_CUT_HOST, SEEDS_DISASTER, SEEDS_DISASTER_OF, SEEDS_DRAINED, SEEDS_FLUSH_FAILS, SEEDS_FULL,
@@ -233,6 +234,11 @@ pub const PLANTED: &[Planted] = &[
     among(Scene::LateVerdict.seeds(), exactly(bug("verdict_waits_in_the_log", Invariant::Overload, 40))),
     among(Scene::MassSilence.seeds(), exactly(bug("mass_silence_convicts", Invariant::Overload, 40))),
     among(Scene::Racks.seeds(), exactly(bug("arrivals_are_not_awaited", Invariant::Overload, 40))),
+    among(TakeOver::Proven.seeds(), exactly(bug("dead_holder_is_waited_for", Invariant::Overload, 40))),
+    among(TakeOver::Gone.seeds(), exactly(bug("silent_holder_is_waited_for", Invariant::Overload, 40))),
+    among(TakeOver::CutOffReader.seeds(), exactly(bug("proof_of_another_session_counts", Invariant::I6, 40))),
+    among(TakeOver::CutOffReader.seeds(), exactly(bug("contested_lease_passes_at_once", Invariant::I6, 40))),
+    among(TakeOver::Goodbye.seeds(), exactly(bug("stopped_server_is_waited_for", Invariant::Overload, 40))),
 ];
 
 /// What came of proving planted bugs.

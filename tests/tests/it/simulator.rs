@@ -115,6 +115,14 @@ fn seeds_with_busy_links_and_slow_servers_hold() {
     assert_eq!(simulate(&["--first", &first, "--seeds", &count.to_string()]).0, count);
 }
 
+/// Consecutive seeds go through all scenes.
+#[test]
+fn dead_holders_are_taken_over_in_time_and_living_ones_safely() {
+    let first = (overload::take_over::SEEDS_FROM + cairn_testkit::seed(0) % (1 << 48)).to_string();
+    let count = size(1, 50) * overload::take_over::SCENES.len() as u64;
+    assert_eq!(simulate(&["--first", &first, "--seeds", &count.to_string()]).0, count);
+}
+
 /// Consecutive seeds go through all five kinds of lock.
 #[test]
 fn counters_under_each_kind_of_lock_lose_no_update() {

@@ -20,6 +20,7 @@ pub mod disk;
 mod file;
 mod fill;
 mod level;
+pub mod life_lock;
 mod link;
 pub mod log;
 pub mod metrics;

@@ -57,6 +57,8 @@ impl Level {
     pub const USED_SPACE: Self = Self(5);
     /// An HA resource may be a systemd unit.
     pub const HA_UNITS: Self = Self(5);
+    /// The session of a dead holder ends early when somebody waits for its volume.
+    pub const TAKE_OVER: Self = Self(5);
     /// Of this release.
     pub const CURRENT: Self = Self(5);
     /// The oldest level of a process that this release exchanges messages with.

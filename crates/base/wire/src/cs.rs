@@ -9,6 +9,9 @@ use serde::{Deserialize, Serialize};
 /// Most tail entries or ranges in one answer; the caller asks on.
 pub const CS_LIST_MAX: usize = 16384;
 
+/// The frame id of a [`CsReply::Done`] that answers no call: the server is about to stop in order.
+pub const GOODBYE_ID: u64 = u64::MAX;
+
 /// Calls. All but those marked *repair* come from lease holders.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CsRequest {

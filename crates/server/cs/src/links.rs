@@ -65,6 +65,12 @@ impl Links {
         self.links.insert(link.0, Link { peer, outstanding: 0, session: None });
     }
 
+    /// The present link of each client that has said hello.
+    pub(crate) fn of_clients(&self) -> impl Iterator<Item = LinkId> {
+        let is_client = |link: &LinkId| self.links.get(&link.0).is_some_and(|it| matches!(it.peer, NodeId::Client(_)));
+        self.sessions.values().filter_map(|session| session.link).filter(is_client)
+    }
+
     /// Forgets a link; requests still queued from it find it gone and do nothing.
     pub(crate) fn down(&mut self, link: LinkId) {
         let Some(gone) = self.links.remove(&link.0) else { return };

@@ -331,6 +331,7 @@ impl RunningCs {
     pub async fn stop(&self) {
         let stopped = Rc::new(tokio::sync::Notify::new());
         let signal = Rc::new(RefCell::new(Some(Rc::clone(&stopped))));
+        self.reactor.with(|it, now, out| it.with_core(now, out, |core, out| core.say_goodbye(out)));
         self.reactor.with(|it, now, out| it.with_core(now, out, |core, out| core.prepare_stop(now, out)));
         self.reactor.after_turn(move |reactor| {
             if signal.borrow().is_some() && reactor.peek(|core| core.is_ready_to_stop()) {

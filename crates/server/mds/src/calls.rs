@@ -70,6 +70,12 @@ impl Calls {
         self.sessions.get(&client).copied()
     }
 
+    /// Why a proof of death is not believed. It may come from a clone of the holder's machine.
+    fn disproof(&self, request: &MdsRequest) -> Option<String> {
+        let MdsRequest::SessionDead { client, .. } = request else { return None };
+        self.session_link(*client).map(|_| format!("session {client} is still connected"))
+    }
+
     /// The link a chunk server spoke over last.
     pub fn server_link(&self, cs: CsId) -> Option<LinkId> {
         self.servers.get(&cs).copied()
@@ -255,6 +261,7 @@ impl<B: Base> MdsCore<B> {
                 | ServiceRequest::Reports { .. },
             )
             | MdsRequest::Replicas(_)
+            | MdsRequest::SessionContest { .. }
             | MdsRequest::CsDurable { .. } => self.leader_call(now, asked, call, effects),
             MdsRequest::SessionRenew if !self.leading => send_answer(asked, &Err(self.not_leader()), effects),
             MdsRequest::CsHeartbeat { .. } if self.leading => self.heartbeat(now, asked, call, effects),
@@ -296,6 +303,13 @@ impl<B: Base> MdsCore<B> {
         let answer = match call.request {
             _ if !self.leading => Err(self.not_leader()),
             ref request if let Some(why) = self.needs_finalize(request) => Err(MdsError::Refused(why)),
+            MdsRequest::SessionContest { client, is_unresponsive } => {
+                if self.meta.session_alive(client) {
+                    self.leader_tasks.contests.contest(client, is_unresponsive, now.mono);
+                    self.stay_alert(now);
+                }
+                Ok(MdsReply::Done)
+            }
             MdsRequest::Replicas(_) => return self.compare(now, asked, call, effects),
             MdsRequest::CsDurable { cs, boot, durable } => return self.queue_mark(asked, (cs, boot, durable), effects),
             MdsRequest::Service(ServiceRequest::Changes { after }) => {
@@ -365,7 +379,8 @@ impl<B: Base> MdsCore<B> {
         }
         let session = call.session;
         self.calls.bind_session(session, asked.link);
-        if let Some(why) = self.leading.then(|| self.refuse_to_log(&call.request)).flatten() {
+        let refusal = || self.refuse_to_log(&call.request).or_else(|| self.calls.disproof(&call.request));
+        if let Some(why) = self.leading.then(refusal).flatten() {
             let refusal = Err(MdsError::Refused(why));
             self.directory_leases.end(now.mono, asked, &refusal);
             return send_answer(asked, &refusal, effects);
@@ -562,6 +577,9 @@ impl<B: Base> MdsCore<B> {
             self.refresh_group();
         }
         self.group.link_down(link, now.mono);
+        for (client, _) in self.calls.sessions.iter().filter(|(_, other)| self.leading && **other == link) {
+            self.leader_tasks.contests.link_lost(*client, now.mono);
+        }
         if let Some(cs) = self.calls.forget_link(link) {
             self.liveness.lost_server(cs, now.mono);
         }

@@ -137,6 +137,25 @@ impl<B: Base> MdsCore<B> {
         self.meta.mds_condition(self.config.id).lag == MdsLag::Stopped
     }
 
+    /// Before a planned stop, so that the others need no election. False when there is nothing to wait for: this server
+    /// does not lead, or nobody could follow it.
+    pub(crate) fn hand_over(&mut self, now: Now, effects: &mut Effects) -> bool {
+        let next = self.successor(&self.consensus.status(), now, |report| report.is_none_or(|it| !it.stopping));
+        let Some(next) = next.filter(|_| self.leading) else { return false };
+        effects.log.push(format!("transferring leadership to {next} before stopping"));
+        self.consensus.transfer_leader(next).is_ok()
+    }
+
+    /// The most advanced voter that is up to date, and whose last report is suitable.
+    fn successor(&self, status: &Status, now: Now, is_suitable: impl Fn(Option<Report>) -> bool) -> Option<MdsId> {
+        let fits = |peer: &&PeerStatus| {
+            let votes = peer.id != self.config.id && status.members.voters.contains_key(&peer.id);
+            let is_current = peer.active && !peer.in_snapshot && peer.lag <= CAUGHT_UP;
+            votes && is_current && is_suitable(self.rooms.report(peer.id, now.mono))
+        };
+        status.peers.iter().filter(fits).max_by_key(|peer| peer.matched).map(|peer| peer.id)
+    }
+
     fn report_room(&mut self, effects: &mut Effects) {
         let leader = self.consensus.status().leader;
         let Some(link) = leader.and_then(|leader| self.group.link(leader)) else { return };
@@ -223,14 +242,7 @@ impl<B: Base> MdsCore<B> {
         if !self.rooms.own.short || paused {
             return;
         }
-        let fits = |peer: &&PeerStatus| {
-            let has_room = self.rooms.report(peer.id, now.mono).is_some_and(|report| !report.short);
-            let votes = status.members.voters.contains_key(&peer.id);
-            votes && has_room && peer.active && !peer.in_snapshot && peer.lag <= CAUGHT_UP
-        };
-        let Some(next) = status.peers.iter().filter(fits).max_by_key(|peer| peer.matched).map(|peer| peer.id) else {
-            return;
-        };
+        let Some(next) = self.successor(status, now, |report| report.is_some_and(|it| !it.short)) else { return };
         self.rooms.handed_over = Some(now.mono);
         effects.log.push(format!("transferring leadership to {next}, which has free space on its disk"));
         let _ = self.consensus.transfer_leader(next);

@@ -4,6 +4,7 @@
 //! The state of these tasks is volatile. A new leader starts as if it had just heard from every session.
 
 use crate::base::Base;
+use crate::contests::Contests;
 use crate::core::MdsCore;
 use crate::ticks::{Demand, Ticks};
 use cairn_consensus::{Change, Member, PeerStatus};
@@ -53,6 +54,7 @@ pub(crate) struct LeaderTasks {
     ended: BTreeMap<ClientId, Ended>,
     /// Sessions whose end is proposed.
     expiring: BTreeSet<ClientId>,
+    pub contests: Contests,
     looked: Option<Instant>,
     pub ticks: Ticks,
     /// The topology has changed since everybody was told, and when they may be told again.
@@ -116,6 +118,7 @@ impl<B: Base> MdsCore<B> {
         let ended = ended.into_iter().map(|(client, _)| (client, Ended { renewed, fences: Some(BTreeMap::new()) }));
         self.leader_tasks.ended = ended.collect();
         self.leader_tasks.expiring.clear();
+        self.leader_tasks.contests = Contests::default();
         self.leader_tasks.looked = None;
         self.leader_tasks.leaving.clear();
         self.leader_tasks.ticks = Ticks::default();
@@ -125,7 +128,7 @@ impl<B: Base> MdsCore<B> {
     pub(crate) fn session_ended(&mut self, now: Now, client: ClientId) {
         // Counted from its last renewal, or from now when that is not known.
         let renewed = self.leader_tasks.sessions.remove(&client).unwrap_or(now.mono);
-        let was_revoked = now.mono <= renewed + SESSION_TERM;
+        let was_revoked = now.mono <= renewed + SESSION_TERM && !self.leader_tasks.contests.lost.remove(&client);
         self.leader_tasks.ended.insert(client, Ended { renewed, fences: was_revoked.then(BTreeMap::new) });
     }
 
@@ -236,9 +239,18 @@ impl<B: Base> MdsCore<B> {
         let ended: Vec<ClientId> = ended.into_iter().map(|(client, _)| client).collect();
         self.leader_tasks.sessions.retain(|client, _| known.binary_search(client).is_ok());
         self.leader_tasks.expiring.retain(|client| known.binary_search(client).is_ok());
+        self.leader_tasks.contests.retain(&known);
         for client in known {
             let heard = *self.leader_tasks.sessions.entry(client).or_insert(now.mono);
-            if now.mono > heard + SESSION_TERM {
+            let term = self.leader_tasks.contests.term(client, self.calls.session_link(client).is_some(), now.mono);
+            if now.mono > heard + term {
+                if term < SESSION_TERM && self.leader_tasks.contests.lost.insert(client) {
+                    let silence_ms = now.mono.saturating_since(heard).as_millis();
+                    effects.log.push(format!(
+                        "session {client} ends early: it has not renewed for {silence_ms} ms, and another client waits \
+                         for its volume"
+                    ));
+                }
                 self.leader_tasks.expiring.insert(client);
                 self.propose_own(&Command::SessionExpired { client });
             }
@@ -250,7 +262,8 @@ impl<B: Base> MdsCore<B> {
             // Clients of the first release read alone for nearly as long as a session lasts.
             let term = if self.meta.level() < Level::FENCE_ORDERS { SESSION_TERM } else { LEASE_TERM };
             let is_fenced = self.is_fenced(client, effects) || now.mono > renewed + term + FENCE_PATIENCE;
-            let is_over = now.mono > renewed + term || planted!("lease_of_revoked_passes_at_once");
+            let is_planted = planted!("lease_of_revoked_passes_at_once") || planted!("contested_lease_passes_at_once");
+            let is_over = now.mono > renewed + term || is_planted;
             if is_fenced && is_over {
                 self.propose_own(&Command::LeasesFree { client });
             }

@@ -17,6 +17,7 @@ pub mod base;
 mod calls;
 mod checkpoint;
 mod comparison;
+mod contests;
 pub mod core;
 mod directory_leases;
 pub mod disaster;

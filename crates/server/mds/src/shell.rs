@@ -338,6 +338,26 @@ async fn tell_of_stop(reactor: &Reactor<CoroutineProcess<Watched>>) {
     }
 }
 
+/// Has another server lead, if this one does and that takes only a moment.
+async fn hand_over(reactor: &Reactor<CoroutineProcess<Watched>>) {
+    let is_awaited = Rc::new(std::cell::Cell::new(true));
+    let outcome = Rc::clone(&is_awaited);
+    reactor.with(|process, now, effects| {
+        process.call(now, effects, move |watched, now, effects| {
+            outcome.set(watched.core.as_mut().is_some_and(|core| core.hand_over(now, effects)));
+        });
+    });
+    // Its vote may be needed, so it stays until the successor is elected.
+    let is_led = |core: &MdsCore<RedbBase>| core.consensus().status().leader.is_some_and(|id| id != core.config.id);
+    let is_over = |watched: &Watched| watched.core.as_ref().is_none_or(is_led);
+    for _ in 0..STOP_LOOKS_MAX {
+        if !is_awaited.get() || reactor.peek(|process| process.look(is_over)) == Some(true) {
+            return;
+        }
+        tokio::time::sleep(STOP_LOOK_EVERY).await;
+    }
+}
+
 fn stop_on_signal(reactor: &Reactor<CoroutineProcess<Watched>>) -> std::io::Result<()> {
     use tokio::signal::unix::{SignalKind, signal};
     for kind in [SignalKind::terminate(), SignalKind::interrupt()] {
@@ -346,6 +366,7 @@ fn stop_on_signal(reactor: &Reactor<CoroutineProcess<Watched>>) -> std::io::Resu
         tokio::task::spawn_local(async move {
             signals.recv().await;
             tell_of_stop(&reactor).await;
+            hand_over(&reactor).await;
             reactor.stop();
         });
     }

@@ -354,6 +354,7 @@ impl<K: Kv> Meta<K> {
         use MdsRequest::*;
         match request {
             SessionRevoke { client } => self.session_revoke(client),
+            SessionDead { client, nonce } => self.session_dead(client, nonce),
             SetAttr { inode, set } => self.set_attr(client, inode, &set, now_ns),
             Create { parent, name, kind, mode, uid, gid, rdev, lease } => {
                 let new = crate::namespace::tree::NewInode { kind, mode, uid, gid, rdev, text: Vec::new() };

@@ -211,6 +211,11 @@ impl ClientCore {
         self.session.client()
     }
 
+    /// The random number that tells this session from any other with its id.
+    pub fn session_nonce(&self) -> u64 {
+        self.session.nonce()
+    }
+
     /// The session that an operator revoked: this client opens no other one, and every call and every open is refused
     /// with [`MdsError::SessionRevoked`].
     pub fn revoked(&self) -> Option<ClientId> {

@@ -15,6 +15,7 @@
 //! of it: what is settled is not kept here any more, and could not be sent again. A process other than the one a lease
 //! names is judged, too: it may lack what earlier holders have settled, and not have heard yet that it is turned away.
 
+mod goodbye;
 mod lag;
 mod late_reads;
 mod progress;
@@ -30,7 +31,7 @@ use crate::read_pace::{Asked, ReadPace};
 use crate::timers::Timer;
 use cairn_stdx::{limit, planted};
 use cairn_types::{ClientId, CsId, Duration, HostId, Instant};
-use cairn_wire::cs::{CsError, CsReply, CsRequest};
+use cairn_wire::cs::{CsError, CsReply, CsRequest, GOODBYE_ID};
 use cairn_wire::data::{DataReply, DataStatus, LINK_WINDOW};
 use cairn_wire::flow::{Ticket, Window};
 use cairn_wire::frame::FRAME_HEADER_SIZE;
@@ -172,6 +173,8 @@ struct Server {
     reported: Option<Instant>,
     /// When a link to it could not be opened, the last time.
     refused: Option<Instant>,
+    /// When it said that it stops, unless it has greeted since.
+    goodbye: Option<Instant>,
     /// When a link was last opened ahead of need.
     approached: Option<Instant>,
     reads: ReadPace,
@@ -309,6 +312,7 @@ impl Servers {
             attempts: 0,
             reported: None,
             refused: None,
+            goodbye: None,
             approached: None,
             reads: ReadPace::default(),
             read_latency: ReadLatency::default(),
@@ -529,6 +533,7 @@ impl Servers {
         match server.state {
             State::Up { .. } => self.fill(io, number),
             State::Idle => self.connect(io, number),
+            State::Waiting { .. } if server.is_first_write_since_stop() => self.connect(io, number),
             _ => {}
         }
         self.arm(io, number);
@@ -629,7 +634,11 @@ impl Servers {
 
     /// The link ended or could not be opened.
     pub(crate) fn on_down(&mut self, io: &mut Io<'_>, number: u32, reason: &str) {
+        let is_refused = matches!(self.at(number).state, State::Connecting { .. });
         self.lost(io, number, reason);
+        if is_refused {
+            self.tell_if_stopped(io.now, number);
+        }
         self.arm(io, number);
     }
 
@@ -758,6 +767,10 @@ impl Servers {
         let server = self.at(number);
         (server.heard, server.last_frame, server.is_down) = (io.now, io.now, false);
         match server.state {
+            _ if frame.id == GOODBYE_ID && server.state.link() == Some(link) => {
+                server.goodbye = Some(io.now);
+                return None;
+            }
             State::Up { link: expected } if expected == link => {}
             State::Greeting { link: expected, .. } if expected == link && frame.id == HELLO => {
                 self.on_hello(io, number, link, &frame);
@@ -840,8 +853,7 @@ impl Servers {
             (server.boot, server.heard_lsn, server.told_lsn, server.written) = (boot, 0, 0, false);
         }
         server.state = State::Greeted { link };
-        server.down_since = None;
-        server.reported = None;
+        (server.down_since, server.reported, server.goodbye) = (None, None, None);
         self.events.push_back(ServerEvent::Up(number, boot));
     }
 

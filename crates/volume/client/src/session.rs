@@ -233,6 +233,10 @@ impl Session {
         self.client
     }
 
+    pub(crate) fn nonce(&self) -> u64 {
+        self.nonce
+    }
+
     /// The session that an operator revoked.
     pub(crate) fn revoked(&self) -> Option<ClientId> {
         self.revoked

@@ -3,6 +3,8 @@
 //! Callbacks run after the turn in which their work ended, outside of every borrow: they may submit again, which goes
 //! out with the next turn. All that is submitted within one turn leaves with one write per socket.
 
+mod take_over;
+
 use crate::close_report::CloseError;
 use crate::cluster::ClusterFiles;
 use crate::config::{ClientConfig, ConnectError, OpenError, PATIENCE_MAX, SizeRule};
@@ -58,6 +60,7 @@ struct Inner {
     /// It only follows the roster for a server.
     serves_roster: bool,
     reporting: Option<Rc<Reporting>>,
+    session_lock: take_over::SessionLock,
     /// Handles of opens that were dropped, and whether they were closed before: looked after at the next turn, because
     /// a drop may happen anywhere.
     dropped: RefCell<Vec<(VolumeHandle, bool)>>,
@@ -257,6 +260,7 @@ impl LocalClient {
             cluster_dir,
             serves_roster,
             reporting: Reporting::start().filter(|_| !serves_roster),
+            session_lock: take_over::SessionLock::default(),
             dropped: RefCell::default(),
         }));
         let weak = Rc::downgrade(&client.0);
@@ -371,6 +375,7 @@ impl LocalClient {
             Notice::Session(client, cluster) => {
                 self.0.reactor.set_identity_node(NodeId::Client(client));
                 self.0.reactor.set_cluster(cluster);
+                self.lock_session(cluster, client);
                 self.connected(Ok(()));
             }
             Notice::Refused(error) => self.connected(Err(ConnectError::Refused(error))),
@@ -628,6 +633,7 @@ impl LocalClient {
         let left = || self.0.reactor.peek(|core| core.left().check());
         let outcome = if ended.is_ok() { left() } else { Err(CloseError::BrokeOff) };
         self.0.reactor.stop();
+        self.0.session_lock.release();
         outcome
     }
 }

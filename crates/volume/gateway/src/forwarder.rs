@@ -23,6 +23,8 @@ const WINDOW_MIN: usize = 64 << 10;
 const WRITE_PIECE_MAX: usize = 256 << 10;
 /// While it waits for an answer, a forwarder pings a holder that has been quiet for this long, and then gives it up.
 const PING_AFTER: Duration = Duration::from_secs(1);
+/// By then a ping has had time to return.
+const OVERDUE_AFTER: Duration = Duration::from_millis(1600);
 const SILENCE_MAX: Duration = Duration::from_secs(8);
 
 struct Sent {
@@ -153,6 +155,11 @@ impl Forwarder {
             self.gateway.links.send(self.link, 0, &ForwardRequest::Ping, Buf::default());
         }
         quiet < SILENCE_MAX
+    }
+
+    /// True when the holder's silence is a reason to contest its session.
+    pub fn is_overdue(&self, now: Instant) -> bool {
+        now.saturating_since(self.quiet_since.get()) >= OVERDUE_AFTER
     }
 
     /// Closes the link and returns the commands whose outcome is unknown.

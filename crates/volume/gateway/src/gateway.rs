@@ -24,6 +24,8 @@ use std::rc::{Rc, Weak};
 const TICK: Duration = Duration::from_millis(500);
 /// An initiator may have left a gateway that did not run for this long.
 const PAUSE_MAX: Duration = Duration::from_secs(5);
+/// After a pause of this length, another gateway may have taken a lease that was not renewed in time.
+const PAUSE_CONTESTED: Duration = Duration::from_secs(1);
 /// After such a pause, commands that were waiting in sockets have been read within this time.
 const BACKLOG_MAX: Duration = Duration::from_secs(1);
 /// How long a command waits for a route. It is less than the 30 s after which initiators abort it.
@@ -102,7 +104,8 @@ impl Shared {
     /// The time. Asking for it also notices a pause of this process.
     pub fn now(&self) -> Instant {
         let now = monotonic();
-        if now.saturating_since(self.last_run.replace(now)) > PAUSE_MAX {
+        let pause = now.saturating_since(self.last_run.replace(now));
+        if pause > PAUSE_MAX || (pause > PAUSE_CONTESTED && !self.site.local.client.is_served()) {
             self.doubtful_before.set(now + BACKLOG_MAX);
         }
         now

@@ -193,6 +193,8 @@ impl Path {
     pub fn tick(self: &Rc<Self>, now: Instant) {
         if self.forwarder().is_some_and(|forwarder| !forwarder.is_alive(now)) {
             self.stop_forwarding("it does not answer");
+        } else if self.forwarder().is_some_and(|forwarder| forwarder.is_overdue(now)) {
+            self.wake.notify_one();
         }
         // Other initiators give a command up by themselves, and must hear of it before that.
         if self.gateway.protocol == "nbd" && self.forwarder().is_some_and(|forwarder| forwarder.is_attached()) {

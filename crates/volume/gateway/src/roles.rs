@@ -6,6 +6,8 @@ use crate::forwarder::Forwarder;
 use crate::holder::{Holder, holder_key, read_reservations};
 use crate::path::{Path, Route};
 use cairn_access::{OnLoss, Options, Stage};
+use cairn_env_real::clock::monotonic;
+use cairn_env_real::runtime::{since, sleep};
 use cairn_peer::mirror::records::{Keys, Progress};
 use cairn_service::{Batch, Error, Record, Stored};
 use cairn_types::Duration;
@@ -15,7 +17,9 @@ use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
 use std::rc::Rc;
 
-const RETRY_AFTER: Duration = Duration::from_millis(250);
+/// The pause after a failure doubles from the first to the second. A holder that stops in order is gone in a moment.
+const RETRY_FIRST: Duration = Duration::from_millis(5);
+const RETRY_MAX: Duration = Duration::from_millis(250);
 
 /// Stored at `holders/VOLUME`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,9 +38,14 @@ fn failed(text: String) -> Error {
 }
 
 pub(crate) async fn run(path: Rc<Path>) {
-    let mut logged = String::new();
+    let (mut logged, mut pause) = (String::new(), RETRY_FIRST);
     while path.is_wanted() {
-        match take_role(&path).await {
+        let begun = monotonic();
+        let outcome = take_role(&path).await;
+        if since(begun) > RETRY_MAX {
+            pause = RETRY_FIRST;
+        }
+        match outcome {
             Ok(()) => logged.clear(),
             Err(Error::Conflict { .. }) => {}
             Err(error) => {
@@ -49,7 +58,8 @@ pub(crate) async fn run(path: Rc<Path>) {
                 if matches!(&error, Error::Cluster(error) if error.is_not_found()) {
                     path.fail_waiting();
                 }
-                cairn_env_real::runtime::sleep(RETRY_AFTER).await;
+                sleep(pause).await;
+                pause = (2 * pause).min(RETRY_MAX);
             }
         }
     }
@@ -78,7 +88,10 @@ async fn take_role(path: &Rc<Path>) -> Result<(), Error> {
         guard(Stage::After).await.map_err(|error| failed(error.to_string()))?;
     }
     let revision = match held {
-        Some(held) if held.value.gateway != gateway.id => return forward(path, &held).await,
+        Some(held) if held.value.gateway != gateway.id => {
+            // The link has failed, or could not be opened.
+            return forward(path, &held).await.inspect_err(|_| contest(path, &info));
+        }
         held => held.map_or(0, |held| held.revision),
     };
     // The bridge holds an idle mirror, and gives its primary up to whoever opens it.
@@ -90,6 +103,7 @@ async fn take_role(path: &Rc<Path>) -> Result<(), Error> {
         None => info.holder,
     };
     if let Some((client, _)) = holder.filter(|(client, _)| Some(*client) != gateway.site.local.client.session()) {
+        gateway.site.local.client.contest(client, false);
         return Err(failed(format!("it is in use by {client}, which does not share it")));
     }
     let (protocol, port) = (gateway.protocol.to_owned(), gateway.port());
@@ -99,6 +113,13 @@ async fn take_role(path: &Rc<Path>) -> Result<(), Error> {
     // If this fails, the record goes with the session, or this gateway takes the role again.
     let _ = gateway.store.commit(Batch::new().expect(&key, term).delete(&key)).await;
     outcome
+}
+
+/// The holder does not answer this gateway.
+fn contest(path: &Path, info: &VolumeInfo) {
+    if let Some((holder, _)) = info.holder {
+        path.gateway.site.local.client.contest(holder, true);
+    }
 }
 
 /// Commands wait for a failover, unless the primary is connected: then the initiator should use its path instead.
@@ -171,7 +192,7 @@ async fn forward(path: &Rc<Path>, held: &Stored<HolderRecord>) -> Result<(), Err
     let forwarder = Rc::new(Forwarder::connect(Rc::clone(gateway), path.volume, holder, held.revision));
     path.previous.take();
     gateway.route(forwarder.link, path);
-    path.route.replace(Some(Route::Remote(forwarder)));
+    path.route.replace(Some(Route::Remote(Rc::clone(&forwarder))));
     path.obstacle.replace(format!("the gateway at {} that holds it does not answer", holder.addr));
     path.set_optimized_port((holder.protocol == gateway.protocol).then_some(holder.port));
     loop {
@@ -185,6 +206,10 @@ async fn forward(path: &Rc<Path>, held: &Stored<HolderRecord>) -> Result<(), Err
             path.stop_forwarding("another gateway takes over");
             return Ok(());
         }
-        let _ = read_volume(path).await;
+        if let Ok(info) = read_volume(path).await
+            && forwarder.is_overdue(monotonic())
+        {
+            contest(path, &info);
+        }
     }
 }

@@ -7,6 +7,7 @@ mod crowds;
 mod links;
 mod liveness;
 mod slow_servers;
+pub mod take_over;
 mod traffic;
 mod watch;
 
@@ -123,6 +124,12 @@ struct Run {
 type Play = Box<dyn FnOnce(&mut Run) -> Verdict>;
 
 pub(crate) fn run(seed: u64, options: &Options) -> Outcome {
+    if seed >= take_over::SEEDS_FROM {
+        let (scene, mut plan) = (take_over::Scene::of(seed), plan(Layout::SMALL));
+        plan.shape.clients = 2;
+        let scenario = Scenario::with_plan(seed, plan, options);
+        return perform(scenario, Rng::new(seed).split(41), format!("{scene:?}"), scene.play());
+    }
     let (scene, mut rng) = (SCENES[((seed - SEEDS_FROM) % SCENES.len() as u64) as usize], Rng::new(seed).split(41));
     let (layout, play): (Layout, Play) = match scene {
         Scene::Congestion => links::congestion(&mut rng),
@@ -141,10 +148,13 @@ pub(crate) fn run(seed: u64, options: &Options) -> Outcome {
         Scene::MassSilence => (Layout::SMALL, Box::new(crowds::mass_silence)),
         Scene::Racks => (crowds::RACKS, Box::new(crowds::racks)),
     };
-    let mut scenario = Scenario::with_plan(seed, plan(layout), options);
+    perform(Scenario::with_plan(seed, plan(layout), options), rng, format!("{scene:?}"), play)
+}
+
+fn perform(mut scenario: Scenario, rng: Rng, name: String, play: Play) -> Outcome {
     scenario.cluster.world.charge_costs();
     let (traffic, watch) = (Traffic::default(), Watch::default());
-    let mut run = Run { scenario, rng, traffic, watch, report: vec![format!("{scene:?}")] };
+    let mut run = Run { scenario, rng, traffic, watch, report: vec![name] };
     let verdict = catch_unwind(AssertUnwindSafe(|| {
         run.set_up()?;
         play(&mut run)?;

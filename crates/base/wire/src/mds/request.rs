@@ -618,6 +618,22 @@ pub enum MdsRequest {
         /// That of the caller's last answer.
         revision: u64,
     },
+    /// The caller has proof that the process of a session is dead: the session ends, and its leases pass on at once.
+    /// It is refused while the session has a link to the leader. Of [`Level::TAKE_OVER`].
+    SessionDead {
+        /// The session.
+        client: ClientId,
+        /// That of its [`Self::SessionOpen`]. With another one, nothing happens.
+        nonce: u64,
+    },
+    /// The caller waits for a volume of this session, which then lasts only [`LEASE_TERM`](super::LEASE_TERM) without
+    /// renewal if its link was reset. The leader keeps this in memory for two seconds. Of [`Level::TAKE_OVER`].
+    SessionContest {
+        /// The session.
+        client: ClientId,
+        /// It does not answer the caller, which counts as a reset does.
+        is_unresponsive: bool,
+    },
 }
 
 /// What [`MdsRequest::CreateUnnamed`] creates.
@@ -676,6 +692,7 @@ impl MdsRequest {
             Self::ReplicaSlow { .. } | Self::ReadsSlow { .. } => Level::PROBATION,
             Self::Damage(_) => Level::DAMAGE,
             Self::TopologySince { .. } => Level::BRAKES,
+            Self::SessionDead { .. } | Self::SessionContest { .. } => Level::TAKE_OVER,
             Self::SessionOpen { .. }
             | Self::SessionRenew
             | Self::SessionClose
@@ -798,6 +815,7 @@ impl MdsRequest {
                 | Topology
                 | MdsTopology
                 | TopologySince { .. }
+                | SessionContest { .. }
                 | Stat
                 | Events { .. }
                 | ConfigList

@@ -134,6 +134,14 @@ impl CsCore {
         self.links.get(caller.link).is_some_and(|link| matches!(link.peer, NodeId::Cs(_)))
     }
 
+    /// Tells the clients of a planned stop, so that they do not wait for this server once its links have ended.
+    pub fn say_goodbye(&self, out: &mut Effects) {
+        let goodbye = cairn_wire::encode(&Ok::<_, CsError>(CsReply::Done));
+        for link in self.links.of_clients() {
+            out.send(link, FrameKind::CsReply, cairn_wire::cs::GOODBYE_ID, goodbye.clone());
+        }
+    }
+
     fn hello(&mut self, caller: Caller, session: u64, generation: u64, out: &mut Effects) {
         let reply = match self.links.hello(caller.link, session, generation) {
             Hello::Newest { superseded } => {

@@ -618,3 +618,39 @@ fn a_log_full_of_what_the_image_contains_is_shortened_though_nothing_changes() {
     again.run(200);
     assert!(logged(&again) < 10_000, "{} bytes stay in the log", logged(&again));
 }
+
+#[test]
+fn the_lease_of_a_dead_holder_passes_on_at_once_with_its_own_proof_only() {
+    let mut lone = Lone::start(true);
+    let (admin, holder, cs) = (lone.open_session(ADMIN), lone.open_session(HOLDER), lone.join());
+    lone.beat(cs);
+    let (volume, epoch) = lone.hold(holder);
+    let dead = |nonce| MdsRequest::SessionDead { client: holder, nonce };
+    assert!(matches!(lone.call(ADMIN, admin, dead(HOLDER.0)), Err(MdsError::Refused(_))), "it is connected");
+    lone.step(Event::Net(NetEvent::Down { link: HOLDER, reason: "reset".into() }));
+    lone.call(ADMIN, admin, dead(HOLDER.0 + 1)).unwrap();
+    assert!(matches!(lone.acquire(ADMIN, admin, volume), Err(MdsError::Held { alive: true, .. })));
+    lone.call(ADMIN, admin, dead(HOLDER.0)).unwrap();
+    assert_eq!(lone.acquire(ADMIN, admin, volume), Ok(Epoch(epoch.0 + 1)));
+}
+
+#[test]
+fn a_contested_lease_passes_on_when_its_term_is_over() {
+    for is_reset in [true, false] {
+        let mut lone = Lone::start(true);
+        let (admin, holder, cs) = (lone.open_session(ADMIN), lone.open_session(HOLDER), lone.join());
+        lone.beat(cs);
+        let (volume, epoch) = lone.hold(holder);
+        if is_reset {
+            lone.step(Event::Net(NetEvent::Down { link: HOLDER, reason: "reset".into() }));
+        }
+        for _ in 0..4 {
+            lone.call(ADMIN, admin, MdsRequest::SessionContest { client: holder, is_unresponsive: !is_reset }).unwrap();
+            lone.beat(cs);
+            lone.run(1_000);
+            assert!(matches!(lone.acquire(ADMIN, admin, volume), Err(MdsError::Held { .. })));
+        }
+        lone.run(300);
+        assert_eq!(lone.acquire(ADMIN, admin, volume), Ok(Epoch(epoch.0 + 1)));
+    }
+}

@@ -151,6 +151,16 @@ impl<K: Kv> Meta<K> {
         Ok(MdsReply::Done)
     }
 
+    /// The process of a session is dead. It reads no more, so its leases need not outlast it.
+    pub(crate) fn session_dead(&mut self, client: ClientId, nonce: u64) -> Answer {
+        let is_meant = |session: &Session| session.nonce == nonce || planted!("proof_of_another_session_counts");
+        if self.sessions.get(&client).is_some_and(is_meant) && !planted!("dead_holder_is_waited_for") {
+            self.session_end(client, "ended without closing, and its process is known to be dead");
+            self.session_free(client);
+        }
+        Ok(MdsReply::Done)
+    }
+
     fn remember_revoked(&mut self, client: ClientId) {
         let key = keys::one(keys::REVOKED, client.0);
         if self.kv.get(&key).is_some() {

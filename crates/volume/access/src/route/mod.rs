@@ -20,6 +20,9 @@ use peer::Remote;
 use std::rc::Rc;
 
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// An open that takes longer than the first contests the holder, at intervals that grow to the second.
+const CONTEST_AFTER: Duration = Duration::from_millis(20);
+const CONTEST_EVERY: Duration = Duration::from_millis(500);
 /// How often a client looks whether its cluster has been upgraded to a release with bridges.
 const UPGRADE_POLL: Duration = Duration::from_secs(60);
 /// How long a client waits for the bridge to unlock a primary whose metadata was recovered.
@@ -98,7 +101,12 @@ impl Claim {
     /// Opens the volume in this cluster, and waits for its holder to give it back.
     pub async fn open(&self, site: &Site, volume: VolumeId) -> Result<Opened<Volume>> {
         let intent = if self.is_exclusive && self.intent == Intent::Read { Intent::Hold } else { self.intent };
-        let (route, continuity) = match site.cluster.open_to(volume, intent).await {
+        let opened = tokio::select! {
+            biased;
+            opened = site.cluster.open_to(volume, intent) => opened,
+            never = contest(site, volume) => match never {},
+        };
+        let (route, continuity) = match opened {
             Ok(opened) => opened,
             Err(error) => return Err(self.explain(site, volume, error).await),
         };
@@ -167,6 +175,18 @@ pub(crate) async fn open(
             Ok(opened.map(|remote| Route::Peer(Rc::new(remote), site.clone(), volume)))
         }
         _ => Ok(Claim::new(site, volume, read_only, previous).await?.open(site, volume).await?.map(Route::Local)),
+    }
+}
+
+/// Runs beside an open, so that it does not wait for the whole session of a holder that is dead.
+async fn contest(site: &Site, volume: VolumeId) -> std::convert::Infallible {
+    let mut pause = CONTEST_AFTER;
+    loop {
+        sleep(pause).await;
+        if let Some((holder, _)) = site.info(volume).await.ok().and_then(|info| info.holder) {
+            site.local.client.contest(holder, false);
+        }
+        pause = (2 * pause).min(CONTEST_EVERY);
     }
 }
 

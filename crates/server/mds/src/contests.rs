@@ -1,0 +1,93 @@
+//! Sessions whose volumes others wait for. They end as soon as their leases may pass on, not after their whole term.
+//!
+//! This decides only when to stop waiting. What keeps the data safe is [`LEASE_TERM`] and the next epoch, as for any
+//! session that ends. Design: `docs/design/take-over.md`.
+
+use cairn_stdx::planted;
+use cairn_types::{ClientId, Duration, Instant};
+use cairn_wire::mds::{LEASE_TERM, SESSION_TERM};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// A contest that is not repeated is over after this time.
+const CONTEST_TERM: Duration = Duration::from_secs(2);
+/// A client that lives opens its link again within this time.
+const RETURN_MAX: Duration = Duration::from_secs(1);
+
+#[derive(Default)]
+struct Doubts {
+    link_lost: Option<Instant>,
+    wanted_until: Instant,
+    unresponsive_until: Instant,
+}
+
+#[derive(Default)]
+pub(crate) struct Contests {
+    doubts: BTreeMap<ClientId, Doubts>,
+    /// Sessions whose early end is proposed.
+    pub lost: BTreeSet<ClientId>,
+}
+
+impl Contests {
+    pub fn contest(&mut self, client: ClientId, is_unresponsive: bool, now: Instant) {
+        let doubts = self.doubts.entry(client).or_default();
+        doubts.wanted_until = now + CONTEST_TERM;
+        if is_unresponsive {
+            doubts.unresponsive_until = now + CONTEST_TERM;
+        }
+    }
+
+    pub fn link_lost(&mut self, client: ClientId, now: Instant) {
+        self.doubts.entry(client).or_default().link_lost = Some(now);
+    }
+
+    /// How long a session lasts after its last renewal.
+    pub fn term(&self, client: ClientId, is_linked: bool, now: Instant) -> Duration {
+        let is_given_up = |doubts: &Doubts| {
+            let has_left = !is_linked && doubts.link_lost.is_some_and(|at| now >= at + RETURN_MAX);
+            now < doubts.unresponsive_until || (has_left && now < doubts.wanted_until)
+        };
+        match self.doubts.get(&client).is_some_and(is_given_up) && !planted!("silent_holder_is_waited_for") {
+            true if planted!("contested_lease_passes_at_once") => Duration::ZERO,
+            true => LEASE_TERM,
+            false => SESSION_TERM,
+        }
+    }
+
+    /// Forgets all sessions but these, which are in ascending order.
+    pub fn retain(&mut self, live: &[ClientId]) {
+        self.doubts.retain(|client, _| live.binary_search(client).is_ok());
+        self.lost.retain(|client| live.binary_search(client).is_ok());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const HOLDER: ClientId = ClientId(1);
+
+    fn at(ms: u64) -> Instant {
+        Instant(ms * 1_000_000)
+    }
+
+    #[test]
+    fn a_reset_shortens_a_session_only_while_it_is_away_and_somebody_waits() {
+        let mut contests = Contests::default();
+        contests.contest(HOLDER, false, at(0));
+        assert_eq!(contests.term(HOLDER, false, at(100)), SESSION_TERM, "this leader saw no reset");
+        contests.link_lost(HOLDER, at(100));
+        assert_eq!(contests.term(HOLDER, false, at(1000)), SESSION_TERM, "it may yet return");
+        assert_eq!(contests.term(HOLDER, false, at(1100)), LEASE_TERM);
+        assert_eq!(contests.term(HOLDER, true, at(1100)), SESSION_TERM, "it has returned");
+        assert_eq!(contests.term(HOLDER, false, at(2000)), SESSION_TERM, "nobody waits any more");
+    }
+
+    #[test]
+    fn a_holder_that_answers_no_gateway_needs_no_reset() {
+        let mut contests = Contests::default();
+        contests.contest(HOLDER, true, at(0));
+        assert_eq!(contests.term(HOLDER, true, at(1900)), LEASE_TERM);
+        assert_eq!(contests.term(ClientId(2), true, at(1900)), SESSION_TERM);
+        assert_eq!(contests.term(HOLDER, true, at(2000)), SESSION_TERM);
+    }
+}
