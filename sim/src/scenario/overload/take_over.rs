@@ -29,7 +29,7 @@ pub enum Scene {
     Proven,
     /// It is killed, and only its links are reset.
     Reset,
-    /// Its host is gone without a reset.
+    /// Its host is gone without a reset, and returns after the take-over.
     Gone,
     /// It loses the metadata servers and reads holes, which needs no server. The proof is that of another session.
     CutOffReader,
@@ -68,7 +68,6 @@ impl Scene {
                 Self::Reset => kill(run).and_then(|()| take_over(run, &[contest(false)], 4600 * MS)),
                 Self::Gone => {
                     set_cut_off(run, true, true);
-                    kill(run)?;
                     take_over(run, &[contest(true)], 5 * SECOND)
                 }
                 Self::CutOffReader | Self::CutOffWriter => {

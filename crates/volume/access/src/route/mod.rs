@@ -160,7 +160,12 @@ pub(crate) async fn open(
         Some((Role::Mirrored, _)) => {
             // Only a writer can hold a primary, so a reader takes the lease of one.
             let claim = Claim { is_exclusive: true, ..Claim::new(site, volume, read_only, previous).await? };
-            Ok(Primary::open(site, volume, &claim).await?.map(|primary| Route::Mirror(Rc::new(primary))))
+            let opened = tokio::select! {
+                biased;
+                opened = Primary::open(site, volume, &claim) => opened?,
+                never = contest(site, volume) => match never {},
+            };
+            Ok(opened.map(|primary| Route::Mirror(Rc::new(primary))))
         }
         Some((Role::Remote { peer, .. }, global_id)) => {
             let attached = Remote::attach(site, (&peer, global_id), (read_only, options.shares), previous).await;
