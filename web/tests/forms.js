@@ -23,7 +23,7 @@ await shell(`set -e
   cairn nvme create odd --host nqn.2014-08.org.example:odd
   cairn alert channel create odd mail --server 127.0.0.1 --port 1 --from a@example.com --to b@example.com
   cairn alert channel set odd --enabled false
-  echo "$ODD" | cairn user create odd --role viewer --password-file -
+  echo "$ODD" | cairn user create odd --role viewer --password-file /dev/stdin
   cairn s3 user create odd
   cairn s3 bucket create odd --owner odd --versioned --max-size 123456789
   printf %s "$RULES" | cairn s3 bucket set-lifecycle odd -

@@ -78,7 +78,7 @@ export async function openAsShown(page, action) {
   // A live update can move or disable the button at the moment of the click.
   do await button(page, action).click();
   while ((await page.locator("dialog").count()) === 0);
-  await page.locator("dialog[open]:not(:has(footer [aria-busy]))").waitFor();
+  await page.locator("dialog[open]:not(:has(footer [aria-busy], .skeleton))").waitFor();
   return (await page.locator("dialog footer").getByText("It has changed.").count()) === 0;
 }
 

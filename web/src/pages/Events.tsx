@@ -34,7 +34,7 @@ function columnsOf(audit: boolean, deeds: Deeds): Columns<Event> {
       ? { title: "User", width: 170, cell: ({ user }) => user }
       : { title: "Severity", width: 100, cell: ({ severity }) => <State state={severity} /> },
     {
-      title: audit ? "Change" : "Event",
+      title: audit ? "Action" : "Event",
       kind: "wrap",
       cell: (event) => (audit ? <Change event={event} deeds={deeds} /> : withLocalTimes(event.text)),
     },

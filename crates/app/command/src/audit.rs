@@ -147,9 +147,18 @@ pub fn finish(result: &anyhow::Result<i32>) {
     let batch = match outcome(result, &secrets) {
         Outcome::Done if state().has_own_event => intent.withdraw(revision),
         Outcome::Done => intent.end(revision, &note.map_or(Outcome::Done, Outcome::Noted)),
+        Outcome::Uncertain(how) => intent.end(revision, &Outcome::Uncertain(with_note(how, note))),
         outcome => intent.end(revision, &outcome),
     };
     conclude(handle, batch);
+}
+
+/// A command that did only a part says in its note how much.
+fn with_note(how: String, note: Option<String>) -> String {
+    match note {
+        Some(note) => format!("{how}: {note}"),
+        None => how,
+    }
 }
 
 fn conclude(handle: Handle, batch: Batch) {

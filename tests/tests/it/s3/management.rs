@@ -238,6 +238,7 @@ fn a_bucket_encrypts_and_retains_its_new_objects(api: &Api) {
     let shown = api.get(&details).expect(200);
     let facts = json!([shown["encryption"]["algorithm"], shown["retention"]["mode"], shown["legal_hold"]]);
     assert_eq!(facts, json!(["AES256", "governance", true]));
+    api.get(&format!("{details}&version={}", shown["version"].as_str().expect("the id of its version"))).expect(200);
     // The marker stays with the version that it hides.
     api.delete(&object("held/a", "")).expect(204);
     let refusal = api.delete(&format!("{BUCKET}/folder?prefix=held/&versions=true")).expect_problem(409, "refused");

@@ -10,7 +10,7 @@ import { cairn } from "../../lib/command";
 import { Action, ActionDialog } from "../../ui/dialogs";
 import { Copyable, Facts, None } from "../../ui/display";
 import { type Bound, Checkbox, Fields, TextField, useField } from "../../ui/fields";
-import { Empty, Loaded, Page, Panel } from "../../ui/layout";
+import { Empty, Loaded, Page } from "../../ui/layout";
 import { AccessTabs, TITLE } from "./shared";
 
 type Sso = Schemas["Sso"];
@@ -53,9 +53,9 @@ export function SingleSignOn() {
   return (
     <Page title={TITLE} actions={actions}>
       <AccessTabs />
-      <Panel>
+      <section className="panel padded">
         <Loaded query={query}>{(sso) => (sso ? <Settings sso={sso} /> : empty)}</Loaded>
-      </Panel>
+      </section>
     </Page>
   );
 }

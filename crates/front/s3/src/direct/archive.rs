@@ -31,7 +31,7 @@ impl BucketAccess {
         }
         let odd = folder.entries.len() - members.len();
         if odd > 0 {
-            let why = format!("{odd} keys in the folder cannot be paths of files, as with `..` or `//` in them");
+            let why = format!("{odd} key(s) in the folder cannot be paths of files, as with `..` or `//` in them");
             return Err(DirectError::Refused(format!("{why}; download the objects one by one")));
         }
         let access = self.clone();

@@ -55,7 +55,7 @@ pub struct ListedObject {
     pub modified: Option<u64>,
     /// The ETag of an object.
     pub etag: Option<String>,
-    /// In a listing of versions, its id.
+    /// Its id, in a listing of versions and in the details of an object that has one.
     pub version: Option<String>,
     /// No newer version has this key.
     pub latest: bool,

@@ -82,10 +82,10 @@ impl BucketAccess {
         }
         let is_latest = version.is_none()
             || self.objects.get(&bucket, &key, Which::Latest, false).await?.object.sequence == object.sequence;
-        let attributes = object.attributes.clone();
+        let (attributes, has_version) = (object.attributes.clone(), version.is_some() || !object.is_null);
         let content_type = attributes.visible_headers().find(|(name, _)| name == "content-type");
         Ok(ObjectDetails {
-            object: describe(Entry { key, object: Some(object), is_latest }, version.is_some()),
+            object: describe(Entry { key, object: Some(object), is_latest }, has_version),
             content_type: content_type.map(|(_, value)| String::from_utf8_lossy(value).into_owned()),
             tags: attributes.tags.iter().cloned().map(|(key, value)| RuleTag { key, value }).collect(),
             encryption: Envelope::of(&attributes)?.map(encryption_of),

@@ -61,12 +61,12 @@ impl Tally {
     /// It exits with 1 if an object has failed. `done` is the verb, as in `deleted`.
     fn report(self, done: &str) -> Report {
         let mut text = format!("{done} {} object(s)", self.objects);
-        cairn_command::audit::note(text.clone());
         let line = |it: &Failure| format!("{}: {}", escape(&it.key), escape(&it.reason));
         let failures: Vec<String> = self.failed.iter().map(line).collect();
         if !failures.is_empty() {
             text = format!("{text}; {} failed", failures.len());
         }
+        cairn_command::audit::note(text.clone());
         let code = if failures.is_empty() { exit::DONE } else { exit::FAILED };
         Report::text(self, text).remarks("error", failures).exit(code)
     }
