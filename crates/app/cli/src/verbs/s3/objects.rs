@@ -17,7 +17,8 @@ use cairn_wire::mds::{MdsError, SessionKind};
 use clap::{Args, Subcommand};
 use futures::{AsyncRead, AsyncWriteExt, TryStreamExt};
 use serde_json::json;
-use std::fs::File;
+use std::fs::{File, Permissions};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
 
@@ -277,14 +278,22 @@ async fn copy(bucket: &BucketAccess, name: ObjectName, output: Box<dyn std::io::
     output.flush().await.context("write the file")
 }
 
-/// Writes an object to a new file, which is whole or absent afterwards.
+/// Writes an object to a new file. It gets its name when it is whole, so a killed command leaves no short copy there.
 pub(super) async fn save(bucket: &BucketAccess, name: ObjectName, path: &Path) -> Result<()> {
-    let file = File::create_new(path).with_context(|| format!("create {}", path.display()))?;
-    let write = async move {
-        copy(bucket, name, Box::new(file.try_clone()?)).await?;
-        blocking::unblock(move || file.sync_all()).await.context("write the file")
-    };
-    write.await.inspect_err(|_| drop(std::fs::remove_file(path)))
+    let failed = || format!("create {}", path.display());
+    if path.symlink_metadata().is_ok() {
+        bail!("{} exists already", path.display());
+    }
+    let partial = tempfile::Builder::new()
+        .prefix(".cairn-")
+        .suffix(".partial")
+        .permissions(Permissions::from_mode(0o666))
+        .tempfile_in(path.parent().unwrap_or(Path::new(".")))
+        .with_context(failed)?;
+    let (file, partial) = partial.into_parts();
+    copy(bucket, name, Box::new(file.try_clone()?)).await?;
+    blocking::unblock(move || file.sync_all()).await.context("write the file")?;
+    partial.persist_noclobber(path).map_err(|it| it.error).with_context(failed)
 }
 
 fn print_objects(all: Vec<ListedObject>) {
