@@ -138,15 +138,20 @@ impl BucketAccess {
     pub async fn delete(&self, ObjectName { key, version }: ObjectName, etag: Option<String>) -> Result<bool> {
         check_key(&key)?;
         let call = self.served_call().await?;
-        let (bucket, which) = (call.addressed_bucket(&self.bucket).await?, ops::which(version.as_deref())?);
-        match self.objects.get(&bucket, &key, which, false).await {
-            Ok(found) if version.is_some() || !found.object.is_delete_marker => {}
-            Ok(_) | Err(Error::NoSuchKey | Error::NoSuchVersion) => return Ok(false),
-            Err(error) => return Err(error.into()),
-        }
+        let bucket = call.addressed_bucket(&self.bucket).await?;
         let e_tag = etag.map(|it| ETag::Strong(it.trim_matches('"').to_owned()));
         let target = ObjectIdentifier { key, version_id: version, e_tag, size: None, last_modified_time: None };
-        remove(&call, &bucket, &target).await
+        Ok(exists(&call, &bucket, &target).await? && remove(&call, &bucket, &target).await?)
+    }
+}
+
+/// A delete marker counts only if `target` names its version.
+async fn exists(call: &Call, bucket: &Bucket, target: &ObjectIdentifier) -> Result<bool> {
+    let which = ops::which(target.version_id.as_deref())?;
+    match call.objects.get(bucket, &target.key, which, false).await {
+        Ok(found) => Ok(target.version_id.is_some() || !found.object.is_delete_marker),
+        Err(Error::NoSuchKey | Error::NoSuchVersion) => Ok(false),
+        Err(error) => Err(error.into()),
     }
 }
 
@@ -154,8 +159,11 @@ impl BucketAccess {
 pub(super) async fn remove(call: &Call, bucket: &Bucket, target: &ObjectIdentifier) -> Result<bool> {
     match delete::delete(call, bucket, target).await.map_err(DirectError::from) {
         Ok(removed) => Ok(removed.is_some()),
-        // S3 has one error for all conditions.
-        Err(DirectError::Exists) => Err(DirectError::Changed),
+        // S3 has one error for all conditions, and the marker of another deletion fails them too.
+        Err(DirectError::Exists) => match exists(call, bucket, target).await? {
+            true => Err(DirectError::Changed),
+            false => Ok(false),
+        },
         Err(error) => Err(error),
     }
 }
