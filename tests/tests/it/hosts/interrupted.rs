@@ -11,10 +11,13 @@ use cairn_types::Level;
 use serde_json::Value;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::Mutex;
 use std::time::Duration;
 
 const KILLED: i32 = 128 + libc::SIGKILL;
 const POINTS_MAX: u32 = 150;
+/// Procedures that are played side by side: each mostly waits for its servers.
+const AT_ONCE: usize = 8;
 /// How long the servers may take to reach the state that is expected.
 const SETTLE_TIME_MAX: Duration = Duration::from_secs(60);
 /// Names the only procedures to play, separated by commas.
@@ -403,6 +406,19 @@ impl Procedure {
         });
         settled.unwrap_or_else(|| panic!("{} lacks its effect:\n{}", self.name, scene.state().unwrap_or_default()))
     }
+
+    fn kill_at_each_point(&self, library: &Path) {
+        let (expected, mut count) = (self.expected(library), 0);
+        while let Some(scene) = self.play(library, Some(count + 1)) {
+            count += 1;
+            assert!(count < POINTS_MAX, "{} has no end", self.name);
+            let state =
+                try_poll(SETTLE_TIME_MAX, || scene.state().filter(|it| *it == expected)).or_else(|| scene.state());
+            assert_eq!(state.as_ref(), Some(&expected), "{}, killed at point {count}", self.name);
+        }
+        assert!(count > 0, "{} was never killed", self.name);
+        eprintln!("{}: {count} points", self.name);
+    }
 }
 
 #[test]
@@ -421,16 +437,11 @@ fn every_procedure_that_is_killed_at_any_flush_or_step_and_repeated_ends_as_if_i
     process::run_with_input(&mut compiler, include_str!("kill_at.c"), HANGS).must_succeed("cc");
     let selection = std::env::var(SELECTION).unwrap_or_default();
     let is_named = |procedure: &Procedure| selection.split(',').any(|name| name == procedure.name);
-    for procedure in PROCEDURES.iter().filter(|it| is_named(it) || !PROCEDURES.iter().any(is_named)) {
-        let (expected, mut count) = (procedure.expected(&library), 0);
-        while let Some(scene) = procedure.play(&library, Some(count + 1)) {
-            count += 1;
-            assert!(count < POINTS_MAX, "{} has no end", procedure.name);
-            let state =
-                try_poll(SETTLE_TIME_MAX, || scene.state().filter(|it| *it == expected)).or_else(|| scene.state());
-            assert_eq!(state.as_ref(), Some(&expected), "{}, killed at point {count}", procedure.name);
+    let chosen = Mutex::new(PROCEDURES.iter().filter(|it| is_named(it) || !PROCEDURES.iter().any(is_named)));
+    let next = || chosen.lock().expect("nobody panics with it").next();
+    std::thread::scope(|scope| {
+        for _ in 0..AT_ONCE {
+            scope.spawn(|| std::iter::from_fn(&next).for_each(|procedure| procedure.kill_at_each_point(&library)));
         }
-        assert!(count > 0, "{} was never killed", procedure.name);
-        eprintln!("{}: {count} points", procedure.name);
-    }
+    });
 }
