@@ -470,7 +470,7 @@ impl<B: Base> MdsCore<B> {
                 self.push_topology(now, effects);
             }
             MetaEffect::Push { to, push } if self.leading => self.calls.push(to, &push, effects),
-            MetaEffect::SessionEnded(client) if self.leading => self.session_ended(now, client),
+            MetaEffect::SessionEnded(client) if self.leading => self.session_ended(now, client, effects),
             MetaEffect::MdsAdmitted(info) => self.group.know(&info),
             // For a leader only: whoever becomes one finds the sessions in the state.
             MetaEffect::Event(_) | MetaEffect::Push { .. } | MetaEffect::SessionEnded(_) => {}

@@ -56,6 +56,8 @@ pub(crate) struct LeaderTasks {
     expiring: BTreeSet<ClientId>,
     pub contests: Contests,
     looked: Option<Instant>,
+    /// When the first contested session runs out. Somebody waits for that, so it is not left to the periodic look.
+    contest_ends: Option<Instant>,
     pub ticks: Ticks,
     /// The topology has changed since everybody was told, and when they may be told again.
     has_topology_news: bool,
@@ -67,7 +69,7 @@ pub(crate) struct LeaderTasks {
 impl LeaderTasks {
     /// The time since the last look, if the next one is due.
     pub fn due(&mut self, now: Instant, period: Duration) -> Option<Duration> {
-        let is_due = self.looked.is_none_or(|at| now >= at + period);
+        let is_due = self.contest_ends.take_if(|at| now >= *at).is_some() || now >= self.next(period);
         is_due.then(|| self.looked.replace(now).map_or(Duration::ZERO, |at| now.saturating_since(at)))
     }
 
@@ -82,7 +84,8 @@ impl LeaderTasks {
     }
 
     pub fn next(&self, period: Duration) -> Instant {
-        self.looked.map_or(Instant(0), |at| at + period)
+        let periodic = self.looked.map_or(Instant(0), |at| at + period);
+        self.contest_ends.map_or(periodic, |at| at.min(periodic))
     }
 
     /// Sessions whose terms are watched, those that have ended included.
@@ -125,11 +128,16 @@ impl<B: Base> MdsCore<B> {
         self.liveness.begin(now.mono, &self.meta.cs_infos());
     }
 
-    pub(crate) fn session_ended(&mut self, now: Now, client: ClientId) {
+    pub(crate) fn session_ended(&mut self, now: Now, client: ClientId, effects: &mut Effects) {
         // Counted from its last renewal, or from now when that is not known.
         let renewed = self.leader_tasks.sessions.remove(&client).unwrap_or(now.mono);
-        let was_revoked = now.mono <= renewed + SESSION_TERM && !self.leader_tasks.contests.lost.remove(&client);
+        let was_contested = self.leader_tasks.contests.lost.remove(&client);
+        let was_revoked = now.mono <= renewed + SESSION_TERM && !was_contested;
         self.leader_tasks.ended.insert(client, Ended { renewed, fences: was_revoked.then(BTreeMap::new) });
+        if was_contested && now.mono > renewed + LEASE_TERM {
+            self.propose_own(&Command::LeasesFree { client });
+            effects.wake_at(now.mono);
+        }
     }
 
     /// What a chunk server that sends a heartbeat over this link has to fence, because clients were revoked.
@@ -240,6 +248,7 @@ impl<B: Base> MdsCore<B> {
         self.leader_tasks.sessions.retain(|client, _| known.binary_search(client).is_ok());
         self.leader_tasks.expiring.retain(|client| known.binary_search(client).is_ok());
         self.leader_tasks.contests.retain(&known);
+        self.leader_tasks.contest_ends = None;
         for client in known {
             let heard = *self.leader_tasks.sessions.entry(client).or_insert(now.mono);
             let term = self.leader_tasks.contests.term(client, self.calls.session_link(client).is_some(), now.mono);
@@ -253,6 +262,9 @@ impl<B: Base> MdsCore<B> {
                 }
                 self.leader_tasks.expiring.insert(client);
                 self.propose_own(&Command::SessionExpired { client });
+            } else if term < SESSION_TERM {
+                let end = heard + term + Duration::from_millis(1);
+                self.leader_tasks.contest_ends = Some(self.leader_tasks.contest_ends.map_or(end, |at| at.min(end)));
             }
         }
         self.leader_tasks.ended.retain(|client, _| ended.binary_search(client).is_ok());

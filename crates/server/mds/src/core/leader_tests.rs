@@ -650,7 +650,7 @@ fn a_contested_lease_passes_on_when_its_term_is_over() {
             lone.run(1_000);
             assert!(matches!(lone.acquire(ADMIN, admin, volume), Err(MdsError::Held { .. })));
         }
-        lone.run(300);
+        lone.run(100);
         assert_eq!(lone.acquire(ADMIN, admin, volume), Ok(Epoch(epoch.0 + 1)));
     }
 }
