@@ -216,6 +216,12 @@ impl Server {
         self.in_flight > 0 || !self.waiting.is_empty()
     }
 
+    /// It has had its time to come back, and those who wait for it have not been told lately.
+    fn is_overdue(&self, now: Instant) -> bool {
+        let is_due = self.reported.is_none_or(|at| now.saturating_since(at) >= REPORT_EVERY);
+        is_due && self.is_wanted() && self.down_since.is_some_and(|since| now >= since + RECONNECT_WITHIN)
+    }
+
     /// Found out of reach lately, and no link to it could be opened again since a write asked for one: that does not
     /// wait as long as the first one did.
     fn is_gone_still(&self, now: Instant) -> bool {
@@ -616,6 +622,8 @@ impl Servers {
         }
         server.armed = true;
         let after = if matches!(server.state, State::Up { .. }) && !server.is_down { TICK_UP } else { TICK };
+        let left = server.down_since.map(|since| (since + RECONNECT_WITHIN).saturating_since(io.now));
+        let after = left.filter(|left| !left.is_zero()).map_or(after, |left| left.min(after));
         io.timers.after(io.now, after, Timer::Server(number));
     }
 
@@ -638,8 +646,17 @@ impl Servers {
         self.lost(io, number, reason);
         if is_refused {
             self.tell_if_stopped(io.now, number);
+            if self.at(number).is_overdue(io.now) {
+                self.tell_unreachable(io.now, number);
+            }
         }
         self.arm(io, number);
+    }
+
+    fn tell_unreachable(&mut self, now: Instant, number: u32) {
+        self.at(number).reported = Some(now);
+        self.wants_topology = true;
+        self.events.push_back(ServerEvent::Unreachable(number));
     }
 
     /// Ends the link.
@@ -743,12 +760,8 @@ impl Servers {
             let hoping =
                 matches!(server.state, State::Connecting { .. } | State::Greeting { .. } | State::Judged { .. })
                     && now.saturating_since(since) < connect_max;
-            let due = server.reported.is_none_or(|at| now.saturating_since(at) >= REPORT_EVERY);
-            let is_overdue = now.saturating_since(since) >= RECONNECT_WITHIN && due;
-            if (is_overdue || server.is_gone_still(now)) && !hoping {
-                server.reported = Some(now);
-                self.wants_topology = true;
-                self.events.push_back(ServerEvent::Unreachable(number));
+            if (server.is_overdue(now) || server.is_gone_still(now)) && !hoping {
+                self.tell_unreachable(now, number);
             }
         }
         if wanted || !matches!(self.at(number).state, State::Idle | State::Up { .. }) {
