@@ -22,6 +22,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 
 const BACKOFF_FIRST: Duration = Duration::from_millis(50);
+/// The first pauses of a call that was put off. A change of the leader in order is over within them.
+const RETRY_SOON: [Duration; 2] = [Duration::from_millis(10), Duration::from_millis(30)];
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 const CONNECT_MAX: Duration = Duration::from_secs(3);
 const TICK_BUSY: Duration = Duration::from_millis(100);
@@ -504,7 +506,13 @@ impl Session {
 
     fn arm(&mut self, io: &mut Io<'_>) {
         let busy = !self.calls.is_empty() || !self.is_linked();
-        let wish = self.next_due(io.now).max(io.now + TICK_BUSY);
+        // A retry keeps its time: a write may be waiting for it.
+        let reconnect = match self.link {
+            Link::Down { retry_at } => Some(retry_at),
+            _ => None,
+        };
+        let retries = self.delayed.first().map(|(at, _)| *at).into_iter().chain(reconnect).filter(|at| *at > io.now);
+        let wish = retries.fold(self.next_due(io.now).max(io.now + TICK_BUSY), Instant::min);
         let idle = !busy && self.client.is_none();
         if !idle && self.tick_at.is_none_or(|at| at > wish || at <= io.now) {
             self.tick_at = Some(wish);
@@ -712,7 +720,9 @@ impl Session {
                 call.attempts += 1;
                 call.last_error = Some(error.clone());
                 self.in_flight -= 1;
-                let base = asked.unwrap_or(BACKOFF_FIRST.saturating_mul(1 << call.attempts.min(4))).min(BACKOFF_MAX);
+                let soon = RETRY_SOON.get(call.attempts as usize - 1).copied();
+                let doublings = call.attempts.saturating_sub(RETRY_SOON.len() as u32).min(4);
+                let base = asked.or(soon).unwrap_or(BACKOFF_FIRST.saturating_mul(1 << doublings)).min(BACKOFF_MAX);
                 let jitter = Duration::from_nanos(io.rng.below(base.as_nanos() as u64 / 2 + 1));
                 self.delayed.insert((io.now + base + jitter, id));
                 if is_opening && let Link::Up { peer, .. } = self.link {
