@@ -20,6 +20,13 @@ fn the_chunk_server_unit_does_not_restrict_devices() {
 }
 
 #[test]
+fn the_units_that_serve_guests_restart_well_within_a_second() {
+    for name in ["vhost", "nbd", "iscsi", "nvme"] {
+        assert_eq!(settings(&format!("cairn-{name}@.service"), "RestartSec"), ["300ms"], "{name}");
+    }
+}
+
+#[test]
 fn the_console_unit_does_not_override_permissions() {
     assert_eq!(settings("cairn-mgmt@.service", "CapabilityBoundingSet"), ["CAP_NET_BIND_SERVICE"]);
 }

@@ -297,7 +297,7 @@ sub _start ($scfg, $server, $export, $id) {
     my @properties = (
         'Restart=on-failure',
         'RestartPreventExitStatus=5',    # An operator has revoked the session.
-        'RestartSec=1',
+        'RestartSec=300ms',
         'StartLimitIntervalSec=0',
         'OOMScoreAdjust=-500',
     );
