@@ -67,6 +67,11 @@ pub(crate) struct Shared {
     is_stopping: Cell<bool>,
 }
 
+/// True when initiators may have gone on through another gateway during a pause of this one.
+fn may_have_been_left(pause: Duration, is_lease_fresh: impl FnOnce() -> bool) -> bool {
+    pause > PAUSE_MAX || (pause > PAUSE_CONTESTED && !is_lease_fresh())
+}
+
 impl Shared {
     pub fn port(&self) -> u16 {
         self.own_port.as_ref().map_or(0, OwnPort::id)
@@ -105,7 +110,7 @@ impl Shared {
     pub fn now(&self) -> Instant {
         let now = monotonic();
         let pause = now.saturating_since(self.last_run.replace(now));
-        if pause > PAUSE_MAX || (pause > PAUSE_CONTESTED && !self.site.local.client.is_served()) {
+        if may_have_been_left(pause, || self.site.local.client.is_served()) {
             self.doubtful_before.set(now + BACKLOG_MAX);
         }
         now
@@ -301,5 +306,17 @@ impl Gateway {
             sleep(Duration::from_millis(5)).await;
         }
         self.shared.links.stop();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_short_pause_casts_doubt_only_if_the_lease_may_have_passed_on() {
+        let judge = |is_fresh| [500, 1600, 5100].map(|ms| may_have_been_left(Duration::from_millis(ms), || is_fresh));
+        assert_eq!(judge(true), [false, false, true]);
+        assert_eq!(judge(false), [false, true, true]);
     }
 }
