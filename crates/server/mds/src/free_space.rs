@@ -139,7 +139,7 @@ impl<B: Base> MdsCore<B> {
 
     /// Before a planned stop, so that the others need no election. False when there is nothing to wait for: this server
     /// does not lead, or nobody could follow it.
-    pub(crate) fn hand_over(&mut self, now: Now, effects: &mut Effects) -> bool {
+    pub fn hand_over(&mut self, now: Now, effects: &mut Effects) -> bool {
         let next = self.successor(&self.consensus.status(), now, |report| report.is_none_or(|it| !it.stopping));
         let Some(next) = next.filter(|_| self.leading) else { return false };
         effects.log.push(format!("transferring leadership to {next} before stopping"));

@@ -5,6 +5,7 @@
 use super::slow_servers::guest;
 use super::traffic::Flow;
 use super::{Layout, Play, Run, require};
+use crate::scenario::cluster::SimMds;
 use crate::scenario::load::{Kind, Pending};
 use crate::scenario::{END_WITHIN, Verdict};
 use crate::world::{MS, SECOND};
@@ -16,8 +17,16 @@ use cairn_wire::mds::MdsRequest;
 /// The first of these seeds.
 pub const SEEDS_FROM: u64 = super::SEEDS_FROM + (1 << 55);
 /// Consecutive seeds go through these.
-pub const SCENES: [Scene; 7] =
-    [Scene::Proven, Scene::Reset, Scene::Gone, Scene::CutOffReader, Scene::CutOffWriter, Scene::Alive, Scene::Goodbye];
+pub const SCENES: [Scene; 8] = [
+    Scene::Proven,
+    Scene::Reset,
+    Scene::Gone,
+    Scene::CutOffReader,
+    Scene::CutOffWriter,
+    Scene::Alive,
+    Scene::Goodbye,
+    Scene::HandOver,
+];
 
 const SUCCESSOR: usize = 1;
 const CONTEST_EVERY: u64 = 100 * MS;
@@ -39,6 +48,8 @@ pub enum Scene {
     Alive,
     /// A chunk server stops in order under its writes.
     Goodbye,
+    /// The metadata leader hands over, as before a stop in order.
+    HandOver,
 }
 
 impl Scene {
@@ -81,6 +92,7 @@ impl Scene {
                     require(session(run) == Some((client, nonce)), || "a holder that renews lost its session".into())
                 }
                 Self::Goodbye => goodbye(run),
+                Self::HandOver => hand_over(run),
             }
         })
     }
@@ -150,4 +162,18 @@ fn goodbye(run: &mut Run) -> Verdict {
     run.pass(SECOND)?;
     let pause = run.traffic.longest_pause(since, run.now());
     require(pause <= 200 * MS, || format!("writes paused for {} ms", pause / MS))
+}
+
+/// Another server leads sooner than an election could make it, and the holder keeps its session.
+fn hand_over(run: &mut Run) -> Verdict {
+    let (leader, before) = (run.watch.leader(), session(run));
+    run.watch.allow_election();
+    let has_begun = run.world().with(leader, |core: &mut SimMds, now, out| core.hand_over(now, out));
+    require(has_begun == Some(true), || "the leader found no successor".into())?;
+    run.wait("another metadata server leads", 200 * MS, |run| {
+        let mut others = run.metadata_servers().into_iter().filter(|node| *node != leader);
+        others.any(|node| run.world().inspect(node, |core: &mut SimMds| core.is_leader()) == Some(true))
+    })?;
+    run.pass(3 * SECOND)?;
+    require(session(run) == before, || "the holder lost its session".into())
 }
