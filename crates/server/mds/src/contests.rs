@@ -3,15 +3,24 @@
 //! This decides only when to stop waiting. What keeps the data safe is [`LEASE_TERM`] and the next epoch, as for any
 //! session that ends. Design: `docs/design/take-over.md`.
 
+use cairn_meta::Command;
 use cairn_stdx::planted;
 use cairn_types::{ClientId, Duration, Instant};
-use cairn_wire::mds::{LEASE_TERM, SESSION_TERM};
+use cairn_wire::mds::{Call, LEASE_TERM, MdsRequest, SESSION_TERM};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A contest that is not repeated is over after this time.
 const CONTEST_TERM: Duration = Duration::from_secs(2);
 /// A client that lives opens its link again within this time.
 const RETURN_MAX: Duration = Duration::from_secs(1);
+
+/// The session for whose death this command has a proof.
+pub(crate) fn said_dead(command: &Command) -> Option<ClientId> {
+    match command {
+        Command::Call { call: Call { request: MdsRequest::SessionDead { client, .. }, .. }, .. } => Some(*client),
+        _ => None,
+    }
+}
 
 #[derive(Default)]
 struct Doubts {

@@ -7,6 +7,7 @@ use crate::base::{Base, BaseError};
 use crate::calls::{Calls, send_answer};
 use crate::checkpoint::{Checkpoint, decode_members};
 use crate::comparison::Pace;
+use crate::contests::said_dead;
 use crate::directory_leases::{self, DirectoryLeases};
 use crate::feed::Feed;
 use crate::free_space::FreeSpace;
@@ -404,7 +405,7 @@ impl<B: Base> MdsCore<B> {
                     self.work.log_bytes += bytes.len() as u64;
                 }
                 let (level, command) = command.expect("decoded above");
-                let moves = matches!(command, Command::MdsMoved { .. });
+                let (moves, dead) = (matches!(command, Command::MdsMoved { .. }), said_dead(&command));
                 if !matches!(command, Command::Tick { .. }) {
                     self.stay_alert(now);
                 }
@@ -434,6 +435,8 @@ impl<B: Base> MdsCore<B> {
                     self.answer_marks(token, true, effects);
                 }
                 for effect in applied.effects {
+                    let is_take_over = matches!(effect, MetaEffect::SessionEnded(client) if dead == Some(client));
+                    self.leader_tasks.take_overs += u64::from(is_take_over && self.leading);
                     self.meta_effect(now, effect, effects);
                 }
             }

@@ -55,6 +55,8 @@ pub(crate) struct LeaderTasks {
     /// Sessions whose end is proposed.
     expiring: BTreeSet<ClientId>,
     pub contests: Contests,
+    /// Sessions that this server has ended early for a successor, since it started.
+    pub take_overs: u64,
     looked: Option<Instant>,
     /// When the first contested session runs out. Somebody waits for that, so it is not left to the periodic look.
     contest_ends: Option<Instant>,
@@ -132,6 +134,7 @@ impl<B: Base> MdsCore<B> {
         // Counted from its last renewal, or from now when that is not known.
         let renewed = self.leader_tasks.sessions.remove(&client).unwrap_or(now.mono);
         let was_contested = self.leader_tasks.contests.lost.remove(&client);
+        self.leader_tasks.take_overs += u64::from(was_contested);
         let was_revoked = now.mono <= renewed + SESSION_TERM && !was_contested;
         self.leader_tasks.ended.insert(client, Ended { renewed, fences: was_revoked.then(BTreeMap::new) });
         if was_contested && now.mono > renewed + LEASE_TERM {

@@ -49,6 +49,8 @@ pub struct Process {
     pub backlog_ms: u64,
     /// Calls that a metadata server has refused for overload.
     pub refused_calls: u64,
+    /// Sessions that a metadata server has ended early because another client waited for their volumes.
+    pub take_overs: u64,
     /// The memory that a chunk server keeps to.
     pub memory_limit_bytes: Option<u64>,
     /// Time within which a chunk server is to scrub all its replicas.

@@ -631,6 +631,7 @@ fn the_lease_of_a_dead_holder_passes_on_at_once_with_its_own_proof_only() {
     lone.call(ADMIN, admin, dead(HOLDER.0 + 1)).unwrap();
     assert!(matches!(lone.acquire(ADMIN, admin, volume), Err(MdsError::Held { alive: true, .. })));
     lone.call(ADMIN, admin, dead(HOLDER.0)).unwrap();
+    assert_eq!(lone.core.leader_tasks.take_overs, 1);
     assert_eq!(lone.acquire(ADMIN, admin, volume), Ok(Epoch(epoch.0 + 1)));
 }
 
@@ -652,5 +653,6 @@ fn a_contested_lease_passes_on_when_its_term_is_over() {
         }
         lone.run(100);
         assert_eq!(lone.acquire(ADMIN, admin, volume), Ok(Epoch(epoch.0 + 1)));
+        assert_eq!(lone.core.leader_tasks.take_overs, 1);
     }
 }
