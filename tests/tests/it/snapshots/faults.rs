@@ -99,6 +99,14 @@ fn a_group_snapshot_outlasts_a_dead_holder_and_a_reader_steps_aside() {
     check(&mut cluster, "dead@s", &dead.content);
     check(&mut cluster, "living@s", &living.content);
     living.check();
+
+    // A successor on the same host proves the death, and does not wait for the session to run out.
+    let proofs = |cluster: &Cluster| done(cluster, "get-event --code MDS-2001 -n 10000").matches("to be dead").count();
+    let before = proofs(&cluster);
+    living.nbd.flush().expect("flush");
+    cluster.kill("living");
+    check(&mut cluster, "living", &living.content);
+    assert!(proofs(&cluster) > before, "the death of the holder was not proven");
 }
 
 #[test]
