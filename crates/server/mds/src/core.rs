@@ -7,6 +7,7 @@ use crate::base::{Base, BaseError};
 use crate::calls::{Calls, send_answer};
 use crate::checkpoint::{Checkpoint, decode_members};
 use crate::comparison::Pace;
+use crate::contests::said_dead;
 use crate::directory_leases::{self, DirectoryLeases};
 use crate::feed::Feed;
 use crate::free_space::FreeSpace;
@@ -404,7 +405,7 @@ impl<B: Base> MdsCore<B> {
                     self.work.log_bytes += bytes.len() as u64;
                 }
                 let (level, command) = command.expect("decoded above");
-                let moves = matches!(command, Command::MdsMoved { .. });
+                let (moves, dead) = (matches!(command, Command::MdsMoved { .. }), said_dead(&command));
                 if !matches!(command, Command::Tick { .. }) {
                     self.stay_alert(now);
                 }
@@ -434,6 +435,8 @@ impl<B: Base> MdsCore<B> {
                     self.answer_marks(token, true, effects);
                 }
                 for effect in applied.effects {
+                    let is_take_over = matches!(effect, MetaEffect::SessionEnded(client) if dead == Some(client));
+                    self.leader_tasks.take_overs += u64::from(is_take_over && self.leading);
                     self.meta_effect(now, effect, effects);
                 }
             }
@@ -470,7 +473,7 @@ impl<B: Base> MdsCore<B> {
                 self.push_topology(now, effects);
             }
             MetaEffect::Push { to, push } if self.leading => self.calls.push(to, &push, effects),
-            MetaEffect::SessionEnded(client) if self.leading => self.session_ended(now, client),
+            MetaEffect::SessionEnded(client) if self.leading => self.session_ended(now, client, effects),
             MetaEffect::MdsAdmitted(info) => self.group.know(&info),
             // For a leader only: whoever becomes one finds the sessions in the state.
             MetaEffect::Event(_) | MetaEffect::Push { .. } | MetaEffect::SessionEnded(_) => {}
