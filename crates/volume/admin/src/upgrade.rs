@@ -5,7 +5,7 @@ use cairn_client::LocalClient;
 use cairn_types::{Level, NodeId};
 use cairn_wire::mds::{MdsReply, MdsRequest, MemberLevel, SESSION_TERM};
 use serde::Serialize;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use utoipa::ToSchema;
 
 const LOOK_EVERY: Duration = Duration::from_millis(500);
@@ -83,8 +83,10 @@ impl UpgradeStatus {
 
 /// Waits until the sessions of killed clients have expired. One of them may be an earlier attempt to finalize.
 async fn outlast_sessions(client: &LocalClient, mut latest: UpgradeStatus) -> Result<UpgradeStatus> {
-    let deadline = Instant::now() + 2 * SESSION_TERM;
-    while latest.waits_for_sessions() && Instant::now() < deadline {
+    for _ in 0..2 * SESSION_TERM.as_millis() / LOOK_EVERY.as_millis() {
+        if !latest.waits_for_sessions() {
+            break;
+        }
         tokio::time::sleep(LOOK_EVERY).await;
         latest = status(client).await?;
     }
