@@ -3,7 +3,7 @@
 use crate::channel::Channel;
 use crate::error::or_empty;
 use crate::records::{self, CHANNELS, DELIVERY, Delivery};
-use crate::timeline::SECOND_NS;
+use crate::timeline::{CODES, SECOND_NS};
 use crate::{Error, FailingChannel, Figures, Shortfall, Timeline, View};
 use cairn_admin::placement::{Layout, Placement};
 use cairn_client::LocalClient;
@@ -18,9 +18,6 @@ use tokio::time::Instant;
 /// Events that are read at first: while a server is down, and otherwise.
 const EVENTS_WHILE_DOWN: u64 = 10_000;
 const EVENTS_OTHERWISE: u64 = 256;
-/// The events that the [`Timeline`] reads.
-const CODES: [&str; 8] =
-    ["MDS-4004", "MDS-4010", "MON-4013", "JRN-1033", "JRN-1035", "JRN-1036", "MON-1039", "MDS-3001"];
 /// After a change of volumes, their placements are read again, but at most this often for each page of volumes.
 const SCAN_PERIOD: Duration = Duration::from_secs(10);
 const VOLUMES_NAMED_MAX: usize = 3;

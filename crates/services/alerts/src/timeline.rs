@@ -7,6 +7,9 @@ use cairn_wire::prose_fallback;
 use std::collections::BTreeMap;
 
 pub(crate) const SECOND_NS: u64 = 1_000_000_000;
+/// The events that the [`Timeline`] reads. The observer keeps no others.
+pub(crate) const CODES: [&str; 9] =
+    ["MDS-4004", "MDS-4010", "MDS-4017", "MON-4013", "JRN-1033", "JRN-1035", "JRN-1036", "MON-1039", "MDS-3001"];
 /// Event MDS-3001 repeats once a minute while allocations fail, so an older one is over.
 const ALLOCATION_FAILURE_NS: u64 = 75 * SECOND_NS;
 /// The state changes of a flapping server are not logged for this long.

@@ -8,6 +8,7 @@ use cairn_wire::mds::{ClusterEvent, ClusterHealth, CsFlags, CsState, MdsConditio
 
 fn event(view: &mut View, second: u64, code: &str, text: &str) {
     let (wall_ns, severity) = (second * 1_000_000_000, cairn_wire::mds::Severity::Warning);
+    assert!(crate::timeline::CODES.contains(&code), "the observer drops {code}, so no rule sees it");
     view.timeline.events.push(ClusterEvent { number: second, wall_ns, severity, code: code.into(), text: text.into() });
 }
 
@@ -254,6 +255,17 @@ fn each_state_raises_exactly_its_alerts() {
         let name = |it: &Condition| format!("{} {}", it.id(), it.finding.severity.label());
         assert_eq!(conditions(change).iter().map(name).collect::<Vec<_>>().join(", "), *expected, "case {index}");
     }
+}
+
+#[test]
+fn unknown_health_is_put_down_to_a_mass_silence_until_the_next_election() {
+    let mut view = crate::fixtures::view();
+    view.stat.health = ClusterHealth::Unknown;
+    let cause = |view: &View| crate::evaluate(view).remove(0).into_alert(1000, 1000).explanation.cause;
+    event(&mut view, 990, "MDS-4017", "3 of 4 chunk servers do not reach the metadata leader");
+    assert_eq!(cause(&view), "3 of 4 chunk servers do not reach the metadata leader.");
+    event(&mut view, 995, "JRN-1036", "MDS#2 at 127.0.0.1:2510 is the leader");
+    assert!(cause(&view).starts_with("The metadata leader is new"), "{}", cause(&view));
 }
 
 /// Trouble, and what then hides it from its rule.
