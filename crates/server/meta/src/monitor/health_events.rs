@@ -69,14 +69,18 @@ fn names(servers: &[CsId]) -> String {
 }
 
 impl<K: Kv> Meta<K> {
-    /// Says how the cluster is when that changed, with the servers that are active.
-    pub(crate) fn tell_health(&mut self) {
+    /// Says how the cluster is when that changed, with the servers that are active. While the leader has not
+    /// heard many of them (`is_in_doubt`), it does not call the cluster healthy.
+    pub(crate) fn tell_health(&mut self, is_in_doubt: bool) {
         let key = keys::server(keys::HEALTH, CsId(0));
         let told: Option<Told> = self.record(&key);
         let count = |state: CsState| self.servers.values().filter(|server| server.state() == state).count() as u32;
         let active = count(CsState::Active) + count(CsState::Draining);
         let (inactive, offline) = (count(CsState::Inactive), count(CsState::Offline) + count(CsState::Failed));
         let health = self.health();
+        if is_in_doubt && health == ClusterHealth::Healthy {
+            return;
+        }
         // A cluster that has no server yet is not worth a word, and of a failed one MDS-5020 says why.
         let same =
             |told: Told| (told.health, told.active, told.inactive, told.offline) == (health, active, inactive, offline);

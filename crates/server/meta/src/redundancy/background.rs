@@ -106,7 +106,7 @@ impl<K: Kv> Meta<K> {
         crate::moves::follow(self);
         self.report_repair();
         self.tell_offline();
-        self.tell_health();
+        self.tell_health(budget.is_held);
     }
 
     /// True while a tick has something to do at once; otherwise one a second is enough.

@@ -49,9 +49,18 @@ fn the_health_of_the_cluster_is_told_with_the_servers_that_are_active() {
     beat(&mut world, cs[1], CsStats::default(), None);
     (0..10).for_each(|_| world.tick(SECOND));
     assert_eq!(said(&world, &health)[3..], [healthy]);
+    let session = world.session();
+    for level in (2..=cairn_types::Level::BRAKES.0).map(cairn_types::Level) {
+        world.call(session, MdsRequest::LevelRaise { level }).unwrap();
+    }
     // A new leader says it again.
     let wall_ns = world.wall_ns;
     world.command(Command::MdsLeads { mds: MdsId(1), term: 9, wall_ns }).unwrap();
+    for _ in 0..60 {
+        world.wall_ns += SECOND;
+        world.command(Command::ShortTick { wall_ns: world.wall_ns, halvings: cairn_meta::TICK_HELD }).unwrap();
+    }
+    assert_eq!(said(&world, &health).len(), 4, "not before it has heard the servers");
     (0..60).for_each(|_| world.tick(SECOND));
     assert_eq!(said(&world, &health)[4..], [healthy]);
 }
