@@ -494,6 +494,14 @@ impl CsCore {
                         let count = blocks.iter().zip(first..).take_while(|(block, at)| *block == at).count();
                         self.tell_of_damaged(caller, chunk, first..first + count.max(1) as u32, out);
                     }
+                    // Nothing is known of its content, so no other replica can ever mend it.
+                    false
+                        if self.store.is_known_given_up(chunk, first)
+                            && self.store.checksum(chunk, first).is_none() =>
+                    {
+                        let reply = self.reply_of(volume, DataStatus::Corrupt, u64::from(first));
+                        self.reply(caller, DataReply { flags: reply.flags | FLAG_ZERO, ..reply }, Vec::new(), out);
+                    }
                     // If it is news the store has given notice of it.
                     false => self.refuse_in(caller, volume, DataStatus::Corrupt, u64::from(first), out),
                 }

@@ -134,10 +134,12 @@ impl Volume {
         entry.current().all(|slot| ctx.servers.is_removed(self.server(slot).number))
     }
 
-    /// True for a part of a mere trim, which leaves a partial block alone if that cannot be read.
-    pub(super) fn is_part_of_trim(&self, id: u64) -> bool {
-        let op = self.parts.get(id).and_then(|part| self.ops.get(&part.op));
-        op.is_some_and(|op| matches!(op.kind, Kind::Zero { if_lost: IfLost::Skip, .. }))
+    /// True for the read of a partial block of a mere trim, if every replica has given the block up. One that only
+    /// cannot be read now may return, and would then show what was trimmed.
+    pub(super) fn may_skip_edge(&self, id: u64) -> bool {
+        let Some(Part { op, body: Body::Read(read), .. }) = self.parts.get(id) else { return false };
+        let is_trim = self.ops.get(op).is_some_and(|op| matches!(op.kind, Kind::Zero { if_lost: IfLost::Skip, .. }));
+        is_trim && read.bad.iter().all(|(slot, _)| read.given_up.contains(slot))
     }
 
     fn end_lost_part(&mut self, ctx: &mut Ctx<'_>, id: u64, why: &str) {

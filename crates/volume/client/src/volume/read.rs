@@ -332,7 +332,7 @@ impl Volume {
             self.read_part(id).expect("just seen").0.bad.clear();
             self.refresh(ctx, index);
             ctx.io.timers.after(ctx.io.now, 5 * SOON, Timer::Part(self.key, id));
-        } else if self.is_part_of_trim(id) {
+        } else if self.may_skip_edge(id) {
             self.finish_part(ctx, id, Ok(None));
         } else {
             let block = index * self.chunk_blocks + u64::from(first);
@@ -387,6 +387,10 @@ impl Volume {
             }
             // By a server that does not notice.
             DataStatus::Ok => self.on_read_failed(ctx, id, slot, DataStatus::Corrupt, reply.detail),
+            DataStatus::Corrupt if reply.flags & FLAG_ZERO != 0 && count == 1 => {
+                read.given_up.push(slot);
+                self.on_read_failed(ctx, id, slot, DataStatus::Corrupt, reply.detail);
+            }
             status => self.on_read_failed(ctx, id, slot, status, reply.detail),
         }
     }

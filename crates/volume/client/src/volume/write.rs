@@ -62,6 +62,8 @@ pub(super) struct ReadPart {
     pub sources: Vec<u16>,
     /// Replicas that cannot answer, and what they said.
     pub bad: Vec<(u16, DataStatus)>,
+    /// Those of them that have given the block up for good.
+    pub given_up: Vec<u16>,
     /// Replicas whose answer arrived damaged once.
     pub garbled: Vec<u16>,
     pub attempt: u32,
@@ -79,6 +81,7 @@ impl ReadPart {
             piece,
             sources,
             bad: Vec::new(),
+            given_up: Vec::new(),
             garbled: Vec::new(),
             attempt: 0,
             at: None,
