@@ -14,6 +14,8 @@ use cairn_wire::mds::{MdsError, MdsReply};
 const PAGE_BYTES: usize = 256 << 10;
 /// A backup nobody asked about for this long is given up.
 const IDLE_MAX: Duration = Duration::from_secs(10);
+/// The caller asks again.
+const NOT_READY: MdsReply = MdsReply::StatePage { index: 0, term: 0, pairs: Vec::new(), ready: false };
 
 /// The backup under way.
 struct Backup {
@@ -50,14 +52,13 @@ impl<B: Base> MdsCore<B> {
         }
         match &mut self.backups.0 {
             Some(backup) if backup.token == token => backup.heard = now.mono,
-            Some(_) => {
-                return Err(MdsError::Refused("another backup is in progress; try again in a few seconds".to_owned()));
-            }
+            // It waits its turn: the other may be a scheduled one, of which the caller knows nothing.
+            Some(_) if page == 0 => return Ok(NOT_READY),
             None if page == 0 => {
                 let wanted = self.applied;
                 self.backups.0 = Some(Backup { token, wanted, heard: now.mono, reader: None, last: None });
             }
-            None => {
+            _ => {
                 return Err(MdsError::Refused("the metadata servers have a new leader; start the backup again".into()));
             }
         }
@@ -67,7 +68,7 @@ impl<B: Base> MdsCore<B> {
             backup.reader = Some(base.reader());
         }
         let Some(reader) = &mut backup.reader else {
-            return Ok(MdsReply::StatePage { index: 0, term: 0, pairs: Vec::new(), ready: false });
+            return Ok(NOT_READY);
         };
         let mark = reader.mark();
         let known = backup.last.as_ref().filter(|(number, _)| *number == page).map(|(_, pairs)| pairs.clone());

@@ -656,3 +656,20 @@ fn a_contested_lease_passes_on_when_its_term_is_over() {
         assert_eq!(lone.core.leader_tasks.take_overs, 1);
     }
 }
+
+#[test]
+fn a_second_backup_waits_until_the_first_has_ended() {
+    let mut lone = Lone::start(true);
+    let read = |lone: &mut Lone, token: u64, page: u64| {
+        lone.run(500);
+        match lone.call(ADMIN, ClientId(0), MdsRequest::StatePage { token, page }) {
+            Ok(MdsReply::StatePage { pairs, ready, .. }) => ready.then_some(pairs.len()),
+            other => panic!("{other:?}"),
+        }
+    };
+    let first_page = |lone: &mut Lone, token: u64| (0..10).find_map(|_| read(lone, token, 0));
+    assert!(first_page(&mut lone, 1) > Some(0));
+    assert_eq!(first_page(&mut lone, 2), None);
+    assert_eq!(read(&mut lone, 1, 1), Some(0));
+    assert!(first_page(&mut lone, 2) > Some(0));
+}
