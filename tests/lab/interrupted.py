@@ -84,4 +84,4 @@ def upgrade(site: Site) -> None:
 
 
 if __name__ == "__main__":
-    play(__doc__, join, add_resource, stop_and_start, upgrade)
+    play(__doc__, Site.set_up, join, add_resource, stop_and_start, upgrade)

@@ -304,6 +304,9 @@ class Host:
         call("ip", "-n", self.namespace, "-4", "address", "flush", "dev", "eth0")
         call("ip", "-n", self.namespace, "address", "add", f"{address}/24", "dev", "eth0")
 
+    def put(self, name: str, text: str, mode: str = "644") -> None:
+        self.run(f"mkdir -p {Path(name).parent} && cat >{name} && chmod {mode} {name}", text)
+
     def put_package(self, package: Path) -> None:
         shutil.copy(package, self.path("/root/cairn_lab.deb"))
 

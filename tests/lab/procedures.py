@@ -39,6 +39,11 @@ def block(page: str, heading: str, index: int = 0, kind: str = "sh") -> list[str
     return str(re.findall(rf"(?s)```{kind}\n(.*?)```", body)[index]).splitlines()
 
 
+def ask(host: Host, command: str) -> Any:
+    code, said = host.attempt(f"cairn {command} -o json 2>/dev/null")
+    return json.loads(said) if code == 0 else None
+
+
 class Site:
     """The hosts of the cluster, and what the writer was promised."""
 
@@ -66,8 +71,7 @@ class Site:
         return said
 
     def ask(self, command: str) -> Any:
-        code, said = self.node[1].attempt(f"cairn {command} -o json 2>/dev/null")
-        return json.loads(said) if code == 0 else None
+        return ask(self.node[1], command)
 
     def settle(self, disks: int) -> None:
         """Waits until the cluster is whole, and no unit of any host has failed or keeps restarting."""

@@ -1,26 +1,30 @@
 #!/usr/bin/env python3
 """Shows in the lab what high availability watches, and runs the commands that `cairn explain` prints.
 
-node1 and node2 are HA nodes, and node3 is not.
+node1 and node2 are HA nodes, and node3 is not. The part `coverage` fails for a kind of command that was not run.
 """
 
 import argparse
 import fcntl
 import re
-import shlex
 import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from advice import commands, confirm, ends, follow, never_run, printed, start_by_hand
 from lab import Host, Lab, wait
 from procedures import MOUNT, Site
+from repairs import REPAIRS
 
 # Only a kill stops it in time for a fence.
 UNIT = (
     r"[Service]\nExecStart=sleep infinity\nRestart=always\nTimeoutStopSec=300\n"
     r"ExecStop=sh -c \"while [ -e /run/slow ]; do sleep 1; done\"\n[Install]\nWantedBy=multi-user.target\n"
 )
+SCRIPT = """#!/bin/sh
+case $1 in start) touch "/run/$2" ;; stop) rm -f "/run/$2" ;; monitor) [ -e "/run/$2" ] ;; esac
+"""
 # A host, and the unit that is stopped there.
 FAULTS = [
     (2, "cairn-ha-agent@stor1"),
@@ -66,46 +70,24 @@ def join(site: Site) -> None:
     nodes_are_up(site)
 
 
-def commands(site: Site) -> dict[str, str]:
-    """What `explain` prints now: each command once, with its purpose."""
-    findings = (site.ask("explain") or {"findings": []})["findings"]
-    return {it["command"]: it["purpose"] for finding in findings for it in finding["commands"]}
-
-
-def printed(site: Site, words: str) -> str:
-    """Waits until `explain` prints a command with these words, and returns it."""
-    found: list[str] = []
-
-    def look() -> list[str]:
-        found.extend(it for it in commands(site) if f" {words}" in it)
-        return found
-
-    wait(f"explain prints `{words}`", look, 120)
-    print(f"    {found[0]}", flush=True)
-    return found[0]
-
-
 def run_remedies(site: Site, faulty: Host) -> None:
     """Runs the commands of `explain` that inspect and repair, on the host that each names or else on the faulty one."""
     # A dry run shows what to do if the repair fails, so it comes before the repair.
-    for command, purpose in sorted(commands(site).items(), key=lambda it: not it[0].endswith("--dry-run")):
+    for command, purpose in sorted(commands(site.node[1]).items(), key=lambda it: not it[0].endswith("--dry-run")):
         # A disk can be added only once the operator has one.
         if LAST_RESORTS.search(command) or command.endswith("disk create DEVICE_OR_MOUNT_POINT"):
             continue
         named = re.match(r"On node(\d)", purpose)
         host = site.node[int(named[1])] if named else faulty
-        code, said = host.attempt(command)
-        print(f"{host.name}# {command}", flush=True)
-        # For a unit that is not active, `systemctl status` ends with 3.
-        assert code == 0 or (code == 3 and command.startswith("systemctl status")), f"{command}: {code}\n{said}"
-        assert "No entries" not in said, f"{command} names a unit that has never run"
+        follow(host, command)
 
 
 def units(site: Site) -> None:
     first, second = site.node[1], site.node[2]
     code, said = first.attempt("cairn ha create app --unit app.service")
     assert code == 1 and "systemctl disable app.service" in said, said
-    first.run("systemctl disable --now app && cairn ha create app --unit app.service --node node1 --wait")
+    follow(first, "systemctl disable --now app.service")
+    first.run("cairn ha create app --unit app.service --node node1 --wait")
     assert is_active(first, "app") and not is_active(second, "app")
     site.explains("app is enabled on node2")
     run_remedies(site, second)
@@ -153,6 +135,27 @@ def links(site: Site) -> None:
     site.explains("Nothing needs attention")
 
 
+def strays(site: Site) -> None:
+    """A script and an address run on node2 before they are added."""
+    first, second = site.node[1], site.node[2]
+    for host in (first, second):
+        host.put("/etc/cairn/clusters/stor1/ha/scripts/flag", SCRIPT, "755")
+    second.run("touch '/run/a flag' && ip address add 10.0.1.81/24 dev eth1")
+    first.run("cairn ha create flag --script flag --stopped -- 'a flag'")
+    first.run("cairn ha create spare-ip --address 10.0.1.81/24 --stopped")
+    follow(second, printed(first, "CAIRN_CLUSTER=", "ha-resource-stray"))
+    assert "eth1" in follow(second, printed(first, "ip address", "ha-resource-stray"))
+    second.run("ip address delete 10.0.1.81/24 dev eth1")
+    ends(first, "ha-resource-stray")
+
+    follow(first, "cairn ha start flag")
+    wait("the script runs", lambda: group(site, "flag").get("state") == "running", 60)
+    other = "node1" if group(site, "flag")["node"] == "node2" else "node2"
+    follow(first, f"cairn ha move flag {other}")
+    runs_on(site, "flag", other)
+    first.run("cairn ha delete flag --wait && cairn ha delete spare-ip --wait")
+
+
 def remedies(site: Site) -> None:
     site.node[1].run("cairn service create nfs --hosts node2,node3")
     for number, unit in FAULTS:
@@ -191,7 +194,7 @@ def planned_stop(site: Site) -> None:
     first.run("systemctl stop holder && cairn cluster stop --yes")
     said = first.attempt("cairn explain")[1]
     assert "is stopped" in said and "CRITICAL" not in said and "recover" not in said, said
-    first.run(next(line for line in said.splitlines() if line.strip().endswith("stor1 cluster start")))
+    follow(first, next(line.strip() for line in said.splitlines() if line.strip().endswith("stor1 cluster start")))
     site.check(disks=4)
     wait("the resources run", lambda: all(group(site, it).get("state") == "running" for it in ("app", "web-ip")))
 
@@ -200,14 +203,14 @@ def crash(site: Site, host: Host, unit: str, kind: str) -> None:
     """Kills a server. Each of the two ways to start it that `explain` prints must work. It is left dead."""
     kill = f"systemctl kill --signal=KILL {unit} && systemctl stop {unit}"
     host.run(kill)
-    by_hand = printed(site, f"{kind} run")
+    by_hand = printed(site.node[1], f"{kind} run")
     run_remedies(site, host)
     assert is_active(host, unit), unit
     site.settle(4)
 
     host.run(kill)
-    printed(site, f"{kind} run")
-    host.run(f"systemd-run --collect --unit=by-hand --service-type=exec sh -c {shlex.quote('exec ' + by_hand)}")
+    printed(site.node[1], f"{kind} run")
+    start_by_hand(host, by_hand)
     host.run(f"systemctl reset-failed {unit} || true")
     site.settle(4)
     host.run("systemctl kill --signal=KILL by-hand")
@@ -216,32 +219,32 @@ def crash(site: Site, host: Host, unit: str, kind: str) -> None:
 def last_resorts(site: Site) -> None:
     first, second, third = site.members
     second.run("systemctl stop cairn-ha-agent@stor1")
-    first.run_confirmed(printed(site, "service delete nfs"))
-    first.run_confirmed(printed(site, "ha leave"))
+    confirm(first, printed(first, "service delete nfs"))
+    confirm(first, printed(first, "ha leave"))
     assert [it["name"] for it in site.ask("ha status")["nodes"]] == ["node1"]
     assert [it["host"] for it in site.ask("service list") if it["service"] == "nfs"] == ["node3"]
     second.run("cairn ha join --interface eth1 --unit app.service && systemctl start cairn-ha-agent@stor1")
     nodes_are_up(site)
     wait("the deleted service stops", lambda: not is_active(second, "cairn-nfs@stor1"), 60)
-    wait("its alert ends", lambda: not any("gateway-down" in it for it in commands(site)), 60)
+    wait("its alert ends", lambda: not any("gateway-down" in it for it in commands(site.node[1])), 60)
 
     crash(site, second, "cairn-csd@srv-disk1-cs", "cs")
-    replace = printed(site, "disk replace")
+    replace = printed(first, "disk replace")
     second.pull("sdb")
     second.plug("sdc")
-    second.run_confirmed(replace.replace(NEW_DISK, "/dev/sdc"))
+    confirm(second, replace.replace(NEW_DISK, "/dev/sdc"))
     site.check(disks=4)
 
     crash(site, third, "cairn-mdsd@var-lib-cairn-stor1-mds", "mds")
-    delete, create = printed(site, "mds delete"), printed(site, "node join")
-    first.run_confirmed(delete)
-    third.run_confirmed(create)
+    delete, create = printed(first, "mds delete"), printed(first, "node join")
+    confirm(first, delete)
+    confirm(third, create)
     site.check(disks=4)
 
     site.lab.cut_power([third])
     site.members.remove(third)
-    first.run_confirmed(printed(site, "node delete node3"))
-    assert len(site.ask("stat")["mds"]) == 2 and not any("node3" in it for it in commands(site))
+    confirm(first, printed(first, "node delete node3"))
+    assert len(site.ask("stat")["mds"]) == 2 and not any("node3" in it for it in commands(site.node[1]))
 
 
 def shutdown_without_quorum(site: Site) -> None:
@@ -259,25 +262,34 @@ def shutdown_without_quorum(site: Site) -> None:
         assert seconds < seconds_max, (host.dir / "console.log").read_text()[-4000:]
 
 
-def play(description: str | None, *parts: Callable[[Site], None]) -> None:
-    """Sets up a cluster of the executable that the command line names, and plays the parts on it."""
+def coverage(site: Site) -> None:
+    assert not never_run(), "explain can print these, and the lab does not run them:\n" + "\n".join(never_run())
+
+
+def play(description: str | None, *parts: Callable[[Site], object]) -> None:
+    """Plays the parts with the executable that the command line names."""
     parser = argparse.ArgumentParser(description=description)
     parser.add_argument("binary", type=Path, help="the executable to test")
+    parser.add_argument("names", nargs="*", metavar="part", help="play only these parts, or those of these modules")
     parser.add_argument("--keep", action="store_true", help="leave the hosts running afterwards")
     args, lab = parser.parse_args(), Lab()
+    names = {part: {part.__name__, part.__module__} for part in parts}
+    if set(args.names).difference(*names.values()):
+        parser.error(f"the parts are {', '.join(part.__name__ for part in parts)}")
     with open(lab.dir / "lock", "w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         lab.down()
         try:
             site = Site(lab, lab.package(args.binary.resolve()))
-            site.set_up()
             for part in parts:
-                print(f"--- {part.__name__}", flush=True)
-                part(site)
+                if not args.names or names[part].intersection(args.names):
+                    print(f"--- {part.__name__}", flush=True)
+                    part(site)
         finally:
             if not args.keep:
                 lab.down()
 
 
 if __name__ == "__main__":
-    play(__doc__, join, units, links, remedies, upgrade, planned_stop, path_mtu, last_resorts, shutdown_without_quorum)
+    watched = [join, units, links, strays, remedies, upgrade, planned_stop, path_mtu, last_resorts]
+    play(__doc__, *REPAIRS, Site.set_up, *watched, shutdown_without_quorum, coverage)

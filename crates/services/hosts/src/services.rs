@@ -269,6 +269,9 @@ fn choose<'a>(inventory: &'a Inventory, words: &[String]) -> Result<Vec<&'a Host
     hosts.dedup_by_key(|host| host.id.clone());
     match hosts.len() {
         1..=HOSTS_MAX => Ok(hosts),
+        0 if !words.is_empty() => {
+            Err(Error::Invalid("no host has an agent that runs; start one, or name the hosts".to_owned()))
+        }
         _ => Err(Error::Invalid(format!("name 1 to {HOSTS_MAX} hosts"))),
     }
 }

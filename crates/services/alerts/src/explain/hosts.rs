@@ -295,7 +295,7 @@ pub(super) fn of_this_host(cluster: &str) -> Option<Outage> {
         }));
     }
     let finding = stopped("Nothing is lost.")
-        .run("systemctl status 'cairn-mdsd@*'", "If it does not start, look at each metadata server host");
+        .run("systemctl status --all 'cairn-mdsd@*'", "If it does not start, look at each metadata server host");
     cairn_hosts::power::awaits_start(&units).then(|| Outage::Planned(finding.for_cluster(cluster)))
 }
 

@@ -45,7 +45,9 @@ fn why_stopped(view: &View, protocol: Protocol, finding: Finding) -> Finding {
     if resources.any(|it| matches!(it.kind, Kind::Portal { protocol: own, .. } if own == protocol)) {
         return finding.run("cairn ha status", "See why the portals do not run");
     }
-    finding.run(format!("systemctl status 'cairn-{}@*'", protocol.name()), "On the gateway hosts, see why they stopped")
+    // Without `--all`, a pattern leaves out the units that are stopped.
+    let status = format!("systemctl status --all 'cairn-{}@*'", protocol.name());
+    finding.run(status, "On the gateway hosts, see why they stopped")
 }
 
 pub(super) fn s3(view: &View) -> Vec<Condition> {
@@ -54,7 +56,8 @@ pub(super) fn s3(view: &View) -> Vec<Condition> {
     }
     let cause = "The S3 store has buckets, and no gateway is running.";
     let finding = Finding::new(Critical, cause, "No object can be read or written. Nothing is lost.");
-    let finding = why_stopped(view, Protocol::S3, finding).run("cairn s3 serve", "Or start a gateway by hand");
+    let finding = why_stopped(view, Protocol::S3, finding)
+        .run("cairn s3 serve --listen ADDRESS", "Or start a gateway by hand, on the address that its clients use");
     Condition::of_cluster("No S3 gateway is running", finding)
 }
 

@@ -80,7 +80,10 @@ pub(super) fn down(view: &View) -> Vec<Condition> {
             .run(format!("cairn cs run -r {}", shell_quote(&cs.repository)), "Or start it without systemd")
             .run(format!("cairn cs delete {} -f --dry-run", id.0), "Show what would be lost without it");
         let finding = match is_rejected {
-            true => finding.run(format!("cairn cs salvage -r {}", shell_quote(&cs.repository)), "Keep what it has"),
+            true => finding.run(
+                format!("cairn cs salvage -r {}", shell_quote(&cs.repository)),
+                format!("Or, on {host}, stop it, keep what it has, and start it again"),
+            ),
             false => finding,
         };
         let finding = match cs.draining {

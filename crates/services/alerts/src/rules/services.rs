@@ -49,7 +49,7 @@ pub(super) fn down(view: &View) -> Vec<Condition> {
         let effect = "Its clients wait, or use another gateway if they have one. They survive one failure less.";
         let units = shell_quote(format!("cairn-{}@*", service.kind));
         let finding = Finding::new(Warning, format!("The {title} has stopped, or cannot reach the cluster."), effect)
-            .run(format!("systemctl status {units}"), format!("On {host}, see why it stopped"));
+            .run(format!("systemctl status --all {units}"), format!("On {host}, see why it stopped"));
         condition(service, "gateway-down", format!("The {title} is down"), finding)
     };
     view.services.iter().filter(|it| !it.is_up && !is_portal(view, it)).filter(is_watched).map(describe).collect()
