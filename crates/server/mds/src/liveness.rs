@@ -173,9 +173,14 @@ impl Liveness {
 
     /// When a server that stays silent is inactive.
     fn deadline(&self, server: &Server) -> Instant {
+        // The longer the others take to find this leader, the further apart the last ones come. After a restart they
+        // serve no client until then, so a client's report says little.
+        let last_arrival = self.last_arrival.min(self.begun + ARRIVALS_MAX);
+        let gap = last_arrival.saturating_since(self.begun).min(FIRST_WORDS);
         let silent = match server.is_awaited() {
             true if planted!("arrivals_are_not_awaited") => server.heard + FIRST_WORDS,
-            true => (server.heard + FIRST_WORDS).max(self.last_arrival.min(self.begun + ARRIVALS_MAX) + SERVER_SILENT),
+            true => (server.heard + FIRST_WORDS).max(last_arrival + gap.max(SERVER_SILENT)),
+            false if server.boot == 0 => (server.heard + SERVER_SILENT).max(last_arrival + gap),
             false => server.heard + SERVER_SILENT,
         };
         server.link_lost.map_or(silent, |at| silent.min(at + SERVER_LINK_GRACE))
@@ -223,7 +228,7 @@ pub(crate) fn look<B: Base>(core: &mut MdsCore<B>, now: Now, effects: &mut Effec
         // Registered under this leader and not heard since: begin to count now.
         core.liveness.admit(now.mono, &core.meta.cs_infos());
     }
-    let (mut serving, mut unheard, mut due) = (0, 0, Vec::new());
+    let (mut serving, mut unheard, mut silent, mut due) = (0, 0, 0, Vec::new());
     let mut next_offline = Instant(u64::MAX);
     for (cs, state) in core.meta.servers() {
         let server = &core.liveness.servers[&cs];
@@ -237,6 +242,7 @@ pub(crate) fn look<B: Base>(core: &mut MdsCore<B>, now: Now, effects: &mut Effec
         }
         serving += usize::from(state.serves());
         unheard += usize::from(state.serves() && server.is_awaited());
+        silent += usize::from(state.serves() && server.boot == 0);
         if now.mono > deadline && !core.liveness.verdicts.contains_key(&cs) {
             due.push((cs, deadline, verdict));
         }
@@ -246,6 +252,10 @@ pub(crate) fn look<B: Base>(core: &mut MdsCore<B>, now: Now, effects: &mut Effec
     core.liveness.is_gathering = unheard >= brake::MASS_MIN && 10 * unheard > serving;
     if !due.is_empty() && core.liveness.awaits_many(&core.meta.cs_infos(), now.mono) {
         due.retain(|(cs, _, verdict)| *verdict != CsState::Inactive || !core.liveness.servers[cs].is_awaited());
+    }
+    if silent >= brake::MASS_MIN && 2 * silent > serving && now.mono <= core.liveness.begun + FIRST_WORDS {
+        // Clients miss every server of a cluster that starts.
+        due.retain(|(cs, _, verdict)| *verdict != CsState::Inactive || core.liveness.servers[cs].boot != 0);
     }
     if !due.is_empty() && !planted!("only_heartbeats_are_heard") {
         let waiting = core.calls.waiting_servers();
@@ -276,6 +286,22 @@ pub(crate) fn look<B: Base>(core: &mut MdsCore<B>, now: Now, effects: &mut Effec
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_server_that_a_client_misses_is_awaited_while_the_others_are_slow_to_arrive() {
+        let at = |second: u64| Instant(0) + Duration::from_secs(100 + second);
+        let deadlines_after = |arrival: u64| {
+            let mut liveness = Liveness { begun: at(0), ..Liveness::default() };
+            let unheard = |cs: u32| (CsId(cs), Server::new(at(0), 0, CsStats::default(), CsStats::default()));
+            liveness.servers.extend([1, 2, 3].map(unheard));
+            liveness.missed_server(CsId(1));
+            liveness.server_is_alive(CsId(3), at(arrival));
+            [1, 2].map(|cs| liveness.deadline(&liveness.servers[&CsId(cs)]))
+        };
+        assert_eq!(deadlines_after(1), [at(4), at(8)], "it has died with the last leader");
+        assert_eq!(deadlines_after(3), [at(6), at(8)]);
+        assert_eq!(deadlines_after(20), [at(28), at(28)], "one attempt to connect may fail");
+    }
 
     #[test]
     fn figures_that_go_back_to_what_was_logged_before_are_news() {

@@ -5,7 +5,7 @@ use cairn_metrics::{Report, gauge};
 use cairn_types::CsId;
 use cairn_wire::mds::facts::EventFact;
 use cairn_wire::mds::services::{ServiceReply, ServiceRequest};
-use cairn_wire::mds::{ClusterStat, CsState, MdsReply, MdsRequest};
+use cairn_wire::mds::{ClusterEvent, ClusterStat, CsState, MdsReply, MdsRequest};
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -21,7 +21,7 @@ pub struct Observed {
     pub pause: Duration,
     /// Chunk servers that were marked inactive or offline.
     pub marked_down: BTreeSet<CsId>,
-    pub elections: usize,
+    pub events: Vec<ClusterEvent>,
     /// Commands and their bytes; none when the metadata servers did not tell.
     pub log: Option<[u64; 2]>,
 }
@@ -32,7 +32,7 @@ pub struct Observer {
     /// The longest call that has ended, and when the present one began.
     probe: Rc<Cell<(Duration, Option<Instant>)>>,
     last_event: u64,
-    last_election: u64,
+    last_listed: u64,
     /// Commands and bytes that each run of a metadata server has logged as the leader.
     logged: BTreeMap<u64, [u64; 2]>,
 }
@@ -41,7 +41,7 @@ impl Observer {
     pub fn start(client: LocalClient) -> Self {
         let probe = Rc::default();
         cairn_env_real::spawn_local(keep_calling(client.clone(), Rc::clone(&probe)));
-        Self { client, since: Instant::now(), probe, last_event: 0, last_election: 0, logged: BTreeMap::new() }
+        Self { client, since: Instant::now(), probe, last_event: 0, last_listed: 0, logged: BTreeMap::new() }
     }
 
     async fn call(&self, request: MdsRequest) -> Option<MdsReply> {
@@ -58,19 +58,19 @@ impl Observer {
         let pause = begun.map_or(longest, |begun| longest.max(begun.elapsed()));
         self.probe.set((Duration::ZERO, begun.map(|_| Instant::now())));
         let seconds = std::mem::replace(&mut self.since, Instant::now()).elapsed().as_secs_f64();
-        Observed { seconds, pause, marked_down, elections: self.elections().await, log }
+        Observed { seconds, pause, marked_down, events: self.events().await, log }
     }
 
-    async fn elections(&mut self) -> usize {
-        let mut count = 0;
+    async fn events(&mut self) -> Vec<ClusterEvent> {
+        let mut all = Vec::new();
         while let Some(MdsReply::Events(events)) =
-            self.call(MdsRequest::Events { after: self.last_election, limit: u32::MAX }).await
+            self.call(MdsRequest::Events { after: self.last_listed, limit: u32::MAX }).await
             && let Some(last) = events.last()
         {
-            self.last_election = last.number;
-            count += events.iter().filter(|event| event.code == "JRN-1036").count();
+            self.last_listed = last.number;
+            all.extend(events);
         }
-        count
+        all
     }
 
     async fn marked_down(&mut self) -> BTreeSet<CsId> {

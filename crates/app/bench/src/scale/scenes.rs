@@ -14,6 +14,8 @@ use std::time::{Duration, Instant};
 const POLL: Duration = Duration::from_millis(250);
 /// A scene that has not reached its end by then is reported as it stands.
 const PATIENCE: Duration = Duration::from_secs(600);
+/// So many events are printed of a scene that has marked a healthy server down.
+const EVENTS_SHOWN_MAX: usize = 2000;
 const PAUSE_TARGET_S: f64 = 5.0;
 /// A restart includes the check of the whole image, and reading every store.
 const RESTART_TARGET_S: f64 = 60.0;
@@ -160,8 +162,15 @@ impl Scenes<'_> {
         self.line(&format!("{name}: longest call"), seen.pause.as_secs_f64(), "s", pause_target_s, note);
         let wrongly = seen.marked_down.difference(&self.killed).count();
         self.line(&format!("{name}: wrongly marked down"), wrongly as f64, "", 0.0, String::new());
+        if wrongly > 0 {
+            for event in seen.events.iter().take(EVENTS_SHOWN_MAX) {
+                let after = Duration::from_nanos(event.wall_ns.saturating_sub(seen.events[0].wall_ns));
+                eprintln!("  +{:.1} s {} {}", after.as_secs_f64(), event.code, event.text);
+            }
+        }
         let expected = std::mem::take(&mut self.elections_due);
-        self.line(&format!("{name}: elections"), seen.elections as f64, "", expected, String::new());
+        let elections = seen.events.iter().filter(|event| event.code == "JRN-1036").count();
+        self.line(&format!("{name}: elections"), elections as f64, "", expected, String::new());
         Ok(rates)
     }
 
