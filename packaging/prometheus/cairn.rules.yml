@@ -348,7 +348,7 @@ groups:
       - alert: CairnPolicyFailing
         expr: max by (cluster, alert, severity, subject, host) (cairn_alert_active{rule="policy-failing"})
         annotations:
-          summary: "The last run of a snapshot policy failed for a volume."
+          summary: "The last run of a snapshot policy failed for a volume or a directory."
           command: "cairn -c {{ $labels.cluster }} explain {{ $labels.alert }}"
       # backup-overdue
       - alert: CairnBackupOverdue

@@ -912,7 +912,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, cluster: "bad", alert: "policy-failing"}
             exp_annotations:
-              summary: "The last run of a snapshot policy failed for a volume."
+              summary: "The last run of a snapshot policy failed for a volume or a directory."
               command: "cairn -c bad explain policy-failing"
   - name: CairnBackupOverdue
     interval: 1m

@@ -14,7 +14,7 @@ use crate::scenario::{
     SEEDS_REPLACED_OF, SEEDS_SKEW, SEEDS_SKEW_OF, SEEDS_STALE, SEEDS_STRIPES, SEEDS_STRIPES_OF, SEEDS_STUCK,
     SEEDS_TAMPERED_OF, SEEDS_WRONG_LOG_OF, SEEDS_WRONG_OF,
 };
-use crate::sites::{Kind, SEEDS_BRIM_FROM, SEEDS_COUNTERS_FROM};
+use crate::sites::{Kind, SEEDS_BRIM_FROM, SEEDS_COUNTERS_FROM, SEEDS_SNAPSHOTS_FROM};
 use cairn_stdx::planted;
 
 /// A planted bug that this world can reach.
@@ -239,6 +239,9 @@ pub const PLANTED: &[Planted] = &[
     among(TakeOver::CutOffReader.seeds(), exactly(bug("proof_of_another_session_counts", Invariant::I6, 40))),
     among(TakeOver::CutOffReader.seeds(), exactly(bug("contested_lease_passes_at_once", Invariant::I6, 40))),
     among(TakeOver::Goodbye.seeds(), exactly(bug("stopped_server_is_waited_for", Invariant::Overload, 40))),
+    among((SEEDS_SNAPSHOTS_FROM, 1), exactly(bug("write_skips_its_cut", Invariant::I13, 100))),
+    among((SEEDS_SNAPSHOTS_FROM, 1), exactly(bug("snapshot_row_is_not_saved", Invariant::I13, 200))),
+    among((SEEDS_SNAPSHOTS_FROM, 1), bug("pack_forgets_snapshot", Invariant::Assertion, 100)),
 ];
 
 /// What came of proving planted bugs.

@@ -176,6 +176,13 @@ mod tests {
         }
     }
 
+    #[test]
+    fn snapshots_of_a_directory_are_compared_exactly_and_give_files_layers() {
+        let outcome = run(crate::sites::SEEDS_SNAPSHOTS_FROM, &Options { faultless: true, ..Options::default() });
+        assert!(!outcome.is_broken(), "{outcome}");
+        assert!(!outcome.plan.contains(" 0 trees") && !outcome.plan.contains(" 0 layers"), "{outcome}");
+    }
+
     /// Chunks are hot enough only with small limits, which these seeds have in builds with planted bugs.
     #[test]
     fn replicas_follow_their_clients_amid_faults() {

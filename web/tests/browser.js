@@ -250,6 +250,25 @@ const steps = {
     assert.equal(JSON.parse(await shell("cairn -o json directory quotas"))[0].quota_bytes, 2 ** 31);
   },
 
+  async "files come back from a snapshot of their directory"() {
+    const exists = (path) => shell(`cairn directory show '${path}'`);
+    await shell(`cairn directory create -p '/kept/${MARKUP}/notes'`);
+    await visit(page, "Files", "Snapshots");
+    for (const name of ["first", "second"]) await act(page, "Take snapshot", { Directory: "/kept", Name: name });
+    await shell(`cairn directory delete '/kept/${MARKUP}/notes'`);
+    await visit(page, "Files", "Snapshots", "first", MARKUP);
+    await act(page, "Restore notes");
+    await exists(`/kept/${MARKUP}/notes`);
+    await assert.rejects(act(page, "Restore notes"), /exists already/);
+    await cancel(page);
+    await act(page, "Restore this directory", { "Restore to": "/kept/again" });
+    await exists("/kept/again/notes");
+    await visit(page, "Files", "Snapshots");
+    await act(page, "Delete second of /kept");
+    const left = JSON.parse(await shell("cairn -o json directory snapshot list /kept"));
+    assert.equal(left.map(({ name }) => name).join(), "first");
+  },
+
   async "a directory is exported over NFS"() {
     await visit(page, "Exports", "NFS");
     await act(page, "Export directory", { Directory: "/", Networks: "127.0.0.0/8" });
@@ -434,6 +453,8 @@ const PAGES = [
   ["Volumes", "Attachments"],
   ["Volumes", "Directory quotas"],
   ["Files"],
+  ["Files", "Snapshots"],
+  ["Files", "Snapshots", "first"],
   ["Maintenance"],
   ["Exports"],
   ["Exports", "web"],

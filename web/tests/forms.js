@@ -14,10 +14,10 @@ Object.assign(process.env, { ODD, RULES: JSON.stringify([RULE]) });
 await shell(`set -e
   cairn volume create odd 1M --tag "customer=$ODD"
   cairn template create odd iops-limit=1234 bandwidth-limit=1234567
-  cairn policy create odd --keep daily=7 --tag "customer=$ODD"
   cairn backup target create odd "$CAIRN_QUICKSTART_DIR/$ODD"
   cairn backup policy create odd --keep daily=7 --tag "customer=$ODD"
   cairn directory create -p "/$ODD" --quota-bytes 123456789
+  cairn policy create odd --keep daily=7 --tag "customer=$ODD" --directory "/$ODD"
   cairn nfs export create "/$ODD" --network 127.0.0.0/8
   cairn iscsi create -n odd --allow 127.0.0.1
   cairn nvme create odd --host nqn.2014-08.org.example:odd

@@ -69,6 +69,12 @@ test("requests and commands become sentences, also those that no table knows", (
     'POST /api/v1/gadgets/%zz/start {"cut":"sho': "Started gadget “%zz”.",
     "cairn -c one volume delete 'a b' -y": "Deleted volume “a b”.",
     "cairn snapshot create vm1 s": "Created snapshot “s” of volume “vm1”.",
+    "cairn directory snapshot create /d s": "Created snapshot “s” of directory “/d”.",
+    "cairn directory snapshot restore /d s f --overwrite":
+      "Restored from snapshot “s” of directory “/d” (f --overwrite).",
+    "DELETE /api/v1/directory-snapshots/s?path=/d": "Deleted directory snapshot “s” (path /d).",
+    'POST /api/v1/directory-snapshots/s/restore?path=/d {"file":"f"}':
+      "Restored files from the directory snapshot “s” (path /d, file f).",
     "cairn s3 user create ann": "Created S3 user “ann”.",
     "cairn iscsi lun-add -t db -s 1G": "Added an iSCSI LUN (-t db -s 1G).",
     "cairn volume import a.img a": "Imported a volume (a.img a).",

@@ -7,6 +7,7 @@ pub mod names;
 pub mod sent;
 pub mod shadow;
 pub mod sizes;
+pub mod snapshots;
 pub mod tree;
 pub mod versions;
 pub mod zone;

@@ -49,7 +49,7 @@ impl Sites {
         });
     }
 
-    fn later(&mut self, after: u64, repair: Repair) {
+    pub(super) fn later(&mut self, after: u64, repair: Repair) {
         self.repairs.push((self.world.now() + after, repair));
         self.world.wake_driver(after, 0);
     }
@@ -59,7 +59,7 @@ impl Sites {
         self.later(length, Repair::Reconnect(from, to));
     }
 
-    fn cut_both_ways(&mut self, one: Vec<NodeIndex>, other: Vec<NodeIndex>, length: u64) {
+    pub(super) fn cut_both_ways(&mut self, one: Vec<NodeIndex>, other: Vec<NodeIndex>, length: u64) {
         self.cut(one.clone(), other.clone(), length);
         self.cut(other, one, length);
     }
@@ -88,7 +88,7 @@ impl Sites {
         site.into_iter().flat_map(|site| self.servers[site].nodes).chain(processes).collect()
     }
 
-    fn cut_power_of_servers(&mut self, site: usize, length: u64) {
+    pub(super) fn cut_power_of_servers(&mut self, site: usize, length: u64) {
         self.shared.ledger.note_power_cut();
         self.shared.workspace.note_power_cut();
         self.processes_of(Some(site)).into_iter().for_each(|index| self.note_trouble(index, length));
@@ -114,7 +114,7 @@ impl Sites {
     }
 
     /// The process that the next fault hits. Mostly it is one that has just begun or ended an operation.
-    fn choose_victim(&mut self) -> usize {
+    pub(super) fn choose_victim(&mut self) -> usize {
         for _ in 0..self.rng.below(4) {
             self.last_user = None;
             self.run_until(2 * SECOND, |sites| sites.last_user.is_some());

@@ -43,6 +43,8 @@ pub const SEEDS_SMALL_FILES_FROM: u64 = 7 << 56;
 pub const SEEDS_COUNTERS_FROM: u64 = SEEDS_SMALL_FILES_FROM + (1 << 55);
 /// From here on, the cluster is filled to its last block and then emptied.
 pub const SEEDS_BRIM_FROM: u64 = SEEDS_COUNTERS_FROM + (1 << 54);
+/// From here on, snapshots are taken of a directory whose files are being written.
+pub const SEEDS_SNAPSHOTS_FROM: u64 = SEEDS_BRIM_FROM + (1 << 53);
 /// The kinds of the seeds below those.
 pub const KINDS: [Kind; 6] = [Kind::Reopen, Kind::Multipath, Kind::Replication, Kind::Move, Kind::Mirror, Kind::Locks];
 
@@ -180,7 +182,8 @@ impl Sites {
             Kind::SmallFiles => (1, Invariant::Files),
             Kind::Replication | Kind::Move | Kind::Mirror => (2, Invariant::I14),
         };
-        let disk_size = if seed >= SEEDS_BRIM_FROM { small_files::brim::DISK_SIZE } else { servers::CS_DISK };
+        let is_brim = (SEEDS_BRIM_FROM..SEEDS_SNAPSHOTS_FROM).contains(&seed);
+        let disk_size = if is_brim { small_files::brim::DISK_SIZE } else { servers::CS_DISK };
         let servers = (0..count)
             .map(|index| Servers::new(&mut world, index, (level, disk_size), Rng::new(rng.next_u64())))
             .collect();
@@ -474,6 +477,12 @@ impl Sites {
 
 /// Runs a seed from [`SEEDS_FROM`] on.
 pub(crate) fn run(seed: u64, options: &Options) -> Outcome {
+    if seed >= SEEDS_SNAPSHOTS_FROM {
+        let (mut outcome, checked) =
+            Sites::play(seed, Kind::SmallFiles, options, |sites| sites.run_snapshots(!options.faultless));
+        outcome.plan.extend(checked.map(|checked| format!(", {checked}")));
+        return outcome;
+    }
     if seed >= SEEDS_BRIM_FROM {
         return Sites::play(seed, Kind::SmallFiles, options, |sites| sites.run_brim(!options.faultless)).0;
     }

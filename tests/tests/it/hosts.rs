@@ -365,6 +365,7 @@ fn the_procedures_of_the_guide_work_on_hosts_with_systemd() {
 #[test]
 #[ignore = "soak"]
 fn high_availability_watches_its_hosts_and_the_commands_of_explain_repair_them() {
+    needs!("openssl", "virsh");
     run_in_lab("watching.py", &[]);
 }
 

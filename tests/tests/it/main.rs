@@ -16,6 +16,7 @@ mod compat;
 mod console;
 mod crash;
 mod csi;
+mod directory_snapshots;
 mod disaster;
 mod discovery;
 mod drives;

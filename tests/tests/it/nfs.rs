@@ -1,6 +1,6 @@
 //! The NFS server, through a client of our own and through Linux's.
 
-mod client;
+pub(crate) mod client;
 
 use crate::needs_fuse;
 use crate::virtual_machine::{find_program, guest};
@@ -17,14 +17,14 @@ use std::net::TcpStream;
 use std::os::unix::fs::MetadataExt;
 
 /// A server, and the test's directory as an export.
-struct Site {
-    cluster: Cluster,
-    port: u16,
-    path: String,
+pub(crate) struct Site {
+    pub cluster: Cluster,
+    pub port: u16,
+    pub path: String,
 }
 
 impl Site {
-    fn new(cluster: Cluster) -> Self {
+    pub fn new(cluster: Cluster) -> Self {
         let path = format!("/{}", cluster.work_dir().file_name().expect("a name").display());
         let mut site = Self { cluster, port: cairn_testkit::reserve_port(), path };
         site.export(&["--no-root-squash"]);
@@ -37,17 +37,17 @@ impl Site {
         self.cluster.cairn(&words).must_succeed("nfs export add");
     }
 
-    fn label(&self) -> String {
+    pub fn label(&self) -> String {
         format!("nfs{}", self.port)
     }
 
-    fn serve(&mut self) {
+    pub fn serve(&mut self) {
         let listen = format!("127.0.0.1:{}", self.port);
         self.cluster.run_by_hand(&self.label(), &["nfs", "serve", "--listen", &listen]);
         poll("the server listens", HANGS, || TcpStream::connect(&listen).ok());
     }
 
-    fn mount(&self, uid: u32, gids: &[u32]) -> (Client, nfs_fh3) {
+    pub fn mount(&self, uid: u32, gids: &[u32]) -> (Client, nfs_fh3) {
         let mut client = Client::connect(self.port, uid, gids);
         let root = client.mount(&self.path).expect("mount");
         (client, root)

@@ -138,6 +138,15 @@ fn clusters_that_are_full_to_the_brim_are_emptied() {
     assert_eq!(simulate(&["--first", &first, "--seeds", &count.to_string()]).0, count);
 }
 
+/// Two runs leave the same traces (I20).
+#[test]
+fn snapshots_of_directories_are_one_instant() {
+    let first = (sites::SEEDS_SNAPSHOTS_FROM + cairn_testkit::seed(0) % (1 << 48)).to_string();
+    let run = |count: usize| simulate(&["--first", &first, "--seeds", &count.to_string()]);
+    run(size(4, 200));
+    assert_eq!(run(size(1, 10)), run(size(1, 10)));
+}
+
 #[test]
 fn seeds_with_damage_on_several_replicas_hold() {
     let first = damage::first_fresh_seed(cairn_testkit::seed(0)).to_string();

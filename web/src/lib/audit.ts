@@ -82,7 +82,7 @@ const SPELLINGS = new Map(
   }),
 );
 /** First words that only qualify the noun after them. */
-const AREAS = new Set(words("iscsi nvme nfs s3 ha security alert backup"));
+const AREAS = new Set(words("iscsi nvme nfs s3 ha security alert backup directory"));
 const METHODS: Record<string, string> = { GET: "read", HEAD: "read", POST: "create", PUT: "set", DELETE: "delete" };
 
 /** The routes that declare their wording, as in `DELETE trash/*`. `*` matches a name, and `$1` stands for the first. */
@@ -237,7 +237,7 @@ const OUTCOME = /^(?:was refused|was interrupted|failed and may|ended with exit 
 /** The options before a command that take a value. */
 const LEADING_OPTIONS = new Set(words("-c -o --cluster --output --mds-addr --msm"));
 /** Nouns that follow another, as in `s3 user`. */
-const SECOND_NOUNS = new Set(words("bucket channel export key policy silence target user"));
+const SECOND_NOUNS = new Set(words("bucket channel export key policy silence snapshot target user"));
 /** Commands whose first operand is not the thing that they create. */
 const SOURCE_FIRST = new Set(["volume import", "backup create"]);
 
@@ -264,6 +264,8 @@ function deedOfWords(all: string[]): Deed | undefined {
   let object = noun.endsWith("settings") ? `the ${noun}` : withArticle(noun);
   if (path.join(" ") === "snapshot create") {
     if (isName(rest[0]) && isName(rest[1])) object = [`of volume ${name()}`, name(), noun].reverse().join(" ");
+  } else if (noun === "directory snapshot" && isName(rest[0]) && isName(rest[1])) {
+    object = [`of directory ${name()}`, name(), verb === "restore" ? "from snapshot" : "snapshot"].reverse().join(" ");
   } else if (isName(rest[0]) && !SOURCE_FIRST.has(path.join(" ")) && (at === 0 || !all[at]?.includes("-"))) {
     object = `${noun} ${name()}`;
   }

@@ -34,7 +34,7 @@ function isMaintenance(job: Job): boolean {
 }
 
 export function Progress({ job }: { job: Job }) {
-  if (isMaintenance(job)) {
+  if (isMaintenance(job) || job.kind === "restore-files") {
     return <None>{job.step ?? undefined}</None>;
   }
   if (job.state === "running" && job.total_bytes === 0 && job.done_bytes > 0) {
@@ -88,7 +88,7 @@ const COLUMNS: Columns<Job> = [
         </Action>
       ) : (
         job.state !== "done" &&
-        !["backup", "prune", "import", "export", "move"].includes(job.kind) && (
+        !["backup", "prune", "import", "export", "move", "restore-files"].includes(job.kind) && (
           <Action needs="operator" label={`Retry job ${job.id}`} dialog={<RetryJob job={job} />}>
             Retry
           </Action>

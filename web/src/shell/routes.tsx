@@ -13,6 +13,7 @@ import { Events } from "../pages/Events";
 import { Iscsi, TargetPage } from "../pages/exports/Iscsi";
 import { Nfs } from "../pages/exports/Nfs";
 import { Nvme, SubsystemPage } from "../pages/exports/Nvme";
+import { DirectorySnapshots } from "../pages/files/DirectorySnapshots";
 import { Files } from "../pages/files/Files";
 import { Ha } from "../pages/Ha";
 import { DiskPage, HostPage } from "../pages/hosts/details";
@@ -65,7 +66,7 @@ export const SECTIONS: Section[][] = [
       also: ["/trash", "/templates", "/attachments", "/quotas", "/damage"],
       audience: "anyone",
     },
-    { href: "/files", title: "Files", key: "f" },
+    { href: "/files", title: "Files", key: "f", also: ["/directory-snapshots"] },
     { href: "/exports/iscsi", title: "Exports", key: "x", also: ["/exports"] },
     { href: "/s3", title: "Object storage", key: "b" },
     { href: "/policies", title: "Data protection", key: "p", also: ["/backups", "/replication", "/peers", "/manager"] },
@@ -112,6 +113,7 @@ export function Routes() {
       <Route path="/quotas" component={Quotas} />
       <Route path="/damage" component={Damage} />
       <Route path="/files" component={Files} />
+      <Route path="/directory-snapshots" component={DirectorySnapshots} />
       <Route path="/exports">
         <Redirect to="/exports/iscsi" replace />
       </Route>

@@ -1,5 +1,7 @@
-//! The suite `files`: rates of operations on small files and on a source tree, and reads while a chunk server is dead.
+//! The suite `files`: rates of operations on small files and on a source tree, reads while a chunk server is dead, and
+//! the cost of snapshots of directories.
 
+mod snapshots;
 mod tree;
 
 use super::recovery::Lab;
@@ -33,6 +35,15 @@ const STORE_SIZE_MIB_PER_PERCENT: usize = 3;
 /// The percentage of each rate that is to remain with ten times the files.
 const TENFOLD_TARGET: f64 = 80.0;
 
+/// A part of the suite.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub enum Part {
+    /// The rates without snapshots, and reads with a dead chunk server.
+    Rates,
+    /// The cost of snapshots of directories.
+    Snapshots,
+}
+
 type Operation = fn(&Path) -> io::Result<()>;
 
 /// The operations on empty files, in the order in which they run.
@@ -59,6 +70,9 @@ const PHASES: [(&str, f64, f64, f64); 9] = [
 
 /// Runs the suite, always in a quickstart cluster of its own: it kills a chunk server.
 pub fn run(context: &Context, args: &BenchArgs) -> Result<Report> {
+    if args.part == Some(Part::Snapshots) && (args.tenfold || args.peer_dir.is_some()) {
+        return Err(usage("--tenfold and --peer-dir are for --part rates"));
+    }
     let peer = args.peer_dir.as_deref().map(fs::canonicalize).transpose().context("find --peer-dir")?;
     if !suite::is_in_own_quickstart() {
         return run_in_quickstart(context, args, peer.as_deref());
@@ -66,25 +80,38 @@ pub fn run(context: &Context, args: &BenchArgs) -> Result<Report> {
     let (dir, percent) = (raw_dir(args), usize::from(args.scale));
     suite::wait_until_settled();
     super::awake::hold();
+    let all_options: Vec<Option<&str>> = [None].into_iter().chain(args.mount_options.as_deref().map(Some)).collect();
+    let has = |part: Part| args.part.is_none_or(|only| only == part);
     let mut lines = Vec::new();
-    for threads in THREADS {
-        let theirs = peer.as_deref().map(|peer| rates(peer, percent, threads, || Ok(()))).transpose()?;
-        for options in [None].into_iter().chain(args.mount_options.as_deref().map(Some)) {
+    for threads in THREADS.into_iter().filter(|_| has(Part::Rates)) {
+        let theirs = peer.as_deref().map(|peer| rates(peer, percent, threads, || Ok(()), || Ok(()))).transpose()?;
+        for &options in &all_options {
             let on_mount = |percent| {
                 let mut mount = Mount::new(&dir, options)?;
-                rates(&mount.path.clone(), percent, threads, || mount.restart())
+                rates(&mount.path.clone(), percent, threads, || mount.restart(), || Ok(()))
             };
-            let suffix = format!(", {threads} at a time{}", options.map(|it| format!(", {it}")).unwrap_or_default());
+            let suffix = suffix_of(threads, options);
             let is_async = options.is_some_and(|list| list.split(',').any(|option| option == "async-metadata"));
             let ours = on_mount(percent)?;
             lines.extend(rate_lines(&suffix, is_async, &ours, theirs.as_deref()));
             if args.tenfold {
-                lines.extend(tenfold_lines(&suffix, &on_mount(10 * percent)?, &ours));
+                let many = on_mount(10 * percent)?;
+                lines.extend(kept_lines(&format!("{suffix}, tenfold"), TENFOLD_TARGET, &many, &ours));
             }
         }
     }
-    lines.push(dead_server_line(&dir, READ_FILES * percent / 100)?);
+    // The rates above are those of a cluster without any snapshot, and the line below leaves a chunk server dead.
+    if has(Part::Snapshots) {
+        lines.extend(snapshots::lines(context, &dir, percent, &all_options)?);
+    }
+    if has(Part::Rates) {
+        lines.push(dead_server_line(&dir, READ_FILES * percent / 100)?);
+    }
     report_of(&lines)
+}
+
+fn suffix_of(threads: usize, options: Option<&str>) -> String {
+    format!(", {threads} at a time{}", options.map(|it| format!(", {it}")).unwrap_or_default())
 }
 
 fn run_in_quickstart(context: &Context, args: &BenchArgs, peer: Option<&Path>) -> Result<Report> {
@@ -96,6 +123,11 @@ fn run_in_quickstart(context: &Context, args: &BenchArgs, peer: Option<&Path>) -
     if let Some(list) = &args.mount_options {
         MountOptions::new("bench", "/").apply(list).map_err(|error| usage(format!("--mount-options: {error}")))?;
         words.extend(["--mount-options", list]);
+    }
+    match args.part {
+        Some(Part::Rates) => words.extend(["--part", "rates"]),
+        Some(Part::Snapshots) => words.extend(["--part", "snapshots"]),
+        None => {}
     }
     words.extend(args.tenfold.then_some("--tenfold"));
     let percent = usize::from(args.scale) * if args.tenfold { 10 } else { 1 };
@@ -117,23 +149,31 @@ fn rate_lines(suffix: &str, is_async: bool, ours: &[f64], theirs: Option<&[f64]>
     PHASES.into_iter().enumerate().map(line).collect()
 }
 
-fn tenfold_lines(suffix: &str, many: &[f64], few: &[f64]) -> Vec<Line> {
+/// The percentage of each rate of `base` that remains in `rates`.
+fn kept_lines(suffix: &str, target: f64, rates: &[f64], base: &[f64]) -> Vec<Line> {
     let line = |(at, (name, ..)): (usize, (&str, f64, f64, f64))| {
-        let (name, note) = (format!("{name}{suffix}, tenfold"), format!("{:.0}/s against {:.0}/s", many[at], few[at]));
-        Line::new(&name, 100.0 * many[at] / few[at], "%", Goal::AtLeast, TENFOLD_TARGET, note)
+        let (name, note) = (format!("{name}{suffix}"), format!("{:.0}/s against {:.0}/s", rates[at], base[at]));
+        Line::new(&name, 100.0 * rates[at] / base[at], "%", Goal::AtLeast, target, note)
     };
     PHASES.into_iter().enumerate().map(line).collect()
 }
 
 /// The rate of each of the [`PHASES`] with `percent` of the files. Every thread has a directory of its own below
-/// `root`. `forget` empties the caches of the file system's client.
-fn rates(root: &Path, percent: usize, threads: usize, mut forget: impl FnMut() -> Result<()>) -> Result<Vec<f64>> {
+/// `root`. `forget` empties the caches of the file system's client, and `prepare` runs before each phase.
+fn rates(
+    root: &Path,
+    percent: usize,
+    threads: usize,
+    mut forget: impl FnMut() -> Result<()>,
+    prepare: impl Fn() -> Result<()>,
+) -> Result<Vec<f64>> {
     let dir_of = |thread| root.join(format!("cairn-bench-{}-{thread}", std::process::id()));
     let dirs: Vec<PathBuf> = (0..threads).map(dir_of).collect();
     dirs.iter().try_for_each(fs::create_dir).with_context(|| format!("create a directory in {}", root.display()))?;
     let [file_count, entry_count] = [FILES, TREE_ENTRIES].map(|count| count * percent / 100 / threads);
     let (tree, mut rates) = (Tree::generate(entry_count), Vec::new());
-    let mut measure = |count: usize, work: &(dyn Fn(&Path) -> io::Result<()> + Sync)| {
+    let mut measure = |count: usize, work: &(dyn Fn(&Path) -> io::Result<()> + Sync)| -> Result<()> {
+        prepare()?;
         let what = format!("{} in {}", PHASES[rates.len()].0, root.display());
         rate(&dirs, count, work).context(what).map(|rate| rates.push(rate))
     };

@@ -136,6 +136,9 @@ pub struct BenchArgs {
     /// With `--suite files`: repeats Cairn's measurements with ten times the files.
     #[arg(long, requires = "suite")]
     tenfold: bool,
+    /// With `--suite files`: runs only this part. Default: both.
+    #[arg(long, value_enum, requires = "suite")]
+    part: Option<files::Part>,
     /// Directory for the file of the raw disk baseline. It should be on the disk of the stores. A suite keeps its
     /// temporary cluster there, which may be on tmpfs.
     #[arg(long)]
@@ -200,6 +203,9 @@ pub fn run(cluster: &Cluster, args: &BenchArgs) -> Result<Report> {
     }
     if (!args.events.is_empty() || args.executable.is_some()) && args.suite.as_deref() != Some("pauses") {
         return Err(usage("--events and --executable are for --suite pauses"));
+    }
+    if args.part.is_some() && args.suite.as_deref() != Some("files") {
+        return Err(usage("--part is for --suite files"));
     }
     if let Some(name) = &args.suite {
         return match name.as_str() {

@@ -12,6 +12,7 @@
 //! [`ring`], [`shared_memory`], [`workers`] and one line of [`patient`].
 
 mod awake;
+mod boot;
 pub mod clock;
 pub mod coroutine;
 pub mod cutter;
@@ -42,6 +43,7 @@ pub mod trust;
 pub mod workers;
 
 pub use awake::keep_cores_awake;
+pub use boot::boot_id;
 /// The path of [`coroutine`] in release 0.1.0.
 pub use coroutine as patient;
 pub use coroutine::{CoroutineProcess, Patient, wait_for};

@@ -42,8 +42,7 @@ impl LifeLocks {
         if crate::simulated::host().is_some() {
             return Err(io::ErrorKind::Unsupported.into());
         }
-        let boot_id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id")?;
-        Self::at(format!("/dev/shm/cairn-sessions-{}", crate::sys::user_id()).into(), boot_id.trim())
+        Self::at(format!("/dev/shm/cairn-sessions-{}", crate::sys::user_id()).into(), &crate::boot_id()?)
     }
 
     fn at(dir: PathBuf, boot_id: &str) -> io::Result<Self> {

@@ -50,6 +50,8 @@ pub mod gauge {
     pub const BACKLOG_MS: &str = "backlog_ms";
     /// Calls that this metadata server has refused for overload.
     pub const REFUSED_CALLS: &str = "refused_calls";
+    /// Sessions that this metadata server has ended early for a successor.
+    pub const TAKE_OVERS: &str = "take_overs";
 }
 
 /// Who sends a report.

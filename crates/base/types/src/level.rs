@@ -61,6 +61,8 @@ impl Level {
     pub const RECENT_CATALOG: Self = Self(5);
     /// The session of a dead holder ends early when somebody waits for its volume.
     pub const TAKE_OVER: Self = Self(5);
+    /// Directories have snapshots.
+    pub const DIRECTORY_SNAPSHOTS: Self = Self(5);
     /// Of this release.
     pub const CURRENT: Self = Self(5);
     /// The oldest level of a process that this release exchanges messages with.

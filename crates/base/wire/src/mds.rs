@@ -10,6 +10,7 @@ use std::net::SocketAddr;
 
 pub mod catalog;
 pub mod damage;
+pub mod directory_snapshots;
 pub mod encryption;
 mod error;
 pub mod facts;
@@ -132,6 +133,8 @@ pub enum Push {
     },
     /// About the quotas of directories.
     Quota(quotas::QuotaNews),
+    /// A snapshot of a directory waits for this session.
+    DirectorySnapshot(directory_snapshots::SnapshotNews),
 }
 
 /// A piece of a state image, streamed to a metadata server that lags behind the log.

@@ -2,15 +2,24 @@
 
 use cairn_service::Record;
 use cairn_types::{InodeId, Network};
+use cairn_vfs::snapshots::Place;
+use cairn_wire::mds::directory_snapshots::SnapshotId;
 use hmac::{Hmac, KeyInit, Mac};
 use serde::{Deserialize, Serialize};
 use sha2::Sha256;
 use std::net::SocketAddr;
 
-const HANDLE_VERSION: u8 = 1;
-/// Version, three zero bytes, export and inode.
-const SIGNED_SIZE: usize = 20;
-const HANDLE_SIZE: usize = 32;
+/// The version and the size of the handle of a live inode, and of one in a snapshot.
+const LIVE: (u8, usize) = (1, 32);
+const IN_SNAPSHOT: (u8, usize) = (2, 40);
+const SIGNATURE_SIZE: usize = 12;
+
+/// What a file handle stands for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Object {
+    Live(InodeId),
+    InSnapshot(Place),
+}
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ExportRecord {
@@ -30,7 +39,7 @@ impl Record for ExportRecord {}
 
 /// The export that a file handle claims to belong to.
 pub(crate) fn export_of(handle: &[u8]) -> Option<u64> {
-    if handle.len() != HANDLE_SIZE || handle[0] != HANDLE_VERSION {
+    if ![LIVE, IN_SNAPSHOT].contains(&(*handle.first()?, handle.len())) {
         return None;
     }
     Some(u64::from_be_bytes(handle[4..12].try_into().ok()?))
@@ -50,21 +59,31 @@ impl ExportRecord {
         Hmac::<Sha256>::new_from_slice(&self.secret).expect("HMAC takes any key").chain_update(signed)
     }
 
-    pub fn handle(&self, inode: InodeId) -> Vec<u8> {
-        let mut handle = vec![HANDLE_VERSION, 0, 0, 0];
+    pub fn handle(&self, object: Object) -> Vec<u8> {
+        let (version, inode, snapshot) = match object {
+            Object::Live(inode) => (LIVE.0, inode, None),
+            Object::InSnapshot(Place { snapshot, inode }) => (IN_SNAPSHOT.0, inode, Some(snapshot.0)),
+        };
+        let mut handle = vec![version, 0, 0, 0];
         handle.extend(self.id.to_be_bytes());
         handle.extend(inode.0.to_be_bytes());
+        handle.extend(snapshot.into_iter().flat_map(u64::to_be_bytes));
         let signature = self.signature(&handle).finalize().into_bytes();
-        handle.extend_from_slice(&signature[..HANDLE_SIZE - SIGNED_SIZE]);
+        handle.extend_from_slice(&signature[..SIGNATURE_SIZE]);
         handle
     }
 
-    /// The inode of a handle that this export issued.
-    pub fn inode(&self, handle: &[u8]) -> Option<InodeId> {
+    /// The object of a handle that this export issued.
+    pub fn object(&self, handle: &[u8]) -> Option<Object> {
         export_of(handle)?;
-        let (signed, signature) = handle.split_at(SIGNED_SIZE);
+        let (signed, signature) = handle.split_at(handle.len() - SIGNATURE_SIZE);
         self.signature(signed).verify_truncated_left(signature).ok()?;
-        Some(InodeId(u64::from_be_bytes(signed[12..].try_into().ok()?)))
+        let inode = InodeId(u64::from_be_bytes(signed[12..20].try_into().ok()?));
+        if handle[0] == LIVE.0 {
+            return Some(Object::Live(inode));
+        }
+        let snapshot = SnapshotId(u64::from_be_bytes(signed[20..].try_into().ok()?));
+        Some(Object::InSnapshot(Place { snapshot, inode }))
     }
 }
 
@@ -84,12 +103,24 @@ mod tests {
     #[test]
     fn a_stored_export_of_version_1_is_read_and_issues_the_same_handles() {
         assert_eq!(serde_json::to_string(&record()).unwrap(), VERSION_1);
-        let mut handle = record().handle(InodeId(12));
+        let mut handle = record().handle(Object::Live(InodeId(12)));
         let text: String = handle.iter().map(|byte| format!("{byte:02x}")).collect();
         assert_eq!(text, "010000000000000000000007000000000000000c8404a2b9db79d4464795cd3c");
-        assert_eq!(record().inode(&handle), Some(InodeId(12)));
+        assert_eq!(record().object(&handle), Some(Object::Live(InodeId(12))));
         handle[19] = 13;
-        assert_eq!(record().inode(&handle), None);
+        assert_eq!(record().object(&handle), None);
+    }
+
+    #[test]
+    fn a_handle_of_version_2_signs_its_snapshot() {
+        let object = Object::InSnapshot(Place { snapshot: SnapshotId(99), inode: InodeId(12) });
+        let mut handle = record().handle(object);
+        let text: String = handle.iter().map(|byte| format!("{byte:02x}")).collect();
+        assert_eq!(text, "020000000000000000000007000000000000000c0000000000000063105b80037488f568a7d4feeb");
+        assert_eq!(record().object(&handle), Some(object));
+        assert!((0..handle.len()).all(|size| record().object(&handle[..size]).is_none()));
+        handle[27] = 100;
+        assert_eq!(record().object(&handle), None);
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! The server without sockets and with one fixed export, for the fuzz target `nfs`.
 
-use crate::export::ExportRecord;
+use crate::export::{ExportRecord, Object};
 use crate::server::State;
 use crate::{connection, procedures, rpc};
 use cairn_types::InodeId;
@@ -15,7 +15,7 @@ fn export() -> ExportRecord {
 
 /// The file handle of an inode.
 pub fn handle(inode: InodeId) -> Vec<u8> {
-    export().handle(inode)
+    export().handle(Object::Live(inode))
 }
 
 /// Answers the calls of one connection in order, and passes each reply on with the transaction id of its call.

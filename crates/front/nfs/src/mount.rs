@@ -66,5 +66,5 @@ async fn mount(state: &State, client: SocketAddr, user: &User, path: &[u8]) -> O
     if directory.kind != InodeKind::Directory {
         return Err(nfsstat3::NFS3ERR_NOTDIR.into());
     }
-    Ok(session.export.handle(directory.inode))
+    Ok(session.handle_bytes(directory.inode))
 }

@@ -6,10 +6,13 @@
 
 use crate::core::Done;
 use cairn_client::CloseError;
+use cairn_env::Buf;
 use cairn_env::block::{BlockDone, BlockOp};
 use cairn_service::Store;
-use cairn_types::{InodeId, Reserve, VolumeId};
+use cairn_types::{ClientId, InodeId, Reserve, VolumeId};
+use cairn_wire::mds::directory_snapshots::SnapshotNews;
 use cairn_wire::mds::quotas::QuotaNews;
+use cairn_wire::mds::small_files::Pointer;
 use cairn_wire::mds::{LeaseGrant, LeaseMode, MdsError, MdsReply, MdsRequest};
 use std::rc::Rc;
 
@@ -21,6 +24,8 @@ pub type CallDone = Box<dyn FnOnce(Result<MdsReply, MdsError>)>;
 pub type OpenDone = Box<dyn FnOnce(Result<Rc<dyn Volume>, OpenFailure>)>;
 /// Called once when a volume has been closed or released.
 pub type CloseDone = Box<dyn FnOnce()>;
+/// Called once with the outcome of work on layers or packs.
+pub type LayersDone<T> = Box<dyn FnOnce(Result<T, cairn_export::Error>)>;
 /// A job for the client's thread.
 pub type Job = Box<dyn FnOnce() + Send>;
 
@@ -107,7 +112,7 @@ pub trait Volume {
         false
     }
 
-    /// True when a truncation to zero needs no discard before it.
+    /// True when a truncation to zero needs no discard before it: the file is packed or buffered, and is not moving.
     fn is_emptied_by_size(&self) -> bool {
         false
     }
@@ -172,6 +177,30 @@ pub trait Backend {
 
     /// Calls `notify` with what the metadata servers say about quotas.
     fn on_quota_news(&self, _notify: Box<dyn Fn(QuotaNews)>) {}
+
+    /// Calls `notify` when a snapshot of a directory waits for this client. The caller thereby promises what
+    /// [`cairn_client::ClientCore::promise_to_preserve_files`] says.
+    fn on_snapshot_news(&self, _notify: Box<dyn Fn(SnapshotNews)>) {}
+
+    /// See [`cairn_client::ClientCore::has_met_snapshots`].
+    fn has_met_snapshots(&self) -> bool {
+        false
+    }
+
+    /// See [`cairn_export::Cluster::preserve_file`].
+    fn preserve(&self, _file: InodeId, done: LayersDone<()>) {
+        done(Err(cairn_export::Error::NeedsUpgrade));
+    }
+
+    /// See [`cairn_export::packs::PackReader::read`].
+    fn read_record(&self, _file: InodeId, _pointer: Pointer, done: LayersDone<Buf>) {
+        done(Err(cairn_export::Error::NeedsUpgrade));
+    }
+
+    /// The session's id, while one is open.
+    fn session(&self) -> Option<ClientId> {
+        None
+    }
 
     /// The services' table, through which mounts know of each other. Without it, locks apply within one mount.
     fn store(&self) -> Option<Store> {

@@ -1,13 +1,17 @@
 //! The real client as a [`Backend`].
 
-use crate::backend::{Backend, CallDone, Job, Listening, OpenDone, Runner, Volume};
+use crate::backend::{Backend, CallDone, Job, LayersDone, Listening, OpenDone, Runner, Volume};
 use crate::layered::{FileContent, Files};
 use crate::small::{Options, SmallFiles};
 use cairn_client::{Client, ClientConfig, CloseError, LocalClient, SizeRule};
+use cairn_env::Buf;
+use cairn_export::packs::PackReader;
 use cairn_service::{Handle, Store};
 use cairn_target::Links;
-use cairn_types::VolumeId;
+use cairn_types::{ClientId, InodeId, VolumeId};
+use cairn_wire::mds::directory_snapshots::SnapshotNews;
 use cairn_wire::mds::quotas::QuotaNews;
+use cairn_wire::mds::small_files::Pointer;
 use cairn_wire::mds::{LeaseGrant, LeaseMode, MdsRequest, Push};
 use std::cell::OnceCell;
 use std::io;
@@ -127,6 +131,33 @@ impl Backend for ClientBackend {
                 notify(*news);
             }
         });
+    }
+
+    fn on_snapshot_news(&self, notify: Box<dyn Fn(SnapshotNews)>) {
+        self.client.promise_to_preserve_files();
+        self.client.on_push(move |push| {
+            if let Push::DirectorySnapshot(news) = push {
+                notify(*news);
+            }
+        });
+    }
+
+    fn has_met_snapshots(&self) -> bool {
+        self.client.has_met_snapshots()
+    }
+
+    fn preserve(&self, file: InodeId, done: LayersDone<()>) {
+        let cluster = self.cluster().clone();
+        cairn_env_real::runtime::spawn(async move { done(cluster.preserve_file(file).await) });
+    }
+
+    fn read_record(&self, file: InodeId, pointer: Pointer, done: LayersDone<Buf>) {
+        let reader = PackReader::new(self.cluster());
+        cairn_env_real::runtime::spawn(async move { done(reader.read(file, pointer).await) });
+    }
+
+    fn session(&self) -> Option<ClientId> {
+        self.client.session()
     }
 
     fn open(&self, volume: VolumeId, mode: LeaseMode, done: OpenDone) {

@@ -50,7 +50,7 @@ pub fn mds_errno(error: &MdsError) -> Errno {
         MdsError::Exists(_) => Errno::EEXIST,
         MdsError::Invalid(_) => Errno::EINVAL,
         MdsError::Refused(_) => Errno::EPERM,
-        MdsError::Held { .. } | MdsError::Packed(_) => Errno::EBUSY,
+        MdsError::Held { .. } | MdsError::Packed(_) | MdsError::Borrowed(_) => Errno::EBUSY,
         MdsError::StaleEpoch { .. } => Errno::ESTALE,
         MdsError::NotLeader { .. }
         | MdsError::Unavailable(_)

@@ -19,6 +19,7 @@ use crate::ops::dir::Directory;
 use crate::ops::stale_lookup::Retries;
 use crate::quotas::{self, Quotas};
 use crate::sharing::Peers;
+use crate::snapshots::{self, Snapshots};
 use cairn_stdx::FixedMap;
 use cairn_types::InodeId;
 use cairn_wire::mds::{Attr, InodeKind, MdsError, MdsReply, MdsRequest};
@@ -175,6 +176,7 @@ pub struct Core {
     pub(crate) locks: Locks,
     pub(crate) acls: AclCache,
     pub(crate) quotas: Rc<Quotas>,
+    pub(crate) snapshots: Snapshots,
     /// The directory that the front end shows as its root.
     pub root: Cell<InodeId>,
     /// Files whose blocks are to be counted.
@@ -252,6 +254,7 @@ impl Core {
             locks: Locks::default(),
             acls: AclCache::default(),
             quotas: Rc::default(),
+            snapshots: Snapshots::default(),
             root: Cell::new(InodeId::ROOT),
             estimated: RefCell::default(),
             peers: tokio::sync::OnceCell::new(),
@@ -266,6 +269,10 @@ impl Core {
         });
         let told = Rc::downgrade(&core);
         core.backend.on_quota_news(Box::new(move |news| told.upgrade().iter().for_each(|it| quotas::hear(it, news))));
+        let told = Rc::downgrade(&core);
+        core.backend.on_snapshot_news(Box::new(move |news| {
+            told.upgrade().iter().for_each(|core| snapshots::pause::hear(core, news));
+        }));
         let told = Rc::downgrade(&core);
         core.backend.on_session_end(Box::new(move || {
             if let Some(core) = told.upgrade() {
@@ -329,7 +336,7 @@ impl Core {
             }
             then(&core, result);
         };
-        quotas::send(self, request, Box::new(then));
+        snapshots::tree::send(self, request, Box::new(then));
     }
 
     /// The age to record for attributes that are requested now.
@@ -383,6 +390,9 @@ impl Core {
     /// How long the kernel may cache that a name leads to an inode, or to none. Programs on several mounts create,
     /// replace and remove files under a lock, so no name may be outdated. `shared` does not rely on timing for that.
     pub fn name_ttl(&self, parent: InodeId, name: &[u8], found: Option<(InodeId, InodeKind)>) -> Duration {
+        if let Some(ttl) = snapshots::name_ttl(self, parent, name) {
+            return ttl;
+        }
         let kind = found.map(|(_, kind)| kind);
         if self.settings.shared && matches!(kind, Some(InodeKind::File) | None) {
             return Duration::ZERO;
@@ -499,6 +509,7 @@ impl Core {
         let written: Vec<Rc<Handle>> = self.handles.borrow().values().filter(|it| it.writer).cloned().collect();
         written.iter().for_each(|handle| handle.file.expect_overwrites(Overwrites::WhileOpen));
         self.acls.clear();
+        self.snapshots.expire();
         self.quotas.expire(|inode| self.file_if_known(inode).is_some());
         self.count_in_background(now);
         self.drop_forwarded_pages();

@@ -20,6 +20,7 @@ pub mod ops;
 mod quotas;
 pub mod sharing;
 pub mod small;
+pub mod snapshots;
 
 pub use nix::errno::Errno;
 

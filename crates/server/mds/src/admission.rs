@@ -1,6 +1,7 @@
 //! What an overloaded leader refuses. Its measure of load is the age of its oldest proposal that is not applied.
 
 use cairn_types::{Duration, Instant};
+use cairn_wire::mds::directory_snapshots::DirectorySnapshotRequest;
 use cairn_wire::mds::small_files::SmallFileRequest;
 use cairn_wire::mds::{MdsError, MdsRequest};
 use std::collections::VecDeque;
@@ -23,6 +24,8 @@ fn refused_from(request: &MdsRequest) -> Option<Duration> {
         // The leases of HA nodes are among these.
         Service(_) => return None,
         SmallFile(SmallFileRequest::Release { .. } | SmallFileRequest::ReleaseLingering { .. }) => return None,
+        // Writers wait for these.
+        DirectorySnapshot(DirectorySnapshotRequest::Abort { .. } | DirectorySnapshotRequest::Join) => return None,
         request if request.is_read() => return None,
         _ => 3,
     };

@@ -5,7 +5,7 @@
 
 use cairn_meta::Command;
 use cairn_stdx::planted;
-use cairn_types::{ClientId, Duration, Instant};
+use cairn_types::{ClientId, Duration, Instant, VolumeId};
 use cairn_wire::mds::{Call, LEASE_TERM, MdsRequest, SESSION_TERM};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,6 +13,13 @@ use std::collections::{BTreeMap, BTreeSet};
 const CONTEST_TERM: Duration = Duration::from_secs(2);
 /// A client that lives opens its link again within this time.
 const RETURN_MAX: Duration = Duration::from_secs(1);
+/// Waiters that are woken for one session. Further ones ask again by themselves.
+const WAITERS_MAX: usize = 1024;
+
+/// The session that has made this command.
+pub(crate) fn caller(command: &Command) -> Option<ClientId> {
+    if let Command::Call { call, .. } = command { Some(call.session) } else { None }
+}
 
 /// The session for whose death this command has a proof.
 pub(crate) fn said_dead(command: &Command) -> Option<ClientId> {
@@ -27,6 +34,8 @@ struct Doubts {
     link_lost: Option<Instant>,
     wanted_until: Instant,
     unresponsive_until: Instant,
+    /// Sessions that were refused one of its volumes.
+    waiters: BTreeSet<(ClientId, VolumeId)>,
 }
 
 #[derive(Default)]
@@ -47,6 +56,20 @@ impl Contests {
 
     pub fn link_lost(&mut self, client: ClientId, now: Instant) {
         self.doubts.entry(client).or_default().link_lost = Some(now);
+    }
+
+    /// Notes that `waiter` was refused a volume, if its holder is contested.
+    pub fn note_refusal(&mut self, holder: ClientId, waiter: (ClientId, VolumeId), now: Instant) {
+        if let Some(doubts) = self.doubts.get_mut(&holder)
+            && now < doubts.wanted_until
+            && doubts.waiters.len() < WAITERS_MAX
+        {
+            doubts.waiters.insert(waiter);
+        }
+    }
+
+    pub fn take_waiters(&mut self, holder: ClientId) -> BTreeSet<(ClientId, VolumeId)> {
+        self.doubts.get_mut(&holder).map(|doubts| std::mem::take(&mut doubts.waiters)).unwrap_or_default()
     }
 
     /// How long a session lasts after its last renewal.

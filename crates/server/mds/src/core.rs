@@ -7,7 +7,7 @@ use crate::base::{Base, BaseError};
 use crate::calls::{Calls, send_answer};
 use crate::checkpoint::{Checkpoint, decode_members};
 use crate::comparison::Pace;
-use crate::contests::said_dead;
+use crate::contests::{self, said_dead};
 use crate::directory_leases::{self, DirectoryLeases};
 use crate::feed::Feed;
 use crate::free_space::FreeSpace;
@@ -406,6 +406,7 @@ impl<B: Base> MdsCore<B> {
                 }
                 let (level, command) = command.expect("decoded above");
                 let (moves, dead) = (matches!(command, Command::MdsMoved { .. }), said_dead(&command));
+                let caller = contests::caller(&command);
                 if !matches!(command, Command::Tick { .. }) {
                     self.stay_alert(now);
                 }
@@ -430,6 +431,9 @@ impl<B: Base> MdsCore<B> {
                         && self.meta.level() >= Level::COMPARISON
                     {
                         orders.push(CsOrder::Level(self.meta.level()));
+                    }
+                    if let (Err(MdsError::Held { volume, holder, .. }), Some(caller)) = (&applied.reply, caller) {
+                        self.leader_tasks.contests.note_refusal(*holder, (caller, *volume), now.mono);
                     }
                     self.answer_call(now, token, &applied.reply, effects);
                     self.answer_marks(token, true, effects);

@@ -139,6 +139,10 @@ impl<B: Base> MdsCore<B> {
         self.leader_tasks.ended.insert(client, Ended { renewed, fences: was_revoked.then(BTreeMap::new) });
         if was_contested && now.mono > renewed + LEASE_TERM {
             self.propose_own(&Command::LeasesFree { client });
+            // Their next attempt follows that command in the log.
+            for (waiter, volume) in self.leader_tasks.contests.take_waiters(client) {
+                self.calls.push(Recipient::Session(waiter), &Push::MapChanged { volume }, effects);
+            }
             effects.wake_at(now.mono);
         }
     }

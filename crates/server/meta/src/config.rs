@@ -1,9 +1,14 @@
 //! Reads, checks and sets the configuration parameters of the cluster.
 
 use crate::command::Answer;
+use crate::monitor::health_events;
+use crate::nodes::fleet::Fleet;
+use crate::nodes::sessions::Sessions;
+use crate::redundancy::background;
 use crate::safeguards;
 use crate::state::{Meta, short};
 use crate::storage::kv::Kv;
+use crate::tx::Tx;
 use cairn_stdx::planted;
 use cairn_types::{ClientId, Level};
 pub use cairn_wire::mds::parameters::{PARAMETERS, Parameter};
@@ -77,42 +82,54 @@ impl<K: Kv> Meta<K> {
     /// # Panics
     /// When there is no such parameter.
     pub fn config(&self, key: &str) -> u64 {
+        self.tx.config(key)
+    }
+}
+
+impl<K: Kv> Tx<K> {
+    pub(crate) fn config(&self, key: &str) -> u64 {
         let parameter = PARAMETERS.iter().find(|parameter| parameter.key == key).expect("a known parameter");
         self.globals.config.get(key).copied().unwrap_or(parameter.default)
     }
+}
 
-    /// True while no copy is to be deleted or overwritten: the metadata were recovered, and an operator is to look
-    /// first.
-    pub(crate) fn on_hold(&self) -> bool {
-        let held = self.globals.config.get(crate::recover::HOLD).is_some_and(|value| *value != 0);
-        held && !planted!("recover_hold_ignored")
-    }
+/// True while no copy is to be deleted or overwritten: the metadata were recovered, and an operator is to look
+/// first.
+pub(crate) fn on_hold<K: Kv>(tx: &Tx<K>) -> bool {
+    let held = tx.globals.config.get(crate::recover::HOLD).is_some_and(|value| *value != 0);
+    held && !planted!("recover_hold_ignored")
+}
 
-    /// What waited for the operator goes on: every chunk is looked at again.
-    fn hold_changed(&mut self) {
-        let servers: Vec<_> = self.servers.keys().copied().collect();
-        servers.into_iter().for_each(|cs| self.sweep_start(cs));
-    }
+/// What waited for the operator goes on: every chunk is looked at again.
+fn hold_changed<K: Kv>(tx: &mut Tx<K>, fleet: &Fleet) {
+    let servers: Vec<_> = fleet.servers.keys().copied().collect();
+    servers.into_iter().for_each(|cs| background::sweep_start(tx, cs));
+}
 
-    /// Sets all of the parameters, or none when one is wrong.
-    pub(crate) fn config_set(&mut self, client: ClientId, pairs: &[(String, String)]) -> Answer {
-        let checked: Vec<(&'static str, u64)> =
-            pairs.iter().map(|(key, value)| check(self.level(), key, value)).collect::<Result<_, _>>()?;
-        let who = self.requester(client);
-        let keys: Vec<&str> = checked.iter().map(|(key, _)| *key).collect();
-        let text = format!("the configuration was updated by request of {who}: {}", keys.join(", "));
-        self.event(Severity::Info, "MDS-1010", text);
-        for (key, value) in checked {
-            let before = self.config(key);
-            self.globals.config.insert(key.to_owned(), value);
-            self.slots.take();
-            if key == crate::recover::HOLD && value != before {
-                self.hold_changed();
-            }
-            self.changed();
-            self.digest(&cairn_wire::encode(&(key, value)));
-            self.event(Severity::Info, "JRN-1011", format!("{key}={value}, it was {before}"));
+/// Sets all of the parameters, or none when one is wrong.
+pub(crate) fn config_set<K: Kv>(
+    tx: &mut Tx<K>,
+    sessions: &Sessions,
+    fleet: &mut Fleet,
+    client: ClientId,
+    pairs: &[(String, String)],
+) -> Answer {
+    let checked: Vec<(&'static str, u64)> =
+        pairs.iter().map(|(key, value)| check(tx.level(), key, value)).collect::<Result<_, _>>()?;
+    let who = health_events::requester(sessions, client);
+    let keys: Vec<&str> = checked.iter().map(|(key, _)| *key).collect();
+    let text = format!("the configuration was updated by request of {who}: {}", keys.join(", "));
+    tx.event(Severity::Info, "MDS-1010", text);
+    for (key, value) in checked {
+        let before = tx.config(key);
+        tx.globals.config.insert(key.to_owned(), value);
+        fleet.slots.take();
+        if key == crate::recover::HOLD && value != before {
+            hold_changed(tx, fleet);
         }
-        Ok(MdsReply::Done)
+        tx.changed();
+        tx.digest(&cairn_wire::encode(&(key, value)));
+        tx.event(Severity::Info, "JRN-1011", format!("{key}={value}, it was {before}"));
     }
+    Ok(MdsReply::Done)
 }

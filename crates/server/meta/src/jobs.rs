@@ -1,11 +1,16 @@
 //! The queue of jobs that agents run. A job belongs to a session, and is free for another agent when that has ended.
 
 use crate::command::Answer;
+use crate::handlers::{JobCallHandler, JobHandler};
+use crate::layers::files;
 use crate::moves;
-use crate::state::{Meta, short};
+use crate::nodes::fleet::Fleet;
+use crate::nodes::sessions::{self, Sessions};
+use crate::state::short;
 use crate::storage::keys;
 use crate::storage::kv::Kv;
 use crate::storage::versioned::{Job, decode_row};
+use crate::tx::Tx;
 use cairn_types::ClientId;
 use cairn_wire::mds::jobs::{JobInfo, JobKind, JobReply, JobRequest, JobState};
 use cairn_wire::mds::layers::Marker;
@@ -31,21 +36,21 @@ fn turn_key(id: u64) -> [u8; 17] {
     keys::two(keys::UNFINISHED_JOB, 2, id)
 }
 
-fn end_wait<K: Kv>(meta: &mut Meta<K>, id: u64) -> bool {
-    let has_waited = meta.kv.get(&turn_key(id)).is_some();
+fn end_wait<K: Kv>(tx: &mut Tx<K>, id: u64) -> bool {
+    let has_waited = tx.kv().get(&turn_key(id)).is_some();
     if has_waited {
-        meta.delete(&turn_key(id));
+        tx.delete(&turn_key(id));
     }
     has_waited
 }
 
 /// The oldest unfinished jobs that have not lacked space, and of those that have, the ones whose turn is next.
-fn window<K: Kv>(meta: &Meta<K>) -> Vec<u64> {
-    let mut waiting = meta.index_of(keys::UNFINISHED_JOB, 2, 0, WAITING_MAX);
-    let mut ids = meta.index_of(keys::UNFINISHED_JOB, 0, 0, WINDOW_MAX + waiting.len());
+fn window<K: Kv>(tx: &Tx<K>) -> Vec<u64> {
+    let mut waiting = tx.index_of(keys::UNFINISHED_JOB, 2, 0, WAITING_MAX);
+    let mut ids = tx.index_of(keys::UNFINISHED_JOB, 0, 0, WINDOW_MAX + waiting.len());
     if waiting.len() > WINDOW_MAX {
         ids.retain(|id| waiting.binary_search(id).is_err());
-        waiting.sort_by_cached_key(|id| meta.row::<u64>(&turn_key(*id)));
+        waiting.sort_by_cached_key(|id| tx.row::<u64>(&turn_key(*id)));
         ids.truncate(WINDOW_MAX);
         ids.extend(&waiting[..WINDOW_MAX]);
         ids.sort_unstable();
@@ -57,177 +62,38 @@ fn reply(jobs: impl IntoIterator<Item = JobInfo>) -> Answer {
     Ok(MdsReply::Job(JobReply::Jobs(jobs.into_iter().collect())))
 }
 
-impl<K: Kv> Meta<K> {
-    /// A job, as it stands now that its owner may be gone.
-    pub(crate) fn job(&self, id: u64) -> Result<Job, MdsError> {
-        let job: Option<Job> = (id > 0).then(|| self.row(&keys::one(keys::JOB, id))).flatten();
-        let mut job = job.ok_or_else(|| MdsError::NotFound(format!("job {id}")))?;
-        if job.info.owner.take_if(|owner| !self.session_alive(*owner)).is_some() && job.info.state == JobState::Running
-        {
-            job.info.state = JobState::Queued;
-        }
-        Ok(job)
-    }
-
-    fn unfinished_after(&self, after: u64, limit: usize) -> impl Iterator<Item = Job> + '_ {
-        let ids = self.index_of(keys::UNFINISHED_JOB, 0, after, limit);
-        ids.into_iter().map(|id| self.job(id).expect("the index names jobs that exist"))
-    }
-
-    pub(crate) fn unfinished_jobs(&self) -> impl Iterator<Item = Job> + '_ {
-        window(self).into_iter().map(|id| self.job(id).expect("the index names jobs that exist"))
-    }
-
-    pub(crate) fn is_unfinished(&self, id: u64) -> bool {
-        self.job(id).is_ok_and(|job| !job.info.state.is_final())
-    }
-
-    pub(crate) fn owned_job(&self, client: ClientId, id: u64) -> Result<Job, MdsError> {
-        let job = Some(self.job(id)?).filter(|job| job.info.owner == Some(client));
-        job.ok_or_else(|| MdsError::Refused(format!("job {id} does not belong to this session")))
-    }
-
-    pub(crate) fn last_job(&self) -> u64 {
-        self.row(&keys::one(keys::JOB, 0)).unwrap_or(0)
-    }
-
+impl<K: Kv> JobHandler<'_, K> {
     pub(crate) fn put_job(&mut self, job: &Job) {
         let id = job.info.id;
-        self.put_row(&keys::one(keys::JOB, id), job);
+        self.tx.put_row(&keys::one(keys::JOB, id), job);
         if job.info.state.is_final() {
-            self.delete(&keys::two(keys::UNFINISHED_JOB, 0, id));
-            end_wait(self, id);
-            if id + HISTORY_MAX <= self.last_job() {
-                self.delete(&keys::one(keys::JOB, id));
+            self.tx.delete(&keys::two(keys::UNFINISHED_JOB, 0, id));
+            end_wait(self.tx, id);
+            if id + HISTORY_MAX <= last_job(self.tx) {
+                self.tx.delete(&keys::one(keys::JOB, id));
             }
         }
     }
 
-    /// Gives out an id, and forgets the job that leaves the history with it.
-    pub(crate) fn next_job(&mut self) -> u64 {
-        let id = self.last_job() + 1;
-        self.put_row(&keys::one(keys::JOB, 0), &id);
-        if id > HISTORY_MAX && !self.is_unfinished(id - HISTORY_MAX) {
-            self.delete(&keys::one(keys::JOB, id - HISTORY_MAX));
-            moves::forget_if_finished(self, id - HISTORY_MAX);
-        }
-        id
-    }
-
     pub(crate) fn queue_job(&mut self, kind: JobKind, subject: String, family: Marker) -> u64 {
-        let (id, created_ns) = (self.next_job(), self.globals.wall_ns);
+        let (id, created_ns) = (next_job(self.tx, self.sessions), self.tx.globals.wall_ns);
         let state = JobState::Queued;
         let info = JobInfo { id, kind, subject, state, owner: None, done: 0, total: 0, error: None, created_ns };
         self.put_job(&Job { info, family, failures: 0, again: false });
-        self.put_row(&keys::two(keys::UNFINISHED_JOB, 0, id), &id);
+        self.tx.put_row(&keys::two(keys::UNFINISHED_JOB, 0, id), &id);
         id
     }
 
     /// Makes sure that an unfinished job looks at its subject once more. False when it is over or being cancelled.
     pub(crate) fn renew_job(&mut self, id: u64, kind: JobKind) -> bool {
         let is_going = |job: &Job| matches!(job.info.state, JobState::Queued | JobState::Running);
-        let Some(mut job) = self.job(id).ok().filter(is_going) else { return false };
+        let Some(mut job) = self::job(self.tx, self.sessions, id).ok().filter(is_going) else { return false };
         job.again = job.info.state == JobState::Running;
         if matches!(kind, JobKind::Merge { may_freeze: true, .. }) {
             job.info.kind = kind;
         }
         self.put_job(&job);
         true
-    }
-
-    /// The oldest job without an owner whose family has no running job. Repairs come first, and jobs that wait for
-    /// space take turns behind all others.
-    fn claimable(&self) -> Option<Job> {
-        let (running, free): (Vec<Job>, Vec<Job>) = self.unfinished_jobs().partition(|job| job.info.owner.is_some());
-        let busy: BTreeSet<Marker> = running.iter().map(|job| job.family).collect();
-        let free = free.into_iter().filter(|job| !busy.contains(&job.family));
-        free.min_by_key(|job| {
-            let is_repair = matches!(job.info.kind, JobKind::Repair { .. });
-            let is_behind = |at: &u64| !is_repair || self.globals.wall_ns.abs_diff(*at) < REPAIR_TURN_NS;
-            (self.row(&turn_key(job.info.id)).filter(is_behind), !is_repair)
-        })
-    }
-
-    pub(crate) fn job_query(&self, request: &JobRequest) -> Answer {
-        match *request {
-            JobRequest::Get { id } => reply([self.job(id)?.info]),
-            JobRequest::List { after, unfinished: true } => {
-                reply(self.unfinished_after(after, PAGE_MAX).map(|job| job.info))
-            }
-            JobRequest::List { after, .. } => {
-                let rows = self.kv.scan(&keys::one(keys::JOB, after.saturating_add(1)), &[keys::JOB + 1], PAGE_MAX);
-                reply(rows.iter().filter_map(|(_, value)| Some(self.job(decode_row::<Job>(value).info.id).ok()?.info)))
-            }
-            JobRequest::Peek => reply(self.claimable().map(|job| job.info)),
-            JobRequest::Moves { unfinished } => Ok(MdsReply::Job(JobReply::Moves(moves::list(self, unfinished)))),
-            _ => Err(MdsError::Invalid(format!("not a query: {request:?}"))),
-        }
-    }
-
-    pub(crate) fn job_call(&mut self, client: ClientId, request: JobRequest) -> Answer {
-        let job = match request {
-            JobRequest::Claim => {
-                let Some(mut job) = self.claimable() else { return reply(None) };
-                (job.info.owner, job.again) = (Some(client), false);
-                if job.info.state == JobState::Queued {
-                    job.info.state = JobState::Running;
-                }
-                job
-            }
-            JobRequest::Progress { id, done, total } => {
-                let mut job = self.owned_job(client, id)?;
-                (job.info.done, job.info.total) = (done, total);
-                job.info.error.take_if(|_| done > 0 && end_wait(self, id));
-                job
-            }
-            JobRequest::Finish { id, error } => {
-                let job = self.owned_job(client, id)?;
-                self.end_attempt(job, error)
-            }
-            JobRequest::Wait { id, reason } => {
-                let mut job = self.owned_job(client, id)?;
-                let is_cancelled = job.info.state == JobState::Cancelling;
-                job.info.state = if is_cancelled { JobState::Cancelled } else { JobState::Queued };
-                (job.info.owner, job.info.done, job.info.error) = (None, 0, (!is_cancelled).then(|| short(&reason)));
-                let turn = self.globals.wall_ns;
-                self.put_row(&turn_key(id), &turn);
-                job
-            }
-            JobRequest::Cancel { id } => {
-                let mut job = self.job(id)?;
-                if job.info.state.is_final() {
-                    return Err(MdsError::Refused(format!("job {id} is {} already", job.info.state.name())));
-                }
-                // While its agent may still write, no other job of the family starts.
-                job.info.state = if job.info.owner.is_some() { JobState::Cancelling } else { JobState::Cancelled };
-                job
-            }
-            JobRequest::Retry { id } => return self.retry_job(id),
-            JobRequest::Get { .. } | JobRequest::List { .. } | JobRequest::Peek | JobRequest::Moves { .. } => {
-                return self.job_query(&request);
-            }
-        };
-        self.put_job(&job);
-        reply([job.info])
-    }
-
-    fn retry_job(&mut self, id: u64) -> Answer {
-        let JobInfo { kind, state, .. } = self.job(id)?.info;
-        if !matches!(state, JobState::Failed | JobState::Cancelled) {
-            return Err(MdsError::Refused(format!("job {id} is {}, not failed or cancelled", state.name())));
-        }
-        let ids = match kind {
-            JobKind::Merge { layer, .. } => self.queue_merge_of(layer).into_iter().collect(),
-            JobKind::Flatten { volume } => self.flatten(volume)?,
-            JobKind::Seal { volume, effort } => {
-                self.layer_owner(volume)?;
-                vec![self.queue_seal(volume, effort, true)]
-            }
-            JobKind::Repair { data } => self.queue_repair(data).into_iter().collect(),
-            JobKind::Compact { pack } => crate::packs::retry_compaction(self, pack).into_iter().collect(),
-            JobKind::Index => vec![crate::packs::queue_index(self)],
-        };
-        reply(ids.into_iter().filter_map(|id| Some(self.job(id).ok()?.info)))
     }
 
     fn end_attempt(&mut self, mut job: Job, error: Option<String>) -> Job {
@@ -243,7 +109,7 @@ impl<K: Kv> Meta<K> {
         job.info.error = error.filter(|_| job.info.state != JobState::Cancelled).map(|error| short(&error));
         if let (JobState::Failed, Some(error)) = (job.info.state, &job.info.error) {
             let JobInfo { id, kind, subject, .. } = &job.info;
-            self.event(
+            self.tx.event(
                 Severity::Error,
                 "MDS-6010",
                 format!(
@@ -253,5 +119,151 @@ impl<K: Kv> Meta<K> {
             );
         }
         job
+    }
+}
+
+impl<K: Kv> JobCallHandler<'_, K> {
+    pub(crate) fn job_call(&mut self, client: ClientId, request: JobRequest) -> Answer {
+        let job = match request {
+            JobRequest::Claim => {
+                let Some(mut job) = claimable(self.tx, &self.sessions) else { return reply(None) };
+                (job.info.owner, job.again) = (Some(client), false);
+                if job.info.state == JobState::Queued {
+                    job.info.state = JobState::Running;
+                }
+                job
+            }
+            JobRequest::Progress { id, done, total } => {
+                let mut job = owned_job(self.tx, &self.sessions, client, id)?;
+                (job.info.done, job.info.total) = (done, total);
+                job.info.error.take_if(|_| done > 0 && end_wait(self.tx, id));
+                job
+            }
+            JobRequest::Finish { id, error } => {
+                let job = owned_job(self.tx, &self.sessions, client, id)?;
+                self.jobs().end_attempt(job, error)
+            }
+            JobRequest::Wait { id, reason } => {
+                let mut job = owned_job(self.tx, &self.sessions, client, id)?;
+                let is_cancelled = job.info.state == JobState::Cancelling;
+                job.info.state = if is_cancelled { JobState::Cancelled } else { JobState::Queued };
+                (job.info.owner, job.info.done, job.info.error) = (None, 0, (!is_cancelled).then(|| short(&reason)));
+                let turn = self.tx.globals.wall_ns;
+                self.tx.put_row(&turn_key(id), &turn);
+                job
+            }
+            JobRequest::Cancel { id } => {
+                let mut job = self::job(self.tx, &self.sessions, id)?;
+                if job.info.state.is_final() {
+                    return Err(MdsError::Refused(format!("job {id} is {} already", job.info.state.name())));
+                }
+                // While its agent may still write, no other job of the family starts.
+                job.info.state = if job.info.owner.is_some() { JobState::Cancelling } else { JobState::Cancelled };
+                job
+            }
+            JobRequest::Retry { id } => return self.retry_job(id),
+            JobRequest::Get { .. } | JobRequest::List { .. } | JobRequest::Peek | JobRequest::Moves { .. } => {
+                return job_query(self.tx, &self.sessions, &self.fleet, &request);
+            }
+        };
+        self.jobs().put_job(&job);
+        reply([job.info])
+    }
+
+    fn retry_job(&mut self, id: u64) -> Answer {
+        let JobInfo { kind, state, .. } = job(self.tx, &self.sessions, id)?.info;
+        if !matches!(state, JobState::Failed | JobState::Cancelled) {
+            return Err(MdsError::Refused(format!("job {id} is {}, not failed or cancelled", state.name())));
+        }
+        let ids = match kind {
+            JobKind::Merge { layer, .. } => self.layers().queue_merge_of(layer).into_iter().collect(),
+            JobKind::Flatten { volume } => self.layers().flatten(volume)?,
+            JobKind::Seal { volume, effort } => {
+                files::layer_owner(self.tx, volume)?;
+                vec![self.stripes().queue_seal(volume, effort, true)]
+            }
+            JobKind::Repair { data } => self.stripes().queue_repair(data).into_iter().collect(),
+            JobKind::Compact { pack } => self.packs().retry_compaction(pack).into_iter().collect(),
+            JobKind::Index => vec![self.packs().queue_index()],
+        };
+        reply(ids.into_iter().filter_map(|id| Some(job(self.tx, &self.sessions, id).ok()?.info)))
+    }
+}
+
+/// A job, as it stands now that its owner may be gone.
+pub(crate) fn job<K: Kv>(tx: &Tx<K>, sessions: &Sessions, id: u64) -> Result<Job, MdsError> {
+    let job: Option<Job> = (id > 0).then(|| tx.row(&keys::one(keys::JOB, id))).flatten();
+    let mut job = job.ok_or_else(|| MdsError::NotFound(format!("job {id}")))?;
+    if job.info.owner.take_if(|owner| !sessions::session_alive(sessions, *owner)).is_some()
+        && job.info.state == JobState::Running
+    {
+        job.info.state = JobState::Queued;
+    }
+    Ok(job)
+}
+
+fn unfinished_after<K: Kv>(tx: &Tx<K>, sessions: &Sessions, after: u64, limit: usize) -> impl Iterator<Item = Job> {
+    let ids = tx.index_of(keys::UNFINISHED_JOB, 0, after, limit);
+    ids.into_iter().map(move |id| job(tx, sessions, id).expect("the index names jobs that exist"))
+}
+
+pub(crate) fn unfinished_jobs<K: Kv>(tx: &Tx<K>, sessions: &Sessions) -> impl Iterator<Item = Job> {
+    window(tx).into_iter().map(move |id| job(tx, sessions, id).expect("the index names jobs that exist"))
+}
+
+pub(crate) fn is_unfinished<K: Kv>(tx: &Tx<K>, sessions: &Sessions, id: u64) -> bool {
+    self::job(tx, sessions, id).is_ok_and(|job| !job.info.state.is_final())
+}
+
+pub(crate) fn owned_job<K: Kv>(tx: &Tx<K>, sessions: &Sessions, client: ClientId, id: u64) -> Result<Job, MdsError> {
+    let job = Some(self::job(tx, sessions, id)?).filter(|job| job.info.owner == Some(client));
+    job.ok_or_else(|| MdsError::Refused(format!("job {id} does not belong to this session")))
+}
+
+pub(crate) fn last_job<K: Kv>(tx: &Tx<K>) -> u64 {
+    tx.row(&keys::one(keys::JOB, 0)).unwrap_or(0)
+}
+
+/// Gives out an id, and forgets the job that leaves the history with it.
+pub(crate) fn next_job<K: Kv>(tx: &mut Tx<K>, sessions: &Sessions) -> u64 {
+    let id = last_job(tx) + 1;
+    tx.put_row(&keys::one(keys::JOB, 0), &id);
+    if id > HISTORY_MAX && !is_unfinished(tx, sessions, id - HISTORY_MAX) {
+        tx.delete(&keys::one(keys::JOB, id - HISTORY_MAX));
+        moves::forget_if_finished(tx, id - HISTORY_MAX);
+    }
+    id
+}
+
+/// The oldest job without an owner whose family has no running job. Repairs come first, and jobs that wait for
+/// space take turns behind all others.
+fn claimable<K: Kv>(tx: &Tx<K>, sessions: &Sessions) -> Option<Job> {
+    let (running, free): (Vec<Job>, Vec<Job>) = unfinished_jobs(tx, sessions).partition(|job| job.info.owner.is_some());
+    let busy: BTreeSet<Marker> = running.iter().map(|job| job.family).collect();
+    let free = free.into_iter().filter(|job| !busy.contains(&job.family));
+    free.min_by_key(|job| {
+        let is_repair = matches!(job.info.kind, JobKind::Repair { .. });
+        let is_behind = |at: &u64| !is_repair || tx.globals.wall_ns.abs_diff(*at) < REPAIR_TURN_NS;
+        (tx.row(&turn_key(job.info.id)).filter(is_behind), !is_repair)
+    })
+}
+
+pub(crate) fn job_query<K: Kv>(tx: &Tx<K>, sessions: &Sessions, fleet: &Fleet, request: &JobRequest) -> Answer {
+    match *request {
+        JobRequest::Get { id } => reply([self::job(tx, sessions, id)?.info]),
+        JobRequest::List { after, unfinished: true } => {
+            reply(unfinished_after(tx, sessions, after, PAGE_MAX).map(|job| job.info))
+        }
+        JobRequest::List { after, .. } => {
+            let rows = tx.kv().scan(&keys::one(keys::JOB, after.saturating_add(1)), &[keys::JOB + 1], PAGE_MAX);
+            reply(
+                rows.iter().filter_map(|(_, value)| {
+                    Some(self::job(tx, sessions, decode_row::<Job>(value).info.id).ok()?.info)
+                }),
+            )
+        }
+        JobRequest::Peek => reply(claimable(tx, sessions).map(|job| job.info)),
+        JobRequest::Moves { unfinished } => Ok(MdsReply::Job(JobReply::Moves(moves::list(tx, fleet, unfinished)))),
+        _ => Err(MdsError::Invalid(format!("not a query: {request:?}"))),
     }
 }

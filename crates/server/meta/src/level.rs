@@ -6,6 +6,7 @@ use crate::command::Answer;
 use crate::state::Meta;
 use crate::storage::kv::Kv;
 use crate::storage::record::{Globals, Server};
+use crate::tx::Tx;
 use cairn_types::Level;
 use cairn_wire::mds::{MdsError, MdsReply, Severity};
 
@@ -45,32 +46,38 @@ impl Server {
 impl<K: Kv> Meta<K> {
     /// The level of the cluster.
     pub fn level(&self) -> Level {
-        Level(self.globals.version)
+        self.tx.level()
     }
 
     /// The level of the state in the store, when it is above what may be read here: then nothing was read.
     pub fn too_new(&self) -> Option<Level> {
         self.too_new
     }
+}
 
-    /// Raises the cluster. That everybody is at the new level the leader has made sure of, as far as it can be known.
-    pub(crate) fn level_raise(&mut self, level: Level) -> Answer {
-        if level == self.level() {
-            return Ok(MdsReply::Done);
-        }
-        if level != self.level().next() {
-            return Err(MdsError::Refused(format!(
-                "the cluster is at {}: it can be upgraded only one level at a time",
-                self.level()
-            )));
-        }
-        self.globals.version = level.0;
-        self.changed();
-        self.digest(&level.0.to_le_bytes());
-        let text = format!("the cluster is now at {level}: older releases can no longer join");
-        self.event(Severity::Info, "MDS-1040", text);
-        Ok(MdsReply::Done)
+impl<K: Kv> Tx<K> {
+    pub(crate) fn level(&self) -> Level {
+        Level(self.globals.version)
     }
+}
+
+/// Raises the cluster. That everybody is at the new level the leader has made sure of, as far as it can be known.
+pub(crate) fn level_raise<K: Kv>(tx: &mut Tx<K>, level: Level) -> Answer {
+    if level == tx.level() {
+        return Ok(MdsReply::Done);
+    }
+    if level != tx.level().next() {
+        return Err(MdsError::Refused(format!(
+            "the cluster is at {}: it can be upgraded only one level at a time",
+            tx.level()
+        )));
+    }
+    tx.globals.version = level.0;
+    tx.changed();
+    tx.digest(&level.0.to_le_bytes());
+    let text = format!("the cluster is now at {level}: older releases can no longer join");
+    tx.event(Severity::Info, "MDS-1040", text);
+    Ok(MdsReply::Done)
 }
 
 #[cfg(test)]
@@ -161,12 +168,12 @@ mod tests {
             MdsInfo { mds: MdsId(1), addr: "10.0.0.1:1".parse().unwrap(), voter: true, repository: String::new() };
         let bootstrap = Command::Bootstrap { cluster: ClusterId([7; 16]), name: "c".into(), first, wall_ns: 1 };
         apply(&mut meta, 1, &bootstrap.encode()).unwrap();
-        meta.servers.insert(CsId(1025), Server { busy: 0, ..server() });
+        meta.fleet.servers.insert(CsId(1025), Server { busy: 0, ..server() });
         meta
     }
 
     fn raise(meta: &mut Meta<MemKv>) {
-        meta.level_raise(Level(2)).unwrap();
+        super::level_raise(&mut meta.tx, Level(2)).unwrap();
     }
 
     #[test]
@@ -182,18 +189,18 @@ mod tests {
         let kv = meta.into_kv();
         let old = Meta::open_at(kv, Level(1));
         assert_eq!(old.too_new(), Some(Level(2)));
-        let new = Meta::open(old.kv);
-        assert_eq!((new.level(), new.servers[&CsId(1025)].busy, new.too_new()), (Level(2), 1000, None));
+        let new = Meta::open(old.tx.into_kv());
+        assert_eq!((new.level(), new.fleet.servers[&CsId(1025)].busy, new.too_new()), (Level(2), 1000, None));
         assert_eq!(new.full_hash(), hash);
     }
 
     #[test]
     fn a_level_is_raised_by_one_and_never_lowered() {
         let mut meta = state();
-        assert!(matches!(meta.level_raise(Level(3)), Err(MdsError::Refused(_))));
+        assert!(matches!(super::level_raise(&mut meta.tx, Level(3)), Err(MdsError::Refused(_))));
         raise(&mut meta);
         raise(&mut meta);
-        assert!(matches!(meta.level_raise(Level(1)), Err(MdsError::Refused(_))));
+        assert!(matches!(super::level_raise(&mut meta.tx, Level(1)), Err(MdsError::Refused(_))));
         assert_eq!(meta.level(), Level(2));
     }
 

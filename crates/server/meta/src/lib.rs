@@ -16,14 +16,16 @@
 //! - I15 nothing of a level above the cluster's is logged or written;
 //! - I18 a numbered call takes effect once.
 //!
-//! Start at [`Meta`] in `state.rs` for the frame, [`Command`] for what goes in, `chunks.rs` for the heart, [`recover`]
-//! for what is done when all of it is lost.
+//! Start at [`Meta`] in `state.rs` for the frame, [`Command`] for what goes in, `tx.rs` for how it is written,
+//! `chunks.rs` for the heart, [`recover`] for what is done when all of it is lost.
 
 mod check;
 mod command;
 pub mod config;
 mod damage;
 mod directory_quotas;
+mod directory_snapshots;
+mod handlers;
 mod jobs;
 mod layers;
 mod level;
@@ -40,6 +42,7 @@ mod services;
 mod state;
 mod storage;
 mod stripes;
+mod tx;
 mod userkv;
 mod volume;
 

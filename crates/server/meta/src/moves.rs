@@ -3,13 +3,19 @@
 //! A job is written when it begins and ends. The progress of a drain or a rebalance is computed from the servers'
 //! figures when somebody asks. That of a relocation is counted by passes over the chunks of its volume.
 
-use crate::jobs::HISTORY_MAX;
+use crate::jobs::{self, HISTORY_MAX};
+use crate::layers::{self, files};
+use crate::nodes::fleet::Fleet;
+use crate::nodes::servers;
+use crate::nodes::sessions::Sessions;
 use crate::redundancy::placement::domain_of;
-use crate::state::Meta;
+use crate::redundancy::{rebalance, relocate};
 use crate::storage::keys;
 use crate::storage::kv::Kv;
 use crate::storage::record::{Balance, Inode, Server, Standing};
 use crate::storage::versioned::{DataRole, decode_row};
+use crate::tx::Tx;
+use crate::volume::chunks;
 use cairn_types::{CsId, InodeId, Level, VolumeId};
 use cairn_wire::mds::CsStats;
 use cairn_wire::mds::jobs::{JobState, MoveInfo, MoveKind};
@@ -44,20 +50,20 @@ pub(crate) struct Move {
     pass: (VolumeId, u64, u64),
 }
 
-fn unfinished<K: Kv>(meta: &Meta<K>) -> Vec<(u64, Move)> {
-    let read = |id: u64| (id, meta.row(&keys::one(keys::MOVE, id)).expect("the index names jobs that exist"));
-    meta.index_of(keys::UNFINISHED_JOB, INDEX, 0, JOBS_MAX).into_iter().map(read).collect()
+fn unfinished<K: Kv>(tx: &Tx<K>) -> Vec<(u64, Move)> {
+    let read = |id: u64| (id, tx.row(&keys::one(keys::MOVE, id)).expect("the index names jobs that exist"));
+    tx.index_of(keys::UNFINISHED_JOB, INDEX, 0, JOBS_MAX).into_iter().map(read).collect()
 }
 
-pub(crate) fn list<K: Kv>(meta: &Meta<K>, only_unfinished: bool) -> Vec<MoveInfo> {
-    let all = || meta.kv.scan(&[keys::MOVE], &[keys::MOVE + 1], JOBS_MAX).into_iter();
+pub(crate) fn list<K: Kv>(tx: &Tx<K>, fleet: &Fleet, only_unfinished: bool) -> Vec<MoveInfo> {
+    let all = || tx.kv().scan(&[keys::MOVE], &[keys::MOVE + 1], JOBS_MAX).into_iter();
     let jobs = match only_unfinished {
-        true => unfinished(meta),
+        true => unfinished(tx),
         false => all().map(|(key, value)| (keys::number(&key, 1), decode_row(&value))).collect(),
     };
     let describe = |(id, job): (u64, Move)| {
-        let left = if job.state.is_final() { job.left } else { bytes_left(meta, &job) };
-        let (done, spent) = (job.total.saturating_sub(left), (meta.globals.clock_ns - job.began_ns) / 1_000_000_000);
+        let left = if job.state.is_final() { job.left } else { bytes_left(tx, fleet, &job) };
+        let (done, spent) = (job.total.saturating_sub(left), (tx.globals.clock_ns - job.began_ns) / 1_000_000_000);
         let seconds_left = (u128::from(spent) * u128::from(left)).checked_div(done.into());
         let seconds_left = seconds_left.and_then(|it| it.try_into().ok()).filter(|_| !job.state.is_final());
         let Move { kind, subject, state, created_ns, .. } = job;
@@ -66,108 +72,108 @@ pub(crate) fn list<K: Kv>(meta: &Meta<K>, only_unfinished: bool) -> Vec<MoveInfo
     jobs.into_iter().map(describe).collect()
 }
 
-pub(crate) fn forget_if_finished<K: Kv>(meta: &mut Meta<K>, id: u64) {
-    if meta.row::<Move>(&keys::one(keys::MOVE, id)).is_some_and(|job| job.state.is_final()) {
-        meta.delete(&keys::one(keys::MOVE, id));
+pub(crate) fn forget_if_finished<K: Kv>(tx: &mut Tx<K>, id: u64) {
+    if tx.row::<Move>(&keys::one(keys::MOVE, id)).is_some_and(|job| job.state.is_final()) {
+        tx.delete(&keys::one(keys::MOVE, id));
     }
 }
 
 /// Begins and ends jobs as the cluster does, and counts on.
-pub(crate) fn follow<K: Kv>(meta: &mut Meta<K>) {
-    if meta.level() < Level::MOVE_JOBS {
+pub(crate) fn follow<K: Kv>(tx: &mut Tx<K>, sessions: &Sessions, fleet: &Fleet) {
+    if tx.level() < Level::MOVE_JOBS {
         return;
     }
-    let mut jobs = unfinished(meta);
+    let mut jobs = unfinished(tx);
     let relocations =
         |jobs: &[(u64, Move)]| jobs.iter().filter(|it| matches!(it.1.kind, MoveKind::Relocate(_))).count();
-    for kind in under_way(meta) {
+    for kind in under_way(tx, fleet) {
         let is_new = jobs.iter().all(|(_, job)| job.kind != kind) && jobs.len() < JOBS_MAX;
         if is_new && (!matches!(kind, MoveKind::Relocate(_)) || relocations(&jobs) < RELOCATIONS_MAX) {
-            jobs.push(begin(meta, kind));
+            jobs.push(begin(tx, sessions, fleet, kind));
         }
     }
     let step = STEP_CHUNKS_MAX / relocations(&jobs).max(1);
     for (id, before) in jobs {
-        let mut job = Move { state: state_of(meta, before.kind), ..before.clone() };
+        let mut job = Move { state: state_of(tx, fleet, before.kind), ..before.clone() };
         match (job.state, job.kind) {
-            (JobState::Running, MoveKind::Relocate(volume)) => count_on(meta, volume, &mut job, step),
+            (JobState::Running, MoveKind::Relocate(volume)) => count_on(tx, fleet, volume, &mut job, step),
             (JobState::Running, _) => {}
             (JobState::Done, MoveKind::Drain(_) | MoveKind::Relocate(_)) => job.left = 0,
-            _ => job.left = bytes_left(meta, &job),
+            _ => job.left = bytes_left(tx, fleet, &job),
         }
         if job != before {
-            meta.put_row(&keys::one(keys::MOVE, id), &job);
+            tx.put_row(&keys::one(keys::MOVE, id), &job);
         }
         if job.state.is_final() {
-            meta.delete(&keys::two(keys::UNFINISHED_JOB, INDEX, id));
-            if id + HISTORY_MAX <= meta.last_job() {
-                forget_if_finished(meta, id);
+            tx.delete(&keys::two(keys::UNFINISHED_JOB, INDEX, id));
+            if id + HISTORY_MAX <= jobs::last_job(tx) {
+                forget_if_finished(tx, id);
             }
         }
     }
 }
 
-fn under_way<K: Kv>(meta: &Meta<K>) -> Vec<MoveKind> {
-    let draining = meta.servers.iter().filter(|(_, server)| server.draining && !server.dropped);
-    let scans = meta.kv.scan(&keys::one(keys::RELOCATE, 1), &[keys::RELOCATE + 1], RELOCATIONS_MAX);
-    let owner = |data: VolumeId| match meta.role(data) {
-        Some(DataRole::Layer(layer)) => meta.layer(layer).map_or(data, |layer| layer.volume),
+fn under_way<K: Kv>(tx: &Tx<K>, fleet: &Fleet) -> Vec<MoveKind> {
+    let draining = fleet.servers.iter().filter(|(_, server)| server.draining && !server.dropped);
+    let scans = tx.kv().scan(&keys::one(keys::RELOCATE, 1), &[keys::RELOCATE + 1], RELOCATIONS_MAX);
+    let owner = |data: VolumeId| match layers::role(tx, data) {
+        Some(DataRole::Layer(layer)) => layers::layer(tx, layer).map_or(data, |layer| layer.volume),
         _ => data,
     };
     let relocating = scans.iter().map(|(key, _)| MoveKind::Relocate(owner(VolumeId(keys::number(key, 1)))));
     let all = draining.map(|(cs, _)| MoveKind::Drain(*cs)).chain([MoveKind::Rebalance]).chain(relocating);
-    all.filter(|kind| state_of(meta, *kind) == JobState::Running).collect()
+    all.filter(|kind| state_of(tx, fleet, *kind) == JobState::Running).collect()
 }
 
-fn state_of<K: Kv>(meta: &Meta<K>, kind: MoveKind) -> JobState {
+fn state_of<K: Kv>(tx: &Tx<K>, fleet: &Fleet, kind: MoveKind) -> JobState {
     let runs = match kind {
-        MoveKind::Drain(cs) => match meta.servers.get(&cs).filter(|server| !server.dropped) {
+        MoveKind::Drain(cs) => match fleet.servers.get(&cs).filter(|server| !server.dropped) {
             Some(server) if !server.draining => return JobState::Cancelled,
             server => server.is_some(),
         },
-        MoveKind::Rebalance => matches!(meta.record(&[keys::BALANCE]), Some(Balance::Moving { .. })),
-        MoveKind::Relocate(volume) => !relocating(meta, volume).is_empty(),
+        MoveKind::Rebalance => matches!(tx.record(&[keys::BALANCE]), Some(Balance::Moving { .. })),
+        MoveKind::Relocate(volume) => !relocating(tx, volume).is_empty(),
     };
     if runs { JobState::Running } else { JobState::Done }
 }
 
-fn begin<K: Kv>(meta: &mut Meta<K>, kind: MoveKind) -> (u64, Move) {
+fn begin<K: Kv>(tx: &mut Tx<K>, sessions: &Sessions, fleet: &Fleet, kind: MoveKind) -> (u64, Move) {
     let subject = match kind {
-        MoveKind::Drain(cs) => format!("{cs} on {}", meta.servers[&cs].location.host_name),
+        MoveKind::Drain(cs) => format!("{cs} on {}", fleet.servers[&cs].location.host_name),
         MoveKind::Rebalance => "the cluster".to_owned(),
-        MoveKind::Relocate(volume) => meta.owner_name(volume),
+        MoveKind::Relocate(volume) => files::owner_name(tx, volume),
     };
-    let (id, created_ns, began_ns) = (meta.next_job(), meta.globals.wall_ns, meta.globals.clock_ns);
+    let (id, created_ns, began_ns) = (jobs::next_job(tx, sessions), tx.globals.wall_ns, tx.globals.clock_ns);
     let (state, pass) = (JobState::Running, Default::default());
     let mut job = Move { kind, subject, state, created_ns, began_ns, total: 0, left: 0, pass };
-    job.total = bytes_left(meta, &job);
-    meta.put_row(&keys::one(keys::MOVE, id), &job);
-    meta.put_row(&keys::two(keys::UNFINISHED_JOB, INDEX, id), &id);
+    job.total = bytes_left(tx, fleet, &job);
+    tx.put_row(&keys::one(keys::MOVE, id), &job);
+    tx.put_row(&keys::two(keys::UNFINISHED_JOB, INDEX, id), &id);
     (id, job)
 }
 
-fn bytes_left<K: Kv>(meta: &Meta<K>, job: &Move) -> u64 {
+fn bytes_left<K: Kv>(tx: &Tx<K>, fleet: &Fleet, job: &Move) -> u64 {
     match job.kind {
-        MoveKind::Drain(cs) => meta.servers.get(&cs).map_or(0, |server| bytes_on(meta, cs, server)),
+        MoveKind::Drain(cs) => fleet.servers.get(&cs).map_or(0, |server| bytes_on(tx, cs, server)),
         MoveKind::Rebalance => {
             let mut tiers = BTreeMap::<u8, Vec<&CsStats>>::new();
-            for server in meta.servers.values().filter(|server| server.standing() == Standing::Good) {
+            for server in fleet.servers.values().filter(|server| server.standing() == Standing::Good) {
                 tiers.entry(server.tier).or_default().push(&server.stats);
             }
-            tiers.values().map(|servers| imbalance(servers, meta.balance_slack())).sum()
+            tiers.values().map(|servers| imbalance(servers, rebalance::balance_slack(tx))).sum()
         }
         MoveKind::Relocate(_) => job.left,
     }
 }
 
 /// A server that is down reports no figures, so its replicas are counted, each at their last mean size.
-fn bytes_on<K: Kv>(meta: &Meta<K>, cs: CsId, server: &Server) -> u64 {
+fn bytes_on<K: Kv>(tx: &Tx<K>, cs: CsId, server: &Server) -> u64 {
     let CsStats { used, chunks, .. } = server.stats;
     if server.standing() == Standing::Leaving || chunks == 0 {
         return used;
     }
     let prefix = keys::server(keys::REPLICA, cs);
-    used / chunks * meta.kv.scan(&prefix, &keys::after(&prefix), chunks as usize).len() as u64
+    used / chunks * tx.kv().scan(&prefix, &keys::after(&prefix), chunks as usize).len() as u64
 }
 
 /// The fewest bytes that must move until the fills of all servers lie within `slack` basis points.
@@ -185,27 +191,28 @@ fn imbalance(servers: &[&CsStats], slack: u64) -> u64 {
 }
 
 /// The data volumes of a volume that have misplaced replicas.
-fn relocating<K: Kv>(meta: &Meta<K>, volume: VolumeId) -> BTreeSet<VolumeId> {
-    let all = meta.layers_of(volume).map(|(_, layer)| layer.data).chain([volume]);
-    all.filter(|data| meta.kv.get(&keys::one(keys::RELOCATE, data.0)).is_some()).collect()
+fn relocating<K: Kv>(tx: &Tx<K>, volume: VolumeId) -> BTreeSet<VolumeId> {
+    let all = layers::layers_of(tx, volume).map(|(_, layer)| layer.data).chain([volume]);
+    all.filter(|data| tx.kv().get(&keys::one(keys::RELOCATE, data.0)).is_some()).collect()
 }
 
 /// Counts the misplaced replicas of the next `step` chunks, each with the whole size of a chunk.
-fn count_on<K: Kv>(meta: &Meta<K>, volume: VolumeId, job: &mut Move, mut step: usize) {
+fn count_on<K: Kv>(tx: &Tx<K>, fleet: &Fleet, volume: VolumeId, job: &mut Move, mut step: usize) {
     let (from_volume, from_index, mut found) = job.pass;
-    for data in relocating(meta, volume).range(from_volume..).copied() {
-        let Some(Inode { policy, .. }) = meta.record(&keys::inode(InodeId(data.0))) else { continue };
+    for data in relocating(tx, volume).range(from_volume..).copied() {
+        let Some(Inode { policy, .. }) = tx.record(&keys::inode(InodeId(data.0))) else { continue };
         let from = keys::chunk(data, if data == from_volume { from_index } else { 0 });
-        for (key, _) in meta.kv.scan(&from, &keys::after(&keys::one(keys::CHUNK, data.0)), step + 1) {
+        for (key, _) in tx.kv().scan(&from, &keys::after(&keys::one(keys::CHUNK, data.0)), step + 1) {
             let index = keys::number(&key, 9);
             if step == 0 {
                 job.pass = (data, index, found);
                 return;
             }
             step -= 1;
-            let chunk = meta.chunk(data, index).expect("listed above");
-            let on_tier = chunk.currents().filter(|cs| !meta.is_off_tier(*cs, &policy));
-            let placed: BTreeSet<_> = on_tier.map(|cs| domain_of(meta.slots(), cs, policy.domain as usize)).collect();
+            let chunk = chunks::chunk(tx, data, index).expect("listed above");
+            let on_tier = chunk.currents().filter(|cs| !relocate::is_off_tier(tx, fleet, *cs, &policy));
+            let placed: BTreeSet<_> =
+                on_tier.map(|cs| domain_of(servers::slots(tx, fleet), cs, policy.domain as usize)).collect();
             let wanted = chunk.currents().count().min(policy.replicas.into());
             found += wanted.saturating_sub(placed.len()) as u64 * policy.chunk_size();
         }

@@ -13,7 +13,7 @@
 mod damaged;
 mod disks;
 mod files;
-mod freed;
+pub(crate) mod freed;
 mod gone;
 mod layers;
 mod packs;
@@ -25,11 +25,14 @@ pub use layers::{FoundHeader, is_header_chunk};
 pub use packs::FoundRecord;
 pub use report::{FoundCopy, Listing, Options, Problem, RecoverError, RecoveredVolume, Report};
 
+use crate::namespace::tree;
+use crate::redundancy::orders;
 use crate::state::{Meta, decode_record};
 use crate::storage::keys;
 use crate::storage::kv::{BaseKv, Kv, MemKv};
 use crate::storage::record::{Chunk, ChunkState, Dentry, Inode, Member, Presence, Server, StaleCopy};
-use crate::volume::chunks::chunks_end;
+use crate::tx::Tx;
+use crate::volume::chunks::{self, chunks_end};
 use cairn_stdx::planted;
 use cairn_types::{
     BLOCK_SIZE_U64, ChunkId, ChunkVersion, ClusterId, CsId, Epoch, InodeId, LayerId, Level, MdsId, Redundancy, VolumeId,
@@ -189,9 +192,9 @@ fn check_listings(listings: &[Listing]) -> Result<ClusterId, RecoverError> {
 }
 
 /// A free name in the root, for the directory of what has no name.
-pub(crate) fn directory_name<K: Kv>(meta: &Meta<K>) -> String {
+pub(crate) fn directory_name<K: Kv>(tx: &Tx<K>) -> String {
     let mut names = std::iter::once("recovered".to_owned()).chain((2u64..).map(|n| format!("recovered-{n}")));
-    names.find(|name| meta.entry(InodeId::ROOT, name.as_bytes()).is_none()).expect("names do not end")
+    names.find(|name| tree::entry(tx, InodeId::ROOT, name.as_bytes()).is_none()).expect("names do not end")
 }
 
 /// The chunk servers that a store names: its own, and those its copies mention.
@@ -232,14 +235,14 @@ impl Recovery<'_> {
     /// Makes sure of the cluster's identity and of its one metadata server.
     fn identify(&mut self, cluster: ClusterId) -> Result<(), RecoverError> {
         let meta = &mut self.meta;
-        meta.globals.wall_ns = self.options.wall_ns;
+        meta.tx.globals.wall_ns = self.options.wall_ns;
         let info =
             |mds| MdsInfo { mds, addr: self.options.addr, voter: true, repository: self.options.repository.clone() };
         if !self.report.from_backup {
             let first = info(MdsId(1 + MDS_MARGIN));
             meta.bootstrap(cluster, self.options.name.clone(), first).expect("an empty state takes its first command");
         }
-        match &meta.globals.identity {
+        match &meta.tx.globals.identity {
             Some(identity) if identity.cluster == cluster && identity.name == self.options.name => {}
             other => {
                 let backup = other.as_ref().map_or("none at all".to_owned(), |i| format!("{} ({})", i.name, i.cluster));
@@ -247,24 +250,24 @@ impl Recovery<'_> {
             }
         }
         if self.report.from_backup {
-            let mds = MdsId(meta.globals.next_mds + MDS_MARGIN);
-            meta.globals.next_mds = mds.0 + 1;
+            let mds = MdsId(meta.tx.globals.next_mds + MDS_MARGIN);
+            meta.tx.globals.next_mds = mds.0 + 1;
             let member = Member { info: info(mds), nonce: 0, leaving: false };
-            meta.globals.members = BTreeMap::from([(mds, member)]);
+            meta.tx.globals.members = BTreeMap::from([(mds, member)]);
         }
-        meta.globals.applied += INDEX_MARGIN;
-        self.report.mds = *meta.globals.members.keys().next().expect("one was put in");
-        self.report.index = meta.globals.applied;
+        meta.tx.globals.applied += INDEX_MARGIN;
+        self.report.mds = *meta.tx.globals.members.keys().next().expect("one was put in");
+        self.report.index = meta.tx.globals.applied;
         Ok(())
     }
 
     fn scan(&self, table: u8) -> Vec<(Vec<u8>, Vec<u8>)> {
-        self.meta.kv.scan(&[table], &[table + 1], usize::MAX)
+        self.meta.tx.kv().scan(&[table], &[table + 1], usize::MAX)
     }
 
     fn clear(&mut self, table: u8) {
         for (key, _) in self.scan(table) {
-            self.meta.kv.delete(&key);
+            self.meta.tx.kv_mut().delete(&key);
         }
     }
 
@@ -273,8 +276,8 @@ impl Recovery<'_> {
         for (key, value) in self.scan(keys::DROP) {
             let (volume, indexes): (_, Range<u64>) = (VolumeId(keys::number(&key, 1)), decode_record(&value));
             let (from, to) = (keys::chunk(volume, indexes.start), chunks_end(volume, indexes.end));
-            for (chunk, _) in self.meta.kv.scan(&from, &to, usize::MAX) {
-                self.meta.kv.delete(&chunk);
+            for (chunk, _) in self.meta.tx.kv().scan(&from, &to, usize::MAX) {
+                self.meta.tx.kv_mut().delete(&chunk);
             }
         }
     }
@@ -290,13 +293,15 @@ impl Recovery<'_> {
         for table in [DROP, HANDLE, HANDLE_OF, LEASE, OFFLINE, SESSION].into_iter().chain(of_servers).chain(of_damage) {
             self.clear(table);
         }
-        self.meta.load_orders();
+        self.clear(keys::JOINED);
+        self.clear(keys::WRITER);
+        orders::load_orders(&mut self.meta.tx, &mut self.meta.upkeep);
         self.meta.sessions.clear();
-        self.meta.damaged.clear();
-        self.meta.damage = Default::default();
-        self.meta.globals.counts = ChunkCounts::default();
-        self.meta.globals.brake = None;
-        self.meta.globals.repairing = false;
+        self.meta.upkeep.damaged.clear();
+        self.meta.upkeep.damage = Default::default();
+        self.meta.tx.globals.counts = ChunkCounts::default();
+        self.meta.tx.globals.brake = None;
+        self.meta.tx.globals.repairing = false;
         for (key, value) in self.scan(keys::INODE) {
             let mut inode: Inode = decode_record(&value);
             if !inode.has_content() && inode.handles == 0 {
@@ -321,14 +326,14 @@ impl Recovery<'_> {
         let replaced = listings.iter().flat_map(|listing| &listing.disks).map(|(cs, _)| *cs);
         let highest = listings.iter().flat_map(named).chain(replaced).max().map_or(0, |cs| cs.0.saturating_add(1));
         let margin = CS_MARGIN.saturating_mul(self.recoveries() as u32);
-        self.meta.globals.next_cs = self.meta.globals.next_cs.max(highest).saturating_add(margin);
+        self.meta.tx.globals.next_cs = self.meta.tx.globals.next_cs.max(highest).saturating_add(margin);
     }
 
     /// Puts the chunk servers in; returns the id of each listing, none for those left out.
     fn servers(&mut self, listings: &[Listing]) -> Result<Vec<Option<CsId>>, RecoverError> {
         self.advance_servers(listings);
         let left_out = self.left_out(listings)?;
-        for server in self.meta.servers.values_mut() {
+        for server in self.meta.fleet.servers.values_mut() {
             server.presence = Presence::Inactive;
             server.rebuilding = 0;
             server.boot = 0;
@@ -343,10 +348,10 @@ impl Recovery<'_> {
         let read = listings.iter().zip(&ids).filter(|(_, cs)| cs.is_some()).map(|(listing, _)| listing);
         // Its own server has a later disk, which was not given, unless the old state knows better.
         let behind = left_out.iter().filter_map(|at| listings[*at].cs);
-        for cs in read.flat_map(named).chain(behind).filter(|cs| !self.meta.servers.contains_key(cs)) {
+        for cs in read.flat_map(named).chain(behind).filter(|cs| !self.meta.fleet.servers.contains_key(cs)) {
             missing.insert(cs, String::new());
         }
-        for (cs, server) in self.meta.servers.iter_mut().filter(|(_, server)| !server.dropped) {
+        for (cs, server) in self.meta.fleet.servers.iter_mut().filter(|(_, server)| !server.dropped) {
             if !self.read.contains(cs) {
                 missing.insert(*cs, server.repository.clone());
                 // What it has may be older or newer than what the others have: only another recovery can tell.
@@ -363,16 +368,16 @@ impl Recovery<'_> {
     fn server(&mut self, listing: &Listing) -> CsId {
         let known = self.server_with(listing.store);
         let cs = known.or(listing.cs).unwrap_or_else(|| {
-            let new = CsId(self.meta.globals.next_cs);
-            self.meta.globals.next_cs += 1;
+            let new = CsId(self.meta.tx.globals.next_cs);
+            self.meta.tx.globals.next_cs += 1;
             new
         });
         if known.is_none() {
             self.past.add_stranger(cs);
             self.forget_disk_before(cs, listing);
         }
-        if let Some(disk) = listing.disk.filter(|disk| *disk > self.meta.disk(cs)) {
-            self.meta.set_disk(cs, disk);
+        if let Some(disk) = listing.disk.filter(|disk| *disk > chunks::disk(&self.meta.fleet, cs)) {
+            self.meta.nodes().set_disk(cs, disk);
         }
         let stats = CsStats {
             capacity: listing.capacity,
@@ -380,7 +385,7 @@ impl Recovery<'_> {
             chunks: listing.copies.len() as u64,
             ..CsStats::default()
         };
-        let server = self.meta.servers.entry(cs).or_insert_with(|| {
+        let server = self.meta.fleet.servers.entry(cs).or_insert_with(|| {
             // Nobody is reached there: the server says where it is when it registers.
             let addr = SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0));
             let location = Location { host: listing.host, ..Location::default() };
@@ -401,7 +406,7 @@ impl Recovery<'_> {
         let volume = copies().map(|copy| copy.volume.0).chain(fenced).map(packs::number_of).max().unwrap_or(0);
         // The numbers of small files are in no listing, so each recovery passes what those before it have given out.
         let recoveries = if planted!("recovery_repeats_ids") { 1 } else { self.recoveries() };
-        let globals = &mut self.meta.globals;
+        let globals = &mut self.meta.tx.globals;
         globals.next_chunk = globals.next_chunk.max(chunk.saturating_add(1)).saturating_add(CHUNK_MARGIN);
         globals.next_inode = globals.next_inode.max(volume.saturating_add(1)).saturating_add(INODE_MARGIN * recoveries);
         // A recovery may be repeated, while a client of the one before still runs: only the time tells them apart. No
@@ -486,7 +491,7 @@ impl Recovery<'_> {
         for ((volume, index), claims) in places {
             let id = InodeId(volume.0);
             // Ids are shared with directories and the like: a chunk that claims such a volume is odd.
-            if !self.inodes.contains_key(&id) && self.meta.kv.get(&keys::inode(id)).is_none() && volume.0 > 1 {
+            if !self.inodes.contains_key(&id) && self.meta.tx.kv().get(&keys::inode(id)).is_none() && volume.0 > 1 {
                 volumes.entry(*volume).or_default().push((index, claims));
             }
         }
@@ -496,7 +501,7 @@ impl Recovery<'_> {
             let sizes = chunks.iter().flat_map(|(_, claims)| claims.iter());
             let last = sizes.filter_map(|(chunk, seen)| Some((*chunk, chunk_shift(seen)?))).max();
             let Some((_, shift)) = last else { continue };
-            let root: Inode = self.meta.record(&keys::inode(InodeId::ROOT)).expect("a state has its root");
+            let root: Inode = self.meta.tx.record(&keys::inode(InodeId::ROOT)).expect("a state has its root");
             let mut policy = root.policy;
             policy.chunk_shift = shift;
             let found = usual_copies(&chunks);
@@ -507,7 +512,7 @@ impl Recovery<'_> {
             };
             (policy.replicas, policy.minimum) = (redundancy.replicas(), redundancy.minimum());
             policy.tier = copies()
-                .filter_map(|(cs, _)| self.meta.servers.get(cs))
+                .filter_map(|(cs, _)| self.meta.fleet.servers.get(cs))
                 .map(|server| server.tier)
                 .min()
                 .unwrap_or(policy.tier);
@@ -548,29 +553,29 @@ impl Recovery<'_> {
         let names = std::iter::once(format!("recovered-{}", volume.0))
             .chain((2u64..).map(|n| format!("recovered-{}-{n}", volume.0)));
         let key = |name: &str| keys::bytes(keys::NAME, name.as_bytes());
-        let mut free = names.filter(|name| self.meta.kv.get(&key(name)).is_none());
+        let mut free = names.filter(|name| self.meta.tx.kv().get(&key(name)).is_none());
         let name = free.next().expect("names do not end");
-        self.meta.put_record(&key(&name), &volume);
+        self.meta.tx.put_record(&key(&name), &volume);
         inode.text = name.clone().into_bytes();
-        self.meta.globals.volumes += 1;
+        self.meta.tx.globals.volumes += 1;
         name
     }
 
     /// A new directory in the root, for what has no name.
     fn make_directory(&mut self) -> (InodeId, String) {
-        let name = directory_name(&self.meta);
-        let id = InodeId(self.meta.globals.next_inode);
-        self.meta.globals.next_inode += 1;
-        self.meta.globals.inodes += 1;
-        let mut root: Inode = self.meta.record(&keys::inode(InodeId::ROOT)).expect("a state has its root");
+        let name = directory_name(&self.meta.tx);
+        let id = InodeId(self.meta.tx.globals.next_inode);
+        self.meta.tx.globals.next_inode += 1;
+        self.meta.tx.globals.inodes += 1;
+        let mut root: Inode = self.meta.tx.record(&keys::inode(InodeId::ROOT)).expect("a state has its root");
         let mut inode = Inode::new(InodeKind::Directory, 0o700, 0, 0, root.policy, self.options.wall_ns);
         inode.parent = InodeId::ROOT;
-        self.meta.put_inode(id, &inode);
-        let added = self.meta.add_entry(InodeId::ROOT, name.as_bytes(), id, InodeKind::Directory);
+        self.meta.tx.put_inode(id, &inode);
+        let added = self.meta.namespace().add_entry(InodeId::ROOT, name.as_bytes(), id, InodeKind::Directory);
         added.expect("the name is free and hashes hardly ever collide");
         root.size += 1;
         root.nlink += 1;
-        self.meta.put_inode(InodeId::ROOT, &root);
+        self.meta.tx.put_inode(InodeId::ROOT, &root);
         self.directory = Some(id);
         (id, name)
     }
@@ -578,12 +583,12 @@ impl Recovery<'_> {
     fn name_file(&mut self, directory: &(InodeId, String), volume: VolumeId) -> String {
         let (id, path) = directory;
         let name = format!("volume-{}", volume.0);
-        let added = self.meta.add_entry(*id, name.as_bytes(), InodeId(volume.0), InodeKind::File);
+        let added = self.meta.namespace().add_entry(*id, name.as_bytes(), InodeId(volume.0), InodeKind::File);
         added.expect("each volume has its own name in a new directory");
-        let mut inode: Inode = self.meta.record(&keys::inode(*id)).expect("just made");
+        let mut inode: Inode = self.meta.tx.record(&keys::inode(*id)).expect("just made");
         inode.size += 1;
-        self.meta.put_inode(*id, &inode);
-        self.meta.globals.inodes += 1;
+        self.meta.tx.put_inode(*id, &inode);
+        self.meta.tx.globals.inodes += 1;
         format!("/{path}/{name}")
     }
 
@@ -671,10 +676,10 @@ impl Recovery<'_> {
         self.note_damaged(&before, seen, old);
         // Two steps: the second is a version change, so that the copies are ordered to adopt it and the set of no
         // version there ever was is changed (I7).
-        self.meta.set_chunk(volume, index, None, Some(&mut before), false);
+        self.meta.chunks().set_chunk(volume, index, None, Some(&mut before), false);
         if !waits {
             let mut after = Chunk { version, ..before.clone() };
-            self.meta.set_chunk(volume, index, Some(&before), Some(&mut after), true);
+            self.meta.chunks().set_chunk(volume, index, Some(&before), Some(&mut after), true);
         }
         self.account(place, seen, &members);
     }
@@ -694,7 +699,9 @@ impl Recovery<'_> {
     /// acknowledged by all of these. But it may have moved on, too: so no server must be known to be missing.
     fn holds_nothing(&self, seen: &[Seen<'_>]) -> bool {
         let has_none = |cs: CsId| {
-            self.read.contains(&cs) && self.meta.disk(cs) == 0 && !seen.iter().any(|(other, _)| *other == cs)
+            self.read.contains(&cs)
+                && chunks::disk(&self.meta.fleet, cs) == 0
+                && !seen.iter().any(|(other, _)| *other == cs)
         };
         let latest = seen.iter().map(|(_, copy)| copy).max_by_key(|copy| copy.set_version);
         let mut sources = latest.iter().flat_map(|copy| &copy.replicas).filter(|r| r.role == ReplicaRole::Current);
@@ -713,7 +720,7 @@ impl Recovery<'_> {
             replica.role == ReplicaRole::Current
                 && !self.read.contains(&replica.cs)
                 && !(is_another_given && self.options.removed.contains(&replica.cs))
-                && self.meta.servers.get(&replica.cs).is_some_and(|server| !server.dropped)
+                && self.meta.fleet.servers.get(&replica.cs).is_some_and(|server| !server.dropped)
         };
         old.replicas.iter().filter(away).copied().collect()
     }
@@ -763,26 +770,31 @@ impl Recovery<'_> {
             let now = self.inodes[&InodeId(volume.0)].size;
             self.report.problems.push(Problem::Grown { volume, before, now });
         }
+        // A snapshot saves a file that has grown, and must then see its layers and its key.
+        for (&volume, &head) in &self.heads {
+            self.meta.layers().change_extras(volume, |extras| extras.head = Some(head));
+        }
         for (id, inode) in std::mem::take(&mut self.inodes) {
-            self.meta.put_inode(id, &inode);
-            let going = self.meta.kv.get(&keys::one(keys::GARBAGE, id.0)).is_some();
+            self.meta.tx.put_inode(id, &inode);
+            let going = self.meta.tx.kv().get(&keys::one(keys::GARBAGE, id.0)).is_some();
             if !going && inode.is_gone() && !self.heads.contains_key(&VolumeId::of_inode(id)) {
-                self.meta.free_if_orphan(id, inode);
+                self.meta.namespace().free_if_orphan(id, inode);
             }
         }
         self.finish_layers();
         self.finish_packs();
-        crate::directory_quotas::settle(&mut self.meta);
-        let globals = &mut self.meta.globals;
+        crate::directory_quotas::settle(&mut self.meta.tx);
+        self.report.inexact_snapshots = crate::directory_snapshots::mark_inexact(&mut self.meta.tx);
+        let globals = &mut self.meta.tx.globals;
         globals.config.insert(HOLD.to_owned(), 1);
         globals.topology_revision += 1;
         (self.report.inodes, self.report.block_volumes) = (globals.inodes, globals.volumes);
-        self.report.inodes -= crate::packs::sums(&self.meta).packs;
+        self.report.inodes -= crate::packs::sums(&self.meta.tx).packs + self.scan(keys::SAVED_INODE).len() as u64;
         let text = format!(
             "the metadata was recovered from {} chunk servers; nothing is deleted until {HOLD} is set to 0",
             self.report.servers.len()
         );
-        self.meta.event(Severity::Warning, "MDS-1002", text);
+        self.meta.tx.event(Severity::Warning, "MDS-1002", text);
         assert!(self.meta.sessions.is_empty(), "sessions are gone");
     }
 }

@@ -1,11 +1,13 @@
 //! The key-value table of the services: transactions, and ephemeral keys that end with a session.
 
 use crate::command::Answer;
-use crate::state::Meta;
+use crate::monitor::events;
+use crate::nodes::sessions::Sessions;
 use crate::storage::keys;
 use crate::storage::kv::Kv;
 use crate::storage::record::SessionState;
 use crate::storage::versioned::{ServiceValue, VERSION, decode_row};
+use crate::tx::Tx;
 use cairn_types::ClientId;
 use cairn_wire::mds::facts::{AUDIT_SIZE_MAX, Audit, EventFact};
 use cairn_wire::mds::services::{
@@ -79,103 +81,102 @@ fn check(transaction: &Transaction, audits: &[(u32, Audit)]) -> Result<(), MdsEr
     Ok(())
 }
 
-impl<K: Kv> Meta<K> {
-    pub(crate) fn service_query(&self, request: &ServiceRequest) -> Answer {
-        match request {
-            ServiceRequest::Get { key } => {
-                let entry = self.row(&row_key(key)).and_then(|row| self.service_entry(key.clone(), row));
-                reply(ServiceReply::Entries { entries: entry.into_iter().collect(), end: true })
+pub(crate) fn service_query<K: Kv>(tx: &Tx<K>, sessions: &Sessions, request: &ServiceRequest) -> Answer {
+    match request {
+        ServiceRequest::Get { key } => {
+            let entry = tx.row(&row_key(key)).and_then(|row| service_entry(sessions, key.clone(), row));
+            reply(ServiceReply::Entries { entries: entry.into_iter().collect(), end: true })
+        }
+        ServiceRequest::List { prefix, after, limit } => reply(service_list(tx, sessions, prefix, after, *limit)),
+        ServiceRequest::EventFacts { after } => reply(events::event_facts(tx, *after)),
+        _ => Err(MdsError::Invalid("the metadata state does not answer this request".into())),
+    }
+}
+
+/// An ephemeral key is gone as soon as the leases of its session are void, though it is cleared away in steps.
+fn service_entry(sessions: &Sessions, key: String, row: ServiceValue) -> Option<Entry> {
+    let holds = |owner| sessions.get(&owner).is_some_and(|session| session.state != SessionState::Freeing);
+    let ServiceValue { value, revision, owner } = row;
+    owner.is_none_or(holds).then_some(Entry { key, value, revision, owner })
+}
+
+fn service_revision<K: Kv>(tx: &Tx<K>, sessions: &Sessions, key: &str) -> u64 {
+    let entry = tx.row(&row_key(key)).and_then(|row| service_entry(sessions, String::new(), row));
+    entry.map_or(0, |entry| entry.revision)
+}
+
+fn service_list<K: Kv>(tx: &Tx<K>, sessions: &Sessions, prefix: &str, after: &str, limit: u32) -> ServiceReply {
+    let (first, end) = (row_key(prefix), keys::after(&row_key(prefix)));
+    let mut from = [row_key(after), vec![0]].concat().max(first);
+    let limit = (limit as usize).clamp(1, LIST_MAX);
+    let (mut entries, mut size) = (Vec::new(), 0);
+    while from < end {
+        let page = tx.kv().scan(&from, &end, LIST_PAGE);
+        let Some((last, _)) = page.last() else { break };
+        from = [last, &[0][..]].concat();
+        for (key, row) in page {
+            if entries.len() == limit || size >= LIST_BYTES_MAX {
+                return ServiceReply::Entries { entries, end: false };
             }
-            ServiceRequest::List { prefix, after, limit } => reply(self.service_list(prefix, after, *limit)),
-            ServiceRequest::EventFacts { after } => reply(self.event_facts(*after)),
-            _ => Err(MdsError::Invalid("the metadata state does not answer this request".into())),
+            size += key.len() + row.len();
+            entries.extend(service_entry(sessions, String::from_utf8_lossy(&key[1..]).into_owned(), decode_row(&row)));
         }
     }
+    ServiceReply::Entries { entries, end: true }
+}
 
-    /// An ephemeral key is gone as soon as the leases of its session are void, though it is cleared away in steps.
-    fn service_entry(&self, key: String, row: ServiceValue) -> Option<Entry> {
-        let holds = |owner| self.sessions.get(&owner).is_some_and(|session| session.state != SessionState::Freeing);
-        let ServiceValue { value, revision, owner } = row;
-        owner.is_none_or(holds).then_some(Entry { key, value, revision, owner })
-    }
-
-    fn service_revision(&self, key: &str) -> u64 {
-        let entry = self.row(&row_key(key)).and_then(|row| self.service_entry(String::new(), row));
-        entry.map_or(0, |entry| entry.revision)
-    }
-
-    fn service_list(&self, prefix: &str, after: &str, limit: u32) -> ServiceReply {
-        let (first, end) = (row_key(prefix), keys::after(&row_key(prefix)));
-        let mut from = [row_key(after), vec![0]].concat().max(first);
-        let limit = (limit as usize).clamp(1, LIST_MAX);
-        let (mut entries, mut size) = (Vec::new(), 0);
-        while from < end {
-            let page = self.kv.scan(&from, &end, LIST_PAGE);
-            let Some((last, _)) = page.last() else { break };
-            from = [last, &[0][..]].concat();
-            for (key, row) in page {
-                if entries.len() == limit || size >= LIST_BYTES_MAX {
-                    return ServiceReply::Entries { entries, end: false };
-                }
-                size += key.len() + row.len();
-                entries.extend(self.service_entry(String::from_utf8_lossy(&key[1..]).into_owned(), decode_row(&row)));
-            }
+/// A shortage of metadata space does not refuse it: logins, audit records and alerts are needed to end one.
+pub(crate) fn service_commit<K: Kv>(
+    tx: &mut Tx<K>,
+    sessions: &Sessions,
+    client: ClientId,
+    transaction: Transaction,
+    audits: &[(u32, Audit)],
+) -> Answer {
+    check(&transaction, audits)?;
+    for (key, expected) in transaction.conditions {
+        let revision = service_revision(tx, sessions, &key);
+        if revision != expected {
+            return reply(ServiceReply::Conflict { key, revision });
         }
-        ServiceReply::Entries { entries, end: true }
     }
-
-    /// A shortage of metadata space does not refuse it: logins, audit records and alerts are needed to end one.
-    pub(crate) fn service_commit(
-        &mut self,
-        client: ClientId,
-        transaction: Transaction,
-        audits: &[(u32, Audit)],
-    ) -> Answer {
-        check(&transaction, audits)?;
-        for (key, expected) in transaction.conditions {
-            let revision = self.service_revision(&key);
-            if revision != expected {
-                return reply(ServiceReply::Conflict { key, revision });
-            }
-        }
-        let revision = self.globals.applied;
-        for write in transaction.writes {
-            self.service_delete(write.key());
-            if let Write::Put { key, value, ephemeral } = write {
-                let owner = ephemeral.then_some(client);
-                self.put_row(&row_key(&key), &ServiceValue { value, revision, owner });
-                if ephemeral {
-                    self.put_row(&owner_key(client, &key), &client);
-                }
-            }
-        }
-        for (event, index) in transaction.events.into_iter().zip(0_u32..) {
-            let text = event.text.chars().take(EVENT_TEXT_MAX).map(|c| if c.is_control() { '\u{fffd}' } else { c });
-            match audits.iter().find(|(at, _)| *at == index) {
-                Some((_, audit)) => {
-                    let fact = EventFact::Audit(Box::new(audit.clone()));
-                    self.event_with_fact(event.severity, &event.code, text.collect(), fact);
-                }
-                None => self.event(event.severity, &event.code, text.collect()),
+    let revision = tx.globals.applied;
+    for write in transaction.writes {
+        service_delete(tx, write.key());
+        if let Write::Put { key, value, ephemeral } = write {
+            let owner = ephemeral.then_some(client);
+            tx.put_row(&row_key(&key), &ServiceValue { value, revision, owner });
+            if ephemeral {
+                tx.put_row(&owner_key(client, &key), &client);
             }
         }
-        reply(ServiceReply::Committed { revision })
     }
-
-    fn service_delete(&mut self, key: &str) {
-        if let Some(ServiceValue { owner, .. }) = self.row(&row_key(key)) {
-            self.delete(&row_key(key));
-            owner.into_iter().for_each(|owner| self.delete(&owner_key(owner, key)));
+    for (event, index) in transaction.events.into_iter().zip(0_u32..) {
+        let text = event.text.chars().take(EVENT_TEXT_MAX).map(|c| if c.is_control() { '\u{fffd}' } else { c });
+        match audits.iter().find(|(at, _)| *at == index) {
+            Some((_, audit)) => {
+                let fact = EventFact::Audit(Box::new(audit.clone()));
+                tx.event_with_fact(event.severity, &event.code, text.collect(), fact);
+            }
+            None => tx.event(event.severity, &event.code, text.collect()),
         }
     }
+    reply(ServiceReply::Committed { revision })
+}
 
-    /// Deletes at most `limit` ephemeral keys of a session, and returns how many.
-    pub(crate) fn clear_ephemeral_keys(&mut self, client: ClientId, limit: usize) -> usize {
-        let prefix = keys::one(keys::EPHEMERAL, client.0);
-        let rows = self.kv.scan(&prefix, &keys::after(&prefix), limit);
-        for (key, _) in &rows {
-            self.service_delete(&String::from_utf8_lossy(&key[prefix.len()..]));
-        }
-        rows.len()
+fn service_delete<K: Kv>(tx: &mut Tx<K>, key: &str) {
+    if let Some(ServiceValue { owner, .. }) = tx.row(&row_key(key)) {
+        tx.delete(&row_key(key));
+        owner.into_iter().for_each(|owner| tx.delete(&owner_key(owner, key)));
     }
+}
+
+/// Deletes at most `limit` ephemeral keys of a session, and returns how many.
+pub(crate) fn clear_ephemeral_keys<K: Kv>(tx: &mut Tx<K>, client: ClientId, limit: usize) -> usize {
+    let prefix = keys::one(keys::EPHEMERAL, client.0);
+    let rows = tx.kv().scan(&prefix, &keys::after(&prefix), limit);
+    for (key, _) in &rows {
+        service_delete(tx, &String::from_utf8_lossy(&key[prefix.len()..]));
+    }
+    rows.len()
 }

@@ -92,13 +92,13 @@ impl BackupPolicy {
     /// The snapshot policy with the same schedule and volumes.
     pub fn schedule(&self) -> Policy {
         let Self { name, every_seconds, at, time_zone, keep, tags, templates, all, .. } = self.clone();
-        Policy { name, every_seconds, at, time_zone, keep, tags, templates, default: all, copy: None }
+        Policy { name, every_seconds, at, time_zone, keep, tags, templates, default: all, ..Policy::default() }
     }
 
     /// This policy with another [schedule](BackupPolicy::schedule).
     #[must_use]
     pub fn with_schedule(self, schedule: Policy) -> Self {
-        let Policy { name, every_seconds, at, time_zone, keep, tags, templates, default, copy: _ } = schedule;
+        let Policy { name, every_seconds, at, time_zone, keep, tags, templates, default, .. } = schedule;
         Self { name, every_seconds, at, time_zone, keep, tags, templates, all: default, ..self }
     }
 

@@ -68,7 +68,7 @@ impl From<MdsError> for Error {
             NotFound(_) => Code::NotFound,
             Exists(_) => Code::AlreadyExists,
             Invalid(_) => Code::InvalidArgument,
-            Refused(_) | Posix(_) | Held { .. } | Packed(_) => Code::FailedPrecondition,
+            Refused(_) | Posix(_) | Held { .. } | Packed(_) | Borrowed(_) => Code::FailedPrecondition,
             StaleEpoch { .. } => Code::Aborted,
             NoSpace(_) => Code::ResourceExhausted,
             NotLeader { .. }

@@ -41,6 +41,11 @@ pub(crate) fn directory(volume: &str) -> Option<&str> {
     volume.strip_prefix(DIRECTORY_PREFIX).filter(|path| path.starts_with('/'))
 }
 
+/// The path and the name in the id of a snapshot of a file volume; none for that of a block volume.
+pub(crate) fn directory_snapshot(id: &str) -> Option<(&str, &str)> {
+    directory(id)?.rsplit_once('@')
+}
+
 /// Checks a name or an id that a request must have.
 pub(crate) fn required<'a>(what: &str, text: &'a str) -> Result<&'a str> {
     match text.len() {

@@ -40,6 +40,7 @@ pub mod controller_rpc {
     pub const CREATE_DELETE_VOLUME: i32 = 1;
     pub const PUBLISH_UNPUBLISH_VOLUME: i32 = 2;
     pub const CREATE_DELETE_SNAPSHOT: i32 = 5;
+    pub const LIST_SNAPSHOTS: i32 = 6;
     pub const CLONE_VOLUME: i32 = 7;
     pub const PUBLISH_READONLY: i32 = 8;
     pub const EXPAND_VOLUME: i32 = 9;
@@ -199,6 +200,19 @@ messages! {
     }
     DeleteSnapshotRequest {
         snapshot_id: String = [string, tag = "1"],
+    }
+    ListSnapshotsRequest {
+        max_entries: i32 = [int32, tag = "1"],
+        starting_token: String = [string, tag = "2"],
+        source_volume_id: String = [string, tag = "3"],
+        snapshot_id: String = [string, tag = "4"],
+    }
+    ListSnapshotsResponse {
+        entries: Vec<SnapshotEntry> = [message, repeated, tag = "1"],
+        next_token: String = [string, tag = "2"],
+    }
+    SnapshotEntry {
+        snapshot: Option<Snapshot> = [message, optional, tag = "1"],
     }
 }
 

@@ -109,7 +109,7 @@ impl Facts {
         Self {
             name: read_value("/proc/sys/kernel/hostname").unwrap_or_default(),
             host_id,
-            boot_id: read_value("/proc/sys/kernel/random/boot_id").unwrap_or_default(),
+            boot_id: cairn_env_real::boot_id().unwrap_or_default(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             began_ns: cairn_env_real::clock::wall_ns(),
             ..Self::default()

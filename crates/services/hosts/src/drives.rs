@@ -106,7 +106,7 @@ pub fn digest<'a>(parts: impl IntoIterator<Item = &'a [u8]>) -> String {
 /// Changes when the path of a disk leads to another disk, when the host restarts, and with each write to a device.
 pub fn fingerprint(disk: &Disk) -> Result<String> {
     let read = || -> io::Result<String> {
-        let (found, boot) = (disk.path.metadata()?, value("/proc/sys/kernel/random".as_ref(), "boot_id"));
+        let (found, boot) = (disk.path.metadata()?, cairn_env_real::boot_id().unwrap_or_default());
         let place = format!("{boot} {:?} {:?}", disk.path, disk.content);
         if !disk.is_raw {
             return Ok(digest([place.as_bytes(), &found.dev().to_le_bytes(), &found.ino().to_le_bytes()]));

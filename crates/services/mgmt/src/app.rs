@@ -17,7 +17,7 @@ use tokio::task::JoinSet;
 /// How long requests and background tasks may take to finish at shutdown.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(3);
 const RECOVER_AUDIT_PERIOD: Duration = Duration::from_secs(10);
-const SWEEP_IMAGES_PERIOD: Duration = Duration::from_secs(60);
+const SWEEP_PERIOD: Duration = Duration::from_secs(60);
 const DELETE_EXPIRED_PERIOD: Duration = Duration::from_secs(600);
 
 /// Why an instance did not start or has stopped.
@@ -190,13 +190,17 @@ async fn clean_up(core: &Core) {
     let duty = |name, context, period| Duty::new(name, context, Backoff::fixed(period));
     let audit = duty("audit", "could not look for interrupted requests", RECOVER_AUDIT_PERIOD);
     let expiry = duty("expiry", "could not delete expired records", DELETE_EXPIRED_PERIOD);
-    let images = duty("images", "could not remove what an interrupted import or export has left", SWEEP_IMAGES_PERIOD);
+    let images = duty("images", "could not remove what an interrupted import or export has left", SWEEP_PERIOD);
     let images = images.uninterruptible();
     let sweep = || core.handle.run(async |local: Local| cairn_admin::images::sweep(&local).await);
+    let restores = duty("restores", "could not remove what an interrupted restore of files has left", SWEEP_PERIOD);
+    let restores = restores.uninterruptible();
+    let sweep_restores = || core.handle.run(async |local: Local| cairn_admin::directory_snapshots::sweep(&local).await);
     tokio::select! {
         never = audit.every(RECOVER_AUDIT_PERIOD, || audit::recover(&core.store)) => match never {},
         never = expiry.every(DELETE_EXPIRED_PERIOD, || delete_expired(&core.store)) => match never {},
-        never = images.every(SWEEP_IMAGES_PERIOD, sweep) => match never {},
+        never = images.every(SWEEP_PERIOD, sweep) => match never {},
+        never = restores.every(SWEEP_PERIOD, sweep_restores) => match never {},
     }
 }
 

@@ -3,6 +3,7 @@
 
 use crate::App;
 use cairn_admin::damage::{self, Damaged};
+use cairn_admin::directory_snapshots::Root;
 use cairn_admin::quotas::Quota;
 use cairn_alerts::{ActiveAlert, Severity};
 use cairn_bridge::mirror::Mirror;
@@ -28,6 +29,7 @@ pub fn metric_catalogue() -> Families {
     transfers(&mut out, &[], &[]);
     mirrors(&mut out, &[]);
     quotas(&mut out, None);
+    directory_snapshots(&mut out, None);
     backups(&mut out, Vec::new());
     trash(&mut out, None);
     lost(&mut out, None);
@@ -52,6 +54,7 @@ pub(crate) async fn render(app: &App, deadline: Duration) -> String {
         within(deadline, app.run(async |local| damage::current_losses(&local.client).await)),
         within(deadline, app.run(async |local| cairn_admin::duties::list(&local.cluster).await)),
         within(deadline, cairn_bridge::mirror::list(&app.store)),
+        within(deadline, app.run(async |local| cairn_admin::directory_snapshots::roots(&local).await)),
     );
     alerts(&mut out, found.0.as_ref().map(|list| &list.alerts[..]));
     buckets(&mut out, found.1);
@@ -62,6 +65,7 @@ pub(crate) async fn render(app: &App, deadline: Duration) -> String {
     transfers(&mut out, &replicated, &mirrored);
     mirrors(&mut out, &mirrored);
     quotas(&mut out, found.5);
+    directory_snapshots(&mut out, found.10);
     backups(&mut out, found.6.unwrap_or_default());
     lost(&mut out, found.7.map(|losses| damage::summarize(&losses)));
     duties(&mut out, &found.8.unwrap_or_default());
@@ -129,6 +133,11 @@ fn quotas(out: &mut Families, all: Option<Vec<Quota>>) {
     add("quota_files", "Most files, if the directory has that limit.", |it| it.quota_files);
 }
 
+fn directory_snapshots(out: &mut Families, roots: Option<Vec<Root>>) {
+    let family = out.gauge("directory_snapshots", &[], "Snapshots of directories.");
+    roots.iter().for_each(|all| family.set(Vec::new(), all.iter().fold(0.0, |sum, it| sum + f64::from(it.snapshots))));
+}
+
 /// `allocated` has the bytes of each volume in the trash.
 fn trash(out: &mut Families, allocated: Option<Vec<u64>>) {
     let family = out.gauge("trash_volumes", &[], "Volumes in the trash.");
@@ -164,8 +173,14 @@ fn policies(out: &mut Families, policies: &[cairn_policy::PolicyInfo]) {
     runs().for_each(|(labels, run)| family.set(labels, run.volumes as f64));
     let family = out.gauge("policy_last_run_timestamp_seconds", &["policy"], "When its last run began.");
     runs().for_each(|(labels, run)| family.set(labels, run.run_ns as f64 / 1e9));
-    let family = out.gauge("policy_failing", &["policy"], "1 if its last run failed for a volume.");
+    let family = out.gauge("policy_failing", &["policy"], "1 if its last run failed for a volume or a directory.");
     runs().for_each(|(labels, run)| family.set(labels, flag(run.error.is_some())));
+    let family = out.gauge("policy_directory_failing", &["policy", "path"], "1 if its last run failed for this path.");
+    for it in policies {
+        for run in &it.directories {
+            family.set(vec![it.policy.name.clone(), run.path.clone()], flag(run.error.is_some()));
+        }
+    }
 }
 
 fn backups(out: &mut Families, mut all: Vec<cairn_backup::health::Outcome>) {

@@ -7,11 +7,13 @@
 
 mod calendar;
 mod copy;
+mod directories;
 mod policy;
 mod retention;
 mod runner;
 mod scheduler;
 
+pub use directories::PolicyDirectoryStatus;
 pub use policy::{
     PREFIX, Policy, PolicyCopy, PolicyInfo, PolicyStatus, RULES_PREFIX, check_name, choose, create, delete, get, list,
     peer_name_key, update,

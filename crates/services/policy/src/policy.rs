@@ -1,15 +1,17 @@
 //! Policies as records, and which one applies to a volume. Format: `docs/formats/bridge.md`.
 
-use crate::Retention;
 use crate::calendar::{Calendar, DAY_SECONDS, Period, SECOND_NS};
+use crate::directories::{self, PolicyDirectoryStatus};
+use crate::{Retention, stamp, time_of};
 use cairn_admin::locks::Mark;
 use cairn_admin::settings::{has_tags, split_tag};
 use cairn_admin::{Error, Result};
 pub use cairn_records::peers::peer_name_key;
-use cairn_service::{Batch, Record, Store};
+use cairn_service::{Batch, Record, Store, Stored};
 use cairn_types::NameRule;
 use cairn_wire::mds::catalog::VolumeDetails;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use utoipa::ToSchema;
 
 /// The prefix of all keys of this crate.
@@ -23,7 +25,7 @@ const EVERY_SECONDS: std::ops::RangeInclusive<u64> = 10..=366 * 86_400;
 const KEPT_MAX: u32 = 500;
 const SELECTORS_MAX: usize = 64;
 
-/// When volumes get snapshots, and how long those are kept.
+/// When volumes and directories get snapshots, and how long those are kept.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Policy {
@@ -50,6 +52,9 @@ pub struct Policy {
     /// It applies to volumes that no other policy selects.
     #[serde(default)]
     pub default: bool,
+    /// It applies to these directories, each by its path from the root of the cluster.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub directories: Vec<String>,
     /// Where its snapshots are copied.
     pub copy: Option<PolicyCopy>,
 }
@@ -75,7 +80,7 @@ pub struct PolicyStatus {
     pub run_ns: u64,
     /// Number of volumes to which the policy applied.
     pub volumes: u64,
-    /// The first failure.
+    /// The first failure, for a volume or a directory.
     pub error: Option<String>,
 }
 
@@ -88,6 +93,9 @@ pub struct PolicyInfo {
     pub policy: Policy,
     /// Absent until it has run with its present settings.
     pub status: Option<PolicyStatus>,
+    /// The last run for each of its directories that has had one with the present settings.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub directories: Vec<PolicyDirectoryStatus>,
     /// When it is due next, in nanoseconds since 1970.
     pub next_run_ns: u64,
     /// In the response to a change: how many existing snapshots it deletes, without the copies in a peer.
@@ -98,7 +106,16 @@ pub struct PolicyInfo {
 impl PolicyInfo {
     /// A policy as it is listed.
     pub fn new(policy: Policy, status: Option<PolicyStatus>) -> Self {
-        Self { next_run_ns: policy.next_run_ns(), policy, status, expired: None }
+        Self { next_run_ns: policy.next_run_ns(), policy, status, directories: Vec::new(), expired: None }
+    }
+
+    /// Makes the failure of a directory that of the policy, as alerts and metrics read it.
+    fn with_failed_directory(mut self) -> Self {
+        if let Some(failed) = self.directories.iter().find(|it| it.error.is_some()) {
+            let status = self.status.get_or_insert(PolicyStatus { run_ns: failed.run_ns, volumes: 0, error: None });
+            status.error = status.error.take().or_else(|| failed.error.clone());
+        }
+        self
     }
 }
 
@@ -139,9 +156,26 @@ impl Policy {
         self.bounds(cairn_env_real::clock::wall_ns()).end.cast_unsigned() * SECOND_NS
     }
 
+    /// The name of a snapshot that it takes at this time.
+    pub(crate) fn snapshot_name(&self, time_ns: u64) -> String {
+        format!("auto-{}-{}", self.name, stamp(time_ns))
+    }
+
+    /// True when its snapshot of this name belongs to the present period. The name has the time of the clock that
+    /// decides that.
+    pub(crate) fn is_current(&self, snapshot: &str, now_ns: u64) -> bool {
+        time_of(snapshot).is_some_and(|time| self.period_of(time) == self.period_of(now_ns))
+    }
+
+    /// The policy as it is stored: with each directory once, and without needless slashes.
+    pub fn normalized(self) -> Result<Self> {
+        Ok(Self { directories: directories::normalize(&self.directories)?, ..self })
+    }
+
     /// Says why it cannot work, if so.
     pub fn check(&self) -> Result<(), String> {
-        self.check_for("snapshots")
+        self.check_for("snapshots")?;
+        directories::check(self)
     }
 
     /// As [`Policy::check`], for a schedule of other things. `kept` names them, as in `backups`.
@@ -194,10 +228,34 @@ pub fn choose<'a>(policies: &'a [PolicyInfo], volume: &VolumeDetails) -> Option<
 
 /// All policies, by name.
 pub async fn list(store: &Store) -> Result<Vec<PolicyInfo>> {
+    Ok(list_stored(store).await?.into_iter().map(PolicyInfo::with_failed_directory).collect())
+}
+
+/// As [`list`], but `status` is only about the volumes.
+pub(crate) async fn list_stored(store: &Store) -> Result<Vec<PolicyInfo>> {
     let policies = store.list::<Policy>(RULES_PREFIX).await?;
     let statuses = if policies.is_empty() { Vec::new() } else { store.list::<PolicyStatus>(STATUS_PREFIX).await? };
     let status = |name: &str| statuses.iter().find(|it| it.key == status_key(name)).map(|it| it.value.clone());
-    Ok(policies.into_iter().map(|it| PolicyInfo::new(it.value.clone(), status(&it.value.name))).collect())
+    let mut runs = BTreeMap::new();
+    if policies.iter().any(|it| !it.value.directories.is_empty()) {
+        let stored = store.list::<PolicyDirectoryStatus>(directories::STATUS_PREFIX).await?;
+        runs.extend(stored.into_iter().map(|it| (it.key, it.value)));
+    }
+    let info = |policy: Policy| {
+        let directories = directory_keys(&policy).filter_map(|key| runs.remove(&key)).collect();
+        let status = status(&policy.name);
+        PolicyInfo { directories, ..PolicyInfo::new(policy, status) }
+    };
+    Ok(policies.into_iter().map(|it| it.value).map(info).collect())
+}
+
+fn directory_keys(policy: &Policy) -> impl Iterator<Item = String> {
+    (0..policy.directories.len()).map(|position| directories::status_key(&policy.name, position))
+}
+
+/// A batch that deletes what is stored about the runs of a policy.
+fn forget_runs(policy: &Policy) -> Batch {
+    directory_keys(policy).fold(Batch::new().delete(status_key(&policy.name)), Batch::delete)
 }
 
 pub(crate) fn missing(name: &str) -> Error {
@@ -209,9 +267,10 @@ pub async fn get(store: &Store, name: &str) -> Result<PolicyInfo> {
     list(store).await?.into_iter().find(|it| it.policy.name == name).ok_or_else(|| missing(name))
 }
 
-async fn write(store: &Store, policy: Policy, revision: u64) -> Result<PolicyInfo> {
+async fn write(store: &Store, policy: Policy, old: Option<&Stored<Policy>>) -> Result<PolicyInfo> {
     policy.check().map_err(Error::Invalid)?;
-    let mut batch = Batch::new().expect(key(&policy.name), revision);
+    let (policy, revision) = (policy.normalized()?, old.map_or(0, |old| old.revision));
+    let mut batch = forget_runs(old.map_or(&policy, |old| &old.value)).expect(key(&policy.name), revision);
     if let Some(peer) = policy.copy.as_ref().and_then(|copy| copy.peer.as_ref()) {
         let known = store.get::<Mark>(&peer_name_key(peer)).await?;
         let known = known.ok_or_else(|| Error::NotFound(format!("there is no peer `{peer}`")))?;
@@ -221,7 +280,7 @@ async fn write(store: &Store, policy: Policy, revision: u64) -> Result<PolicyInf
     if let Some(other) = list(store).await?.into_iter().find(is_other_default) {
         return Err(Error::Refused(format!("policy `{}` is the default already", other.policy.name)));
     }
-    store.commit(batch.put(key(&policy.name), &policy).delete(status_key(&policy.name))).await?;
+    store.commit(batch.put(key(&policy.name), &policy)).await?;
     Ok(PolicyInfo::new(policy, None))
 }
 
@@ -231,23 +290,23 @@ pub async fn create(store: &Store, policy: Policy) -> Result<PolicyInfo> {
     if store.get::<Policy>(&key(&policy.name)).await?.is_some() {
         return Err(Error::Exists(format!("policy `{}` exists already", policy.name)));
     }
-    write(store, policy, 0).await
+    write(store, policy, None).await
 }
 
 /// Changes a policy. It keeps its name.
 pub async fn update(store: &Store, name: &str, change: impl FnOnce(Policy) -> Result<Policy>) -> Result<PolicyInfo> {
     let old = store.get::<Policy>(&key(name)).await?.ok_or_else(|| missing(name))?;
-    let new = change(old.value)?;
+    let new = change(old.value.clone())?;
     if new.name != name {
         return Err(Error::Invalid("a policy cannot be renamed, because its snapshots carry its name".to_owned()));
     }
-    write(store, new, old.revision).await
+    write(store, new, Some(&old)).await
 }
 
 /// Deletes a policy. Its snapshots and their copies stay.
 pub async fn delete(store: &Store, name: &str) -> Result<()> {
-    store.get::<Policy>(&key(name)).await?.ok_or_else(|| missing(name))?;
-    store.commit(Batch::new().delete(key(name)).delete(status_key(name))).await?;
+    let old = store.get::<Policy>(&key(name)).await?.ok_or_else(|| missing(name))?;
+    store.commit(forget_runs(&old.value).delete(key(name))).await?;
     Ok(())
 }
 
@@ -276,6 +335,25 @@ mod tests {
         assert_eq!(serde_json::to_string(&policy).unwrap(), stored);
         // At noon on 1 January 2026, the last run was at 01:30 UTC.
         assert_eq!(policy.period_of(1_767_268_800 * SECOND_NS), 1_767_231_000);
+    }
+
+    #[test]
+    fn a_directory_that_fails_makes_its_policy_fail() {
+        let listed = |volumes: Option<Option<&str>>, errors: [Option<&str>; 2]| {
+            let run = |error: Option<&str>| PolicyDirectoryStatus {
+                path: "/a".into(),
+                run_ns: 9,
+                error: error.map(str::to_owned),
+            };
+            let status = volumes.map(|error| PolicyStatus { run_ns: 5, volumes: 2, error: error.map(str::to_owned) });
+            let info = PolicyInfo { directories: errors.map(run).into(), ..PolicyInfo::new(gold(), status) };
+            info.with_failed_directory().status.map(|status| (status.run_ns, status.error))
+        };
+        assert_eq!(listed(Some(None), [None, None]), Some((5, None)));
+        assert_eq!(listed(Some(None), [None, Some("gone")]), Some((5, Some("gone".into()))));
+        assert_eq!(listed(Some(Some("held")), [Some("gone"), None]), Some((5, Some("held".into()))));
+        assert_eq!(listed(None, [Some("gone"), None]), Some((9, Some("gone".into()))));
+        assert_eq!(listed(None, [None, None]), None);
     }
 
     #[test]

@@ -1,18 +1,18 @@
 //! One run of a policy: it takes the snapshots that are due, copies them, and deletes those that have expired.
 
 use crate::policy::{self, Policy, PolicyInfo, PolicyStatus, choose};
-use crate::{copy, stamp};
+use crate::{copy, directories};
 use cairn_admin::snapshot_protection::Protected;
 use cairn_admin::{Local, Result, locks, volumes};
 use cairn_env_real::clock::wall_ns;
 use cairn_records::mirrors::Mirrored;
 pub use cairn_records::volumes::{Hold, hold_key};
-use cairn_service::{Batch, Handle, Store};
+use cairn_service::{Batch, Handle, Record, Store, Stored};
 use cairn_types::{Level, VolumeId};
 use cairn_wire::mds::layers::SnapshotInfo;
 use cairn_wire::mds::volume_keys::MIRRORS;
 use cairn_wire::mds::{MdsError, MdsReply, MdsRequest, VolumeInfo};
-use futures::StreamExt;
+use futures::{StreamExt, future};
 use serde::Serialize;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,11 +33,11 @@ pub fn owns(policy: &str, snapshot: &str) -> bool {
 /// What a run did.
 #[derive(Clone, Debug, Default, Serialize, ToSchema)]
 pub struct PolicyRun {
-    /// The snapshots that it took, as `VOLUME@NAME`.
+    /// The snapshots that it took, as `VOLUME@NAME` or `PATH@NAME`.
     pub created: Vec<String>,
     /// The snapshots that it deleted.
     pub deleted: Vec<String>,
-    /// What failed. The other volumes were not affected.
+    /// What failed. The other volumes and directories were not affected.
     pub errors: Vec<String>,
 }
 
@@ -49,13 +49,48 @@ pub(crate) struct Run<'a> {
     pub outcome: RefCell<PolicyRun>,
 }
 
-/// Runs a policy. With `force` every volume gets a snapshot, due or not.
+/// A part of a policy that runs by itself, and has a status of its own.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Part {
+    Volumes,
+    Directory(String),
+}
+
+/// Runs a policy. With `force` every volume and directory gets a snapshot, due or not.
 pub async fn run(local: &Local, name: &str, force: bool) -> Result<PolicyRun> {
-    let (store, run_ns) = (Handle::attach(&local.client, &local.cluster).store(), wall_ns());
+    run_parts(local, name, None, force).await
+}
+
+/// Runs `only` that part of a policy, if it still has it, or else all parts side by side.
+pub(crate) async fn run_parts(local: &Local, name: &str, only: Option<&Part>, force: bool) -> Result<PolicyRun> {
+    let store = Handle::attach(&local.client, &local.cluster).store();
     let stored = store.get::<Policy>(&policy::key(name)).await?.ok_or_else(|| policy::missing(name))?;
-    let policies = policy::list(&store).await?;
-    let groups = groups(local, &store, &policies, name).await?;
-    let run = Run { local, store, policy: &stored.value, outcome: RefCell::default() };
+    let is_wanted = |part: Part| only.is_none_or(|only| *only == part);
+    let of_volumes = async {
+        match is_wanted(Part::Volumes) {
+            true => run_volumes(local, &store, &stored, force).await,
+            false => Ok(PolicyRun::default()),
+        }
+    };
+    let paths = &stored.value.directories;
+    let positions = (0..paths.len()).filter(|position| is_wanted(Part::Directory(paths[*position].clone())));
+    let runs = future::join_all(positions.map(|position| directories::run(local, &store, &stored, position, force)));
+    let (of_volumes, of_directories) = future::join(Box::pin(of_volumes), runs).await;
+    let mut outcome = of_volumes?;
+    for other in of_directories {
+        let PolicyRun { created, deleted, errors } = other?;
+        outcome.created.extend(created);
+        outcome.deleted.extend(deleted);
+        outcome.errors.extend(errors);
+    }
+    Ok(outcome)
+}
+
+async fn run_volumes(local: &Local, store: &Store, stored: &Stored<Policy>, force: bool) -> Result<PolicyRun> {
+    let (name, run_ns) = (&stored.value.name, wall_ns());
+    let policies = policy::list(store).await?;
+    let groups = groups(local, store, &policies, name).await?;
+    let run = Run { local, store: store.clone(), policy: &stored.value, outcome: RefCell::default() };
     let apply = async |group: &Vec<VolumeInfo>| {
         run.note(&group[0], run.cut(group, force).await);
         for volume in group {
@@ -69,10 +104,20 @@ pub async fn run(local: &Local, name: &str, force: bool) -> Result<PolicyRun> {
     futures::stream::iter(&groups).for_each_concurrent(GROUPS_AT_ONCE_MAX, apply).await;
     let (outcome, volumes) = (run.outcome.take(), groups.iter().map(Vec::len).sum::<usize>() as u64);
     let status = PolicyStatus { run_ns, volumes, error: outcome.errors.first().cloned() };
-    let batch = Batch::new().expect(&stored.key, stored.revision).put(policy::status_key(name), &status);
-    match run.store.commit(batch).await {
+    put_status(store, stored, policy::status_key(name), &status).await?;
+    Ok(outcome)
+}
+
+/// Stores the status of a run with the settings `stored`.
+pub(crate) async fn put_status(
+    store: &Store,
+    stored: &Stored<Policy>,
+    key: String,
+    status: &impl Record,
+) -> Result<()> {
+    match store.commit(Batch::new().expect(&stored.key, stored.revision).put(key, status)).await {
         // The policy was changed, and runs again for that.
-        Ok(_) | Err(cairn_service::Error::Conflict { .. }) => Ok(outcome),
+        Ok(_) | Err(cairn_service::Error::Conflict { .. }) => Ok(()),
         Err(error) => Err(error.into()),
     }
 }
@@ -116,9 +161,9 @@ pub async fn select(local: &Local, policy: &Policy) -> Result<Vec<Vec<VolumeInfo
     groups(local, &store, &[PolicyInfo::new(policy.clone(), None)], &policy.name).await
 }
 
-/// Counts the existing snapshots that a policy would delete if it had these settings: those of its volumes, and their
-/// copies on a tier. Copies in a peer are not counted. It precedes every change by a user, and refuses settings that
-/// cannot work in this cluster.
+/// Counts the existing snapshots that a policy would delete if it had these settings: those of its volumes and
+/// directories, and the copies on a tier. Copies in a peer are not counted. It precedes every change by a user, and
+/// refuses settings that cannot work in this cluster.
 pub async fn count_expired(local: &Local, policy: &Policy) -> Result<u64> {
     policy.check().map_err(cairn_admin::Error::Invalid)?;
     if policy.at.is_some() || policy.time_zone.is_some() {
@@ -132,10 +177,11 @@ pub async fn count_expired(local: &Local, policy: &Policy) -> Result<u64> {
     }
     let store = Handle::attach(&local.client, &local.cluster).store();
     let mut policies = policy::list(&store).await?;
+    let mut count = directories::count_expired(local, &policy.clone().normalized()?, &policies).await?;
     policies.retain(|it| it.policy.name != policy.name);
     policies.push(PolicyInfo::new(policy.clone(), None));
     let volumes = groups(local, &store, &policies, &policy.name).await?.concat();
-    let (run, mut count) = (Run { local, store, policy, outcome: RefCell::default() }, 0);
+    let run = Run { local, store, policy, outcome: RefCell::default() };
     for volume in volumes {
         count += run.expired(volume.volume).await?.len() + copy::count_expired(&run, volume.volume).await?;
     }
@@ -163,14 +209,12 @@ impl Run<'_> {
     async fn cut(&self, group: &[VolumeInfo], force: bool) -> Result<()> {
         let (policy, now, mut is_due) = (self.policy, wall_ns(), force);
         for volume in group {
-            // The name has the time of the clock that decides here.
-            let is_current =
-                |name: &str| time_of(name).is_some_and(|time| policy.period_of(time) == policy.period_of(now));
-            is_due |= !self.snapshots(volume.volume).await?.last().is_some_and(|last| is_current(&last.label.name));
+            let snapshots = self.snapshots(volume.volume).await?;
+            is_due |= !snapshots.last().is_some_and(|last| policy.is_current(&last.label.name, now));
         }
         if is_due {
             let ids: Vec<VolumeId> = group.iter().map(|volume| volume.volume).collect();
-            let name = format!("auto-{}-{}", self.policy.name, stamp(now));
+            let name = policy.snapshot_name(now);
             let created = match self.local.cluster.create_snapshots(&ids, &name).await {
                 // Another run has taken it in the same millisecond.
                 Err(cairn_export::Error::Mds(MdsError::Exists(_))) => Vec::new(),
@@ -233,7 +277,7 @@ fn full_name(snapshot: &SnapshotInfo) -> String {
     format!("{}@{}", snapshot.volume_name, snapshot.label.name)
 }
 
-/// The time at the end of a name: the inverse of [`stamp`].
+/// The time at the end of a name: the inverse of [`crate::stamp`].
 pub fn time_of(name: &str) -> Option<u64> {
     let time = name.rsplit('-').next()?;
     let part = |range: std::ops::Range<usize>| time.get(range);
@@ -244,6 +288,7 @@ pub fn time_of(name: &str) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::stamp;
 
     #[test]
     fn a_policy_owns_only_the_names_that_it_gives() {

@@ -1,9 +1,12 @@
 //! Runs each policy when it is due, in one management instance of the cluster.
 
-use crate::{PREFIX, PolicyInfo, list};
+use crate::policy::list_stored;
+use crate::runner::{Part, run_parts};
+use crate::{PREFIX, Policy, PolicyInfo, list};
 use cairn_admin::{Local, Result};
 use cairn_service::schedule::{self, Entry};
-use cairn_service::{Backoff, Duty, Handle};
+use cairn_service::{Backoff, Duty, Handle, Store};
+use std::sync::Arc;
 use std::time::Duration;
 
 const BACKOFF: Backoff = Backoff::fixed(Duration::from_secs(1));
@@ -18,7 +21,7 @@ pub async fn schedule(handle: Handle) {
     match duty.run(|| lead(&handle, &duty)).await {}
 }
 
-/// Returns when no policy is left. A slow policy does not delay the others.
+/// Returns when no policy is left. A slow policy or directory does not delay the others.
 async fn lead(handle: &Handle, duty: &Duty) -> Result<()> {
     let (mut changes, store) = (handle.subscribe_keys(&[PREFIX]).await?, handle.store());
     while list(&store).await?.is_empty() {
@@ -27,33 +30,95 @@ async fn lead(handle: &Handle, duty: &Duty) -> Result<()> {
     }
     let leadership = handle.lead("policies").await?;
     let mut changes = handle.subscribe_keys(&[PREFIX]).await?.key_changes(PREFIX);
-    let start = |info: PolicyInfo| async move {
+    let start = |entry: Scheduled| async move {
         let _step = duty.begin_step();
-        run(handle, info.policy.name).await
+        run(handle, entry.policy.name.clone(), entry.part).await
     };
     tokio::select! {
         () = leadership.lost() => Ok(()),
-        outcome = schedule::follow(duty, &mut changes, usize::MAX, || list(&store), start) => outcome,
+        outcome = schedule::follow(duty, &mut changes, usize::MAX, || read(&store), start) => outcome,
     }
 }
 
-/// The failures for single volumes are in the status of the policy, and have an alert of their own.
-async fn run(handle: &Handle, name: String) -> Result<()> {
+async fn read(store: &Store) -> Result<Vec<Scheduled>> {
+    Ok(list_stored(store).await?.into_iter().flat_map(Scheduled::parts_of).collect())
+}
+
+/// The failures for single volumes and directories are in the status of the policy, and have an alert of their own.
+async fn run(handle: &Handle, name: String, part: Part) -> Result<()> {
     let policy = name.clone();
-    let outcome = handle.run(async move |local: Local| crate::run(&local, &policy, false).await).await?;
+    let outcome = handle.run(async move |local: Local| run_parts(&local, &policy, Some(&part), false).await).await?;
     outcome.errors.iter().for_each(|error| tracing::warn!("policy {name}: {error}"));
     Ok(())
 }
 
-impl Entry for PolicyInfo {
+/// A part of a policy, and its last run.
+#[derive(Clone)]
+struct Scheduled {
+    policy: Arc<Policy>,
+    part: Part,
+    run_ns: Option<u64>,
+    has_failed: bool,
+}
+
+impl Scheduled {
+    fn parts_of(info: PolicyInfo) -> Vec<Self> {
+        let policy = Arc::new(info.policy);
+        let new = |part: Part, last: Option<(u64, bool)>| Self {
+            policy: Arc::clone(&policy),
+            part,
+            run_ns: last.map(|(run_ns, _)| run_ns),
+            has_failed: last.is_some_and(|(_, has_failed)| has_failed),
+        };
+        let mut all = vec![new(Part::Volumes, info.status.map(|it| (it.run_ns, it.error.is_some())))];
+        for path in &policy.directories {
+            let last = info.directories.iter().find(|it| it.path == *path);
+            all.push(new(Part::Directory(path.clone()), last.map(|it| (it.run_ns, it.error.is_some()))));
+        }
+        all
+    }
+}
+
+impl Entry for Scheduled {
     fn name(&self) -> String {
-        format!("policy {}", self.policy.name)
+        match &self.part {
+            Part::Volumes => format!("policy {}", self.policy.name),
+            Part::Directory(path) => format!("policy {} for {path}", self.policy.name),
+        }
     }
 
     fn is_due(&self, now_ns: u64) -> bool {
-        self.status.as_ref().is_none_or(|status| {
-            self.policy.period_of(status.run_ns) != self.policy.period_of(now_ns)
-                || (status.error.is_some() && now_ns.abs_diff(status.run_ns) > RETRY_AFTER_NS)
+        self.run_ns.is_none_or(|run_ns| {
+            self.policy.period_of(run_ns) != self.policy.period_of(now_ns)
+                || (self.has_failed && now_ns.abs_diff(run_ns) > RETRY_AFTER_NS)
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::calendar::SECOND_NS;
+    use crate::{PolicyDirectoryStatus, PolicyStatus};
+    use cairn_service::schedule::Scheduler;
+    use cairn_types::Instant;
+    use cairn_wire::process::Now;
+
+    #[test]
+    fn a_slow_or_failing_directory_holds_up_neither_the_volumes_nor_other_directories() {
+        let directories = ["/slow", "/gone", "/fine"].map(str::to_owned).into();
+        let policy = Policy { name: "p".into(), every_seconds: Some(3600), directories, ..Policy::default() };
+        let ran = |path: &str, error: Option<String>| PolicyDirectoryStatus { path: path.into(), run_ns: 0, error };
+        let directories = vec![ran("/gone", Some("it does not exist".into())), ran("/fine", None)];
+        let info = PolicyInfo { directories, ..PolicyInfo::new(policy, Some(PolicyStatus::default())) };
+        let (entries, mut scheduler) = (Scheduled::parts_of(info), Scheduler::new(usize::MAX));
+        let mut start = |second: u64| -> Vec<String> {
+            let now = Now { mono: Instant(0), wall_ns: second * SECOND_NS };
+            scheduler.start_due(&entries, now).into_iter().map(Scheduled::name).collect()
+        };
+        // No run ends.
+        assert_eq!(start(1), ["policy p for /slow"]);
+        assert_eq!(start(61), ["policy p for /gone"]);
+        assert_eq!(start(3600), ["policy p", "policy p for /fine"]);
     }
 }

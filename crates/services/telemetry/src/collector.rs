@@ -110,7 +110,7 @@ impl Collector {
             leader_ms: gauges.get(gauge::LEADER_MS).copied(),
             backlog_ms: value(gauge::BACKLOG_MS),
             refused_calls: value(gauge::REFUSED_CALLS),
-            take_overs: value("take_overs"),
+            take_overs: value(gauge::TAKE_OVERS),
             memory_limit_bytes: gauges.get(gauge::MEMORY_LIMIT_BYTES).copied(),
             scrub_period_seconds: gauges.get(gauge::SCRUB_PERIOD_SECONDS).copied(),
             scrub_pass_seconds: gauges.get(gauge::SCRUB_PASS_SECONDS).copied(),

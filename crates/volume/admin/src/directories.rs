@@ -4,7 +4,7 @@
 //! are not followed, so that whoever may write below a directory cannot redirect an operation on it.
 
 use crate::quotas::{self, Quota, QuotaChange};
-use crate::{Error, Local, Result};
+use crate::{Error, Local, Result, directory_snapshots};
 use cairn_types::InodeId;
 use cairn_wire::mds::quotas::QUOTA_PATH_MAX;
 use cairn_wire::mds::{Attr, DirEntry, InodeKind, MdsError, MdsReply, MdsRequest, NAME_MAX};
@@ -68,20 +68,35 @@ pub struct RemovedTree {
 }
 
 pub(crate) fn names_of(path: &str) -> Result<Vec<&str>> {
-    let names: Vec<&str> = path.split('/').filter(|name| !matches!(*name, "" | ".")).collect();
+    if path.is_empty() {
+        return Err(Error::Invalid("the path is empty; the root of the cluster is `/`".to_owned()));
+    }
+    check_path(path.as_bytes())?;
+    Ok(path.split('/').filter(|name| !matches!(*name, "" | ".")).collect())
+}
+
+pub(crate) fn check_path(path: &[u8]) -> Result<()> {
+    let names = || path.split(|byte| *byte == b'/');
     let problem = match () {
-        () if path.is_empty() => "the path is empty; the root of the cluster is `/`".to_owned(),
         () if path.len() >= QUOTA_PATH_MAX => format!("a path has at most {} bytes", QUOTA_PATH_MAX - 1),
-        () if path.contains('\0') => "a path cannot contain a NUL character".to_owned(),
-        () if names.contains(&"..") => format!("{path:?} contains `..`; give the path from the root of the cluster"),
-        () if names.iter().any(|name| name.len() > NAME_MAX) => format!("a name has at most {NAME_MAX} bytes"),
-        () => return Ok(names),
+        () if path.contains(&0) => "a path cannot contain a NUL character".to_owned(),
+        () if names().any(|name| name == b"..") => {
+            format!("{:?} contains `..`; give the path from the root of the cluster", String::from_utf8_lossy(path))
+        }
+        () if names().any(|name| name.len() > NAME_MAX) => format!("a name has at most {NAME_MAX} bytes"),
+        () => return Ok(()),
     };
     Err(Error::Invalid(problem))
 }
 
-pub(crate) fn joined(names: &[&str]) -> String {
+pub(crate) fn joined(names: &[impl AsRef<[u8]>]) -> String {
+    let names: Vec<_> = names.iter().map(|name| String::from_utf8_lossy(name.as_ref())).collect();
     format!("/{}", names.join("/"))
+}
+
+/// A path as [`Directory::path`] has it. The directory need not exist.
+pub fn normalized(path: &str) -> Result<String> {
+    Ok(joined(&names_of(path)?))
 }
 
 pub(crate) fn is(error: &MdsError, kind: ErrorKind) -> bool {
@@ -117,15 +132,16 @@ pub(crate) async fn entries(local: &Local, inode: InodeId, cookie: u64) -> Resul
     }
 }
 
-fn mkdir(parent: InodeId, name: &str, (mode, uid, gid): (u32, u32, u32)) -> MdsRequest {
+pub(crate) fn mkdir(parent: InodeId, name: &[u8], (mode, uid, gid): (u32, u32, u32)) -> MdsRequest {
     MdsRequest::Create { parent, name: name.into(), kind: InodeKind::Directory, mode, uid, gid, rdev: 0, lease: false }
 }
 
 /// The directory at the end of `names`. With `creates`, those that are missing are made.
-pub(crate) async fn walk(local: &Local, names: &[&str], creates: bool) -> Result<Attr> {
+pub(crate) async fn walk(local: &Local, names: &[impl AsRef<[u8]>], creates: bool) -> Result<Attr> {
     let mut at = attr(local, MdsRequest::GetAttr { inode: InodeId::ROOT }).await?;
     for (depth, name) in names.iter().enumerate() {
-        let (path, lookup) = (joined(&names[..=depth]), MdsRequest::Lookup { parent: at.inode, name: (*name).into() });
+        let name: &[u8] = name.as_ref();
+        let (path, lookup) = (joined(&names[..=depth]), MdsRequest::Lookup { parent: at.inode, name: name.to_vec() });
         let mut found = attr(local, lookup.clone()).await;
         if creates && found.as_ref().is_err_and(|error| is(error, ErrorKind::NotFound)) {
             found = match attr(local, mkdir(at.inode, name, (DEFAULT_MODE, 0, 0))).await {
@@ -171,7 +187,7 @@ pub async fn create(local: &Local, new: &NewDirectory) -> Result<Directory> {
         quotas::check(local, change).await?;
     }
     let parent = walk(local, above, new.parents).await?.inode;
-    let request = mkdir(parent, name, (mode, new.uid.unwrap_or(0), new.gid.unwrap_or(0)));
+    let request = mkdir(parent, name.as_bytes(), (mode, new.uid.unwrap_or(0), new.gid.unwrap_or(0)));
     let attr = attr(local, request).await.map_err(|error| explained(error, &path))?;
     if !has_quota {
         return Ok(described(path, &attr, None));
@@ -213,6 +229,12 @@ struct Level {
 }
 
 async fn top(local: &Local, path: &str) -> Result<Level> {
+    let top = level_at(local, path).await?;
+    directory_snapshots::check_none_within(local, &top.path).await?;
+    Ok(top)
+}
+
+async fn level_at(local: &Local, path: &str) -> Result<Level> {
     let names = names_of(path)?;
     let Some(name) = names.last() else { return Err(Error::Refused("the root directory cannot be deleted".into())) };
     let (inode, path) = (walk(local, &names, false).await?.inode, joined(&names));
@@ -221,8 +243,35 @@ async fn top(local: &Local, path: &str) -> Result<Level> {
 }
 
 /// Removes a directory with everything below it. If that is interrupted, it can be repeated.
+///
+/// It is refused before anything is removed if a directory in it has snapshots.
 pub async fn remove_tree(local: &Local, path: &str) -> Result<RemovedTree> {
-    let (mut stack, mut removed) = (vec![top(local, path).await?], 0);
+    remove_from(local, top(local, path).await?).await
+}
+
+/// Removes everything below a directory that has snapshots, and so has to stay. It can be repeated.
+pub async fn clear(local: &Local, path: &str) -> Result<()> {
+    let (mut stack, mut removed) = (vec![level_at(local, path).await?], 0);
+    while let Some(level) = stack.pop() {
+        if stack.is_empty() && entries(local, level.inode, 0).await.map_err(|it| explained(it, path))?.0.is_empty() {
+            break;
+        }
+        remove_some(local, level, &mut stack, &mut removed).await?;
+    }
+    Ok(())
+}
+
+/// As [`remove_tree`], for the directory `inode`, which is `name` in `parent` unless it is gone.
+pub(crate) async fn remove_by_inode(
+    local: &Local,
+    (parent, name): (InodeId, &str),
+    inode: InodeId,
+) -> Result<RemovedTree> {
+    remove_from(local, Level { parent, name: name.into(), inode, path: name.to_owned(), refills: 0 }).await
+}
+
+async fn remove_from(local: &Local, top: Level) -> Result<RemovedTree> {
+    let (mut stack, mut removed) = (vec![top], 0);
     while let Some(level) = stack.pop() {
         if let Err(error) = remove_some(local, level, &mut stack, &mut removed).await {
             return Err(if removed > 0 { Error::Partial(Box::new(error)) } else { error });

@@ -1,15 +1,16 @@
 //! Instant copies of files and of directory trees.
 
+pub(crate) mod tree;
+
 use crate::directories::{attr, is};
-use crate::files::all_entries;
 use crate::{Error, Local, Result};
 use cairn_export::Error::Mds;
 use cairn_types::InodeId;
 use cairn_types::text::escape;
-use cairn_wire::mds::{Attr, InodeKind, MdsError, MdsRequest, SetAttr};
+use cairn_wire::mds::{Attr, InodeKind, MdsError, MdsRequest};
 use serde::Serialize;
-use std::collections::BTreeMap;
 use std::io::ErrorKind;
+use tree::Original;
 use utoipa::ToSchema;
 
 /// A clone to make.
@@ -36,19 +37,19 @@ pub struct FileClone {
     pub cloned: u64,
 }
 
-/// Clones a file, or the files of a tree one after the other. A tree that fails midway stays incomplete.
+/// Clones a file, or the files of a tree, each at an instant of its own. A tree that fails midway stays incomplete.
 pub async fn create(local: &Local, request: CloneRequest<'_>) -> Result<FileClone> {
     let CloneRequest { target: (parent, name), source_path, target_path, .. } = request;
     let source = attr(local, MdsRequest::GetAttr { inode: request.source }).await?;
     check(local, request, &source).await?;
     let failed = |error| described(error, format!("clone {} to {}", escape(source_path), escape(target_path)));
     let inode = local.cluster.clone_inode(&source, parent, name).await.map_err(failed)?.inode;
-    let below = clone_below(local, (source, inode), source_path).await;
+    let below = tree::clone_below(local, (Original::Live(source), inode), source_path, &|_, _| Ok(())).await;
     Ok(FileClone { inode: inode.0, cloned: 1 + below.map_err(|error| Error::Partial(Box::new(error)))? })
 }
 
 /// Adds the action to an error, and keeps its kind.
-fn described(error: cairn_export::Error, action: String) -> Error {
+pub(crate) fn described(error: cairn_export::Error, action: String) -> Error {
     let text = format!("{action}: {error}");
     match error {
         Mds(MdsError::Exists(_)) => Error::Exists(text),
@@ -76,46 +77,4 @@ async fn check(local: &Local, request: CloneRequest<'_>, source: &Attr) -> Resul
         directory = attr(local, MdsRequest::Parent { inode: directory }).await?.inode;
     }
     refuse("cannot be cloned into itself")
-}
-
-/// Fills the clone of a directory. Returns how many names it made.
-async fn clone_below(local: &Local, top: (Attr, InodeId), path: &str) -> Result<u64> {
-    let Local { client, cluster } = local;
-    let (mut queue, mut count) = (vec![(top.0, top.1, path.trim_end_matches('/').to_owned())], 0);
-    // The clones of inodes that have several names.
-    let mut linked: BTreeMap<InodeId, InodeId> = BTreeMap::new();
-    while let Some((directory, parent, path)) = queue.pop().filter(|(it, ..)| it.kind == InodeKind::Directory) {
-        for entry in all_entries(local, directory.inode, true).await? {
-            let Some(source) = entry.attr else { continue };
-            let path = format!("{path}/{}", String::from_utf8_lossy(&entry.name));
-            let cloned = match linked.get(&source.inode) {
-                Some(&inode) => cluster.call(MdsRequest::Link { inode, parent, name: entry.name }).await.map(|_| inode),
-                None => cluster.clone_inode(&source, parent, &entry.name).await.map(|clone| clone.inode),
-            };
-            let is_missing =
-                |error: &MdsError| matches!(error, MdsError::NotFound(_)) || is(error, ErrorKind::NotFound);
-            let clone = match cloned {
-                Ok(clone) => clone,
-                // It was removed meanwhile.
-                Err(Mds(error))
-                    if is_missing(&error)
-                        && client.call(MdsRequest::GetAttr { inode: source.inode }).await.is_err() =>
-                {
-                    continue;
-                }
-                Err(error) => {
-                    return Err(described(error, format!("clone {}; the target is incomplete", escape(&path))));
-                }
-            };
-            count += 1;
-            if source.kind == InodeKind::Directory {
-                queue.push((source, clone, path));
-            } else if source.nlink > 1 {
-                linked.insert(source.inode, clone);
-            }
-        }
-        let set = SetAttr { mtime_ns: Some(directory.mtime_ns), ..SetAttr::default() };
-        client.call(MdsRequest::SetAttr { inode: parent, set }).await?;
-    }
-    Ok(count)
 }

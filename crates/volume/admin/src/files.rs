@@ -35,16 +35,20 @@ pub struct FileEntry {
 }
 
 impl FileEntry {
-    fn new(entry: DirEntry) -> Option<Self> {
+    pub(crate) fn new(entry: DirEntry) -> Option<Self> {
         let Attr { inode, size, allocated, mode, uid, gid, mtime_ns: modified_ns, .. } = entry.attr?;
-        let kind = match entry.kind {
-            InodeKind::File => "file",
-            InodeKind::Directory => "directory",
-            InodeKind::Symlink => "symlink",
-            _ => "special",
-        };
+        let kind = kind_name(entry.kind);
         let (name, mode) = (String::from_utf8_lossy(&entry.name).into_owned(), format!("{mode:04o}"));
         Some(Self { name, kind, inode: inode.0, size, allocated, mode, uid, gid, modified_ns })
+    }
+}
+
+pub(crate) fn kind_name(kind: InodeKind) -> &'static str {
+    match kind {
+        InodeKind::File => "file",
+        InodeKind::Directory => "directory",
+        InodeKind::Symlink => "symlink",
+        _ => "special",
     }
 }
 

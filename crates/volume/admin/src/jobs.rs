@@ -24,10 +24,10 @@ pub struct Job {
     /// Its id.
     pub id: u64,
     /// `merge`, `flatten`, `seal`, `repair`, `compact`, `index`, `drain`, `rebalance`, `relocate`, `backup`,
-    /// `restore`, `verify`, `prune`, `import`, `export`, `copy`, `move`, `compare`, `stop`, `start`, `upgrade` or
-    /// `address`.
+    /// `restore`, `verify`, `prune`, `import`, `export`, `copy`, `move`, `compare`, `stop`, `start`, `upgrade`,
+    /// `address` or `restore-files`.
     pub kind: &'static str,
-    /// The volume, snapshot or server that it works on.
+    /// The volume, snapshot, path or server that it works on.
     pub subject: String,
     /// For a flatten, a seal or a relocation, the id of its volume.
     pub volume_id: Option<u64>,
@@ -45,7 +45,7 @@ pub struct Job {
     pub created_ns: u64,
     /// Seconds until a running drain, rebalance or relocation ends, at its average rate so far.
     pub seconds_left: Option<u64>,
-    /// What an import, an export, a copy or a maintenance run is doing, or did last.
+    /// What an import, an export, a copy, a restore of files or a maintenance run is doing, or did last.
     pub step: Option<String>,
 }
 

@@ -15,6 +15,7 @@ pub mod config;
 pub mod damage;
 pub mod dependents;
 pub mod directories;
+pub mod directory_snapshots;
 pub mod duties;
 pub mod events;
 pub mod file_clones;

@@ -153,25 +153,34 @@ pub async fn path_of(local: &Local, directory: InodeId) -> Result<String> {
 async fn with_paths(local: &Local, infos: Vec<QuotaInfo>) -> Result<Vec<(InodeId, Quota)>> {
     let (mut paths, mut quotas) = (Paths::default(), Vec::new());
     for info in infos {
-        let path = match &info.path {
-            Some(path) => Ok(String::from_utf8_lossy(path).into_owned()),
-            None => paths.find(local, info.directory).await,
-        };
-        match path {
-            Ok(path) => quotas.push((info.directory, described(path, &info))),
-            // It was removed meanwhile.
-            Err(MdsError::Posix(_) | MdsError::NotFound(_)) => {}
-            Err(error) => return Err(error.into()),
-        }
+        let path = paths.current(local, info.directory, info.path.as_deref()).await?;
+        quotas.extend(path.map(|path| (info.directory, described(path, &info))));
     }
     Ok(quotas)
 }
 
 /// The parents and names of directories. A directory does not know its name, so its parent is listed, and only once.
 #[derive(Default)]
-struct Paths(BTreeMap<InodeId, (InodeId, Vec<u8>)>);
+pub(crate) struct Paths(BTreeMap<InodeId, (InodeId, Vec<u8>)>);
 
 impl Paths {
+    /// The `stored` path of a directory, or else the one that it has now. None if it was removed meanwhile.
+    pub(crate) async fn current(
+        &mut self,
+        local: &Local,
+        directory: InodeId,
+        stored: Option<&[u8]>,
+    ) -> Result<Option<String>> {
+        if let Some(path) = stored {
+            return Ok(Some(String::from_utf8_lossy(path).into_owned()));
+        }
+        match self.find(local, directory).await {
+            Ok(path) => Ok(Some(path)),
+            Err(MdsError::Posix(_) | MdsError::NotFound(_)) => Ok(None),
+            Err(error) => Err(error.into()),
+        }
+    }
+
     async fn find(&mut self, local: &Local, directory: InodeId) -> Result<String, MdsError> {
         let (mut names, mut at) = (Vec::new(), directory);
         while at != InodeId::ROOT {

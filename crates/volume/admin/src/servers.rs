@@ -1,5 +1,6 @@
 //! Removing chunk servers: the dry run, the drain and the forced drop, with their guards.
 
+use crate::directory_snapshots::search;
 use crate::{Error, Result, cluster, config};
 use cairn_client::LocalClient;
 use cairn_types::{CsId, HostId, InodeId, VolumeId};
@@ -314,7 +315,9 @@ pub(crate) async fn named(client: &LocalClient, found: Vec<LostChunks>) -> Vec<L
     let found = with_packed_files(client, found).await;
     let is_file = |lost: &&LostChunks| lost.name.is_empty() && !is_pack(lost.volume);
     let files: BTreeSet<InodeId> = found.iter().filter(is_file).map(|it| InodeId(it.volume.0)).collect();
-    let paths = if files.is_empty() { BTreeMap::new() } else { find_paths(client, files).await };
+    let mut paths = if files.is_empty() { BTreeMap::new() } else { find_paths(client, files.clone()).await };
+    let unnamed = files.into_iter().filter(|file| !paths.contains_key(file)).collect();
+    paths.extend(search::find_paths(client, unnamed, WALK_MAX).await);
     let name = |LostChunks { volume, name, only, unreachable }| {
         let name = match (name.as_str(), paths.get(&InodeId(volume.0))) {
             _ if is_pack(volume) => format!("pack {} of small files", volume.0 % PACK_BIT),

@@ -33,7 +33,7 @@ pub enum SpaceKind {
     Snapshots,
     /// Volumes in the trash, with their snapshots.
     Trash,
-    /// Files, and the overhead of the chunk servers.
+    /// Files with the snapshots of their directories, and the overhead of the chunk servers.
     Files,
     /// The S3 store.
     Buckets,

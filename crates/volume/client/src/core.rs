@@ -14,6 +14,7 @@ use crate::log_reports::LogReports;
 use crate::servers::{HeldUp, ServerEvent, Servers};
 use crate::session::{CallDone, Session, Waiter};
 use crate::slow_reports::SlowReports;
+use crate::snapshots::{self, Snapshots};
 use crate::timers::{Timer, Timers};
 use crate::unflushed::UnflushedWrites;
 use crate::volume::Volume;
@@ -124,6 +125,7 @@ pub struct ClientCore {
     log_reports: LogReports,
     locality: Locality,
     slow_reports: SlowReports,
+    pub(crate) snapshots: Snapshots,
     frozen: FrozenReads,
     volumes: Slab<Box<Volume>>,
     by_id: BTreeMap<VolumeId, u64>,
@@ -172,6 +174,7 @@ impl ClientCore {
             log_reports: LogReports::default(),
             locality: Locality::default(),
             slow_reports: SlowReports::default(),
+            snapshots: Snapshots::default(),
             frozen: FrozenReads::default(),
             volumes: Slab::default(),
             by_id: BTreeMap::new(),
@@ -337,6 +340,7 @@ impl ClientCore {
             servers: &mut self.servers,
             unflushed_writes: &mut self.unflushed_writes,
             locality: &mut self.locality,
+            snapshots: &mut self.snapshots,
             done: &mut self.done,
             config: &self.config,
             zeros: &self.zeros,
@@ -701,6 +705,7 @@ impl ClientCore {
                     self.with_volume(now, out, key, |volume, ctx| volume.on_map_changed(ctx));
                 }
             }
+            Push::DirectorySnapshot(news) => snapshots::hear(&mut self.ctx(now, out).0, *news),
             Push::OrdersWaiting | Push::DirectoryRecall { .. } | Push::Quota(_) => {}
         }
         self.done.push(Completion::Notice(Notice::Push(push)));

@@ -6,6 +6,7 @@ use crate::core::Completion;
 use crate::locality::Locality;
 use crate::servers::Servers;
 use crate::session::{Session, Waiter};
+use crate::snapshots::Snapshots;
 use crate::timers::Timers;
 use crate::unflushed::UnflushedWrites;
 use cairn_env::Buf;
@@ -89,6 +90,8 @@ pub(crate) struct Ctx<'a> {
     pub unflushed_writes: &'a mut UnflushedWrites,
     /// Where reads are served.
     pub locality: &'a mut Locality,
+    /// What is known of the snapshots of directories.
+    pub snapshots: &'a mut Snapshots,
     /// Finished work of the users.
     pub done: &'a mut Vec<Completion>,
     /// Settings.

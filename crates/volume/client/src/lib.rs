@@ -29,6 +29,7 @@ mod servers;
 mod session;
 mod shell;
 mod slow_reports;
+mod snapshots;
 mod stall;
 mod timers;
 mod topology;

@@ -3,6 +3,7 @@
 //! Callbacks run after the turn in which their work ended, outside of every borrow: they may submit again, which goes
 //! out with the next turn. All that is submitted within one turn leaves with one write per socket.
 
+mod borrowed;
 mod take_over;
 
 use crate::close_report::CloseError;
@@ -478,6 +479,16 @@ impl LocalClient {
         self.0.reactor.with(|core, _, _| core.take_doubt(volume))
     }
 
+    /// See [`ClientCore::promise_to_preserve_files`].
+    pub fn promise_to_preserve_files(&self) {
+        self.0.reactor.peek_mut(ClientCore::promise_to_preserve_files);
+    }
+
+    /// See [`ClientCore::has_met_snapshots`].
+    pub fn has_met_snapshots(&self) -> bool {
+        self.0.reactor.peek(ClientCore::has_met_snapshots)
+    }
+
     /// Calls the metadata servers.
     ///
     /// # Errors
@@ -516,7 +527,10 @@ impl LocalClient {
         rule: SizeRule,
         done: impl FnOnce(Result<LocalVolume, OpenError>) + 'static,
     ) {
-        let done = self.attaching(rule, done);
+        let done = self.attaching(rule, move |result: Result<LocalVolume, OpenError>| match result {
+            Ok(opened) if mode == LeaseMode::Exclusive => borrowed::refuse_if_borrowed(opened, Box::new(done)),
+            result => done(result),
+        });
         self.0.reactor.with(|core, now, out| core.open(now, volume, mode, rule, done, out));
     }
 

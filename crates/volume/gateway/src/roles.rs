@@ -7,7 +7,7 @@ use crate::holder::{Holder, holder_key, read_reservations};
 use crate::path::{Path, Route};
 use cairn_access::{OnLoss, Options, Stage};
 use cairn_env_real::clock::monotonic;
-use cairn_env_real::runtime::{since, sleep};
+use cairn_env_real::runtime::{since, sleep, timeout};
 use cairn_peer::mirror::records::{Keys, Progress};
 use cairn_service::{Batch, Error, Record, Stored};
 use cairn_types::Duration;
@@ -33,6 +33,14 @@ pub(crate) struct HolderRecord {
 
 impl Record for HolderRecord {}
 
+/// How an attempt at a role has ended.
+enum Turn {
+    /// This gateway has held the volume or forwarded to its holder.
+    Over,
+    /// Another client has the volume, and does not serve this gateway.
+    Held(Error),
+}
+
 fn failed(text: String) -> Error {
     cairn_export::Error::Failed(text).into()
 }
@@ -45,10 +53,11 @@ pub(crate) async fn run(path: Rc<Path>) {
         if since(begun) > RETRY_MAX {
             pause = RETRY_FIRST;
         }
+        let is_held = matches!(outcome, Ok(Turn::Held(_)));
         match outcome {
-            Ok(()) => logged.clear(),
+            Ok(Turn::Over) => logged.clear(),
             Err(Error::Conflict { .. }) => {}
-            Err(error) => {
+            Ok(Turn::Held(error)) | Err(error) => {
                 let why = error.to_string();
                 if why != logged {
                     tracing::warn!("{}: {why}", path.volume);
@@ -58,7 +67,13 @@ pub(crate) async fn run(path: Rc<Path>) {
                 if matches!(&error, Error::Cluster(error) if error.is_not_found()) {
                     path.fail_waiting();
                 }
-                sleep(pause).await;
+                if is_held {
+                    // The change feed says when the holder is gone.
+                    let _ = timeout(pause, path.wake.notified()).await;
+                } else {
+                    // The failed attempt may itself have changed the record, which must not start the next one.
+                    sleep(pause).await;
+                }
                 pause = (2 * pause).min(RETRY_MAX);
             }
         }
@@ -74,7 +89,7 @@ async fn read_volume(path: &Path) -> Result<VolumeInfo, Error> {
     Ok(info)
 }
 
-async fn take_role(path: &Rc<Path>) -> Result<(), Error> {
+async fn take_role(path: &Rc<Path>) -> Result<Turn, Error> {
     let (gateway, key) = (&path.gateway, holder_key(path.volume));
     let info = read_volume(path).await?;
     // Initiators would take a former secondary for a path to its primary.
@@ -89,8 +104,10 @@ async fn take_role(path: &Rc<Path>) -> Result<(), Error> {
     }
     let revision = match held {
         Some(held) if held.value.gateway != gateway.id => {
+            let Err(error) = forward(path, &held).await else { return Ok(Turn::Over) };
             // The link has failed, or could not be opened.
-            return forward(path, &held).await.inspect_err(|_| contest(path, &info));
+            contest(path, &info);
+            return Ok(Turn::Held(error));
         }
         held => held.map_or(0, |held| held.revision),
     };
@@ -98,13 +115,13 @@ async fn take_role(path: &Rc<Path>) -> Result<(), Error> {
     let is_primary = gateway.is_primary(path.volume).await?;
     path.is_standby.set(is_primary == Some(false));
     let holder = match is_primary {
-        Some(false) => return stand_by(path).await,
+        Some(false) => return stand_by(path).await.map(|()| Turn::Over),
         Some(true) => None,
         None => info.holder,
     };
     if let Some((client, _)) = holder.filter(|(client, _)| Some(*client) != gateway.site.local.client.session()) {
         gateway.site.local.client.contest(client, false);
-        return Err(failed(format!("it is in use by {client}, which does not share it")));
+        return Ok(Turn::Held(failed(format!("it is in use by {client}, which does not share it"))));
     }
     let (protocol, port) = (gateway.protocol.to_owned(), gateway.port());
     let record = HolderRecord { gateway: gateway.id, addr: gateway.links.addr, protocol, port };
@@ -112,7 +129,7 @@ async fn take_role(path: &Rc<Path>) -> Result<(), Error> {
     let outcome = hold(path, term).await;
     // If this fails, the record goes with the session, or this gateway takes the role again.
     let _ = gateway.store.commit(Batch::new().expect(&key, term).delete(&key)).await;
-    outcome
+    outcome.map(|()| Turn::Over)
 }
 
 /// The holder does not answer this gateway.

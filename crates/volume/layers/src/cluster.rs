@@ -1,5 +1,6 @@
 //! A handle to the cluster: the backend's callbacks as futures, and typed queries.
 
+use crate::packs::PackWriter;
 use crate::read::Unreachable;
 use crate::volume::OpenVolumes;
 use crate::{Backend, Error};
@@ -9,8 +10,8 @@ use cairn_wire::mds::layers::{Chain, ChainOf, LayerInfo, LayerReply, LayerReques
 use cairn_wire::mds::{MdsReply, MdsRequest};
 use futures::FutureExt;
 use futures::channel::oneshot;
-use std::cell::Cell;
-use std::rc::Rc;
+use std::cell::{Cell, RefCell};
+use std::rc::{Rc, Weak};
 
 /// How long a client goes on without continuity before it asks whether the cluster has been upgraded.
 const LEVEL_AGE_MAX: Duration = Duration::from_secs(300);
@@ -21,6 +22,7 @@ struct Inner {
     level: Cell<(Level, Instant)>,
     open: OpenVolumes,
     unreachable: Unreachable,
+    clone_writer: RefCell<Weak<PackWriter>>,
 }
 
 /// The cluster as one client sees it. A client has one of these; clones are handles to it.
@@ -82,6 +84,7 @@ impl Cluster {
             level: Cell::new((Level::FIRST, Instant(0))),
             open: OpenVolumes::default(),
             unreachable: Unreachable::default(),
+            clone_writer: RefCell::default(),
         }))
     }
 
@@ -96,6 +99,14 @@ impl Cluster {
 
     pub(crate) fn unreachable(&self) -> &Unreachable {
         &self.0.unreachable
+    }
+
+    /// Writes the records of the clones of packed files. While it is held, those share their packs.
+    pub fn clone_writer(&self) -> Rc<PackWriter> {
+        let mut shared = self.0.clone_writer.borrow_mut();
+        let writer = shared.upgrade().unwrap_or_else(|| Rc::new(PackWriter::new(self)));
+        *shared = Rc::downgrade(&writer);
+        writer
     }
 
     /// The outcome of `work`, or none if it takes longer than `limit`.

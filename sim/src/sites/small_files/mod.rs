@@ -8,6 +8,7 @@ mod counters;
 mod kernel;
 mod mount;
 mod reader;
+mod snapshots;
 mod writer;
 
 use super::{Role, STEP_MAX, Shared, Sites, Verdict, below, connect};

@@ -19,6 +19,7 @@ use cairn_vfs::ops::name::NewNode;
 use cairn_vfs::small::{Options, SmallFiles};
 use cairn_vfs::{Errno, completion};
 use cairn_wire::mds::{Attr, InodeKind, RenameMode, SetAttr};
+use std::cell::RefCell;
 use std::fmt::Arguments;
 use std::rc::Rc;
 use std::sync::mpsc;
@@ -26,6 +27,8 @@ use std::sync::mpsc;
 /// No file grows larger.
 pub(super) const FILE_SIZE_MAX: usize = 100_000;
 pub(super) const CALLER: Caller = Caller::Thread(0);
+pub(super) const NEW_MODE: u32 = 0o700;
+const XATTR: &[u8] = b"user.tag";
 
 pub(super) struct Mount {
     pub shared: Rc<Shared>,
@@ -34,6 +37,8 @@ pub(super) struct Mount {
     pub core: Rc<Core>,
     /// The true time at which it was mounted.
     started: u64,
+    /// The last error, in words. Present if the callers judge errors themselves.
+    failure: Option<RefCell<String>>,
 }
 
 /// An open file. Dropping it releases the handle.
@@ -46,7 +51,7 @@ pub(super) struct OpenFile<'a> {
 }
 
 pub(super) fn new_node(kind: InodeKind) -> (NewNode, u32) {
-    (NewNode { kind, mode: 0o700, uid: 0, gid: 0, rdev: 0 }, 0)
+    (NewNode { kind, mode: NEW_MODE, uid: 0, gid: 0, rdev: 0 }, 0)
 }
 
 pub(super) fn bytes((parent, name): &Name) -> (InodeId, Vec<u8>) {
@@ -78,7 +83,28 @@ impl Mount {
         let settings = Settings { lease_wait_seconds: 600, ..Settings::default() };
         let core = Core::new(backend, Log::silent(), settings, notices);
         core.start_clock();
-        Self { shared, process, is_async, core, started }
+        Self { shared, process, is_async, core, started, failure: None }
+    }
+
+    /// The same mount for one task, which judges its errors itself.
+    pub fn unjudged(&self) -> Self {
+        let (shared, core) = (Rc::clone(&self.shared), Rc::clone(&self.core));
+        Self { shared, core, failure: Some(RefCell::default()), ..*self }
+    }
+
+    pub fn note_failure(&self, what: String) -> Errno {
+        if let Some(failure) = &self.failure {
+            failure.replace(what);
+        }
+        Errno::EIO
+    }
+
+    pub fn last_failure(&self) -> String {
+        self.failure.as_ref().map(|failure| failure.borrow().clone()).unwrap_or_default()
+    }
+
+    pub fn was_ever_troubled(&self) -> bool {
+        self.was_troubled(self.started)
     }
 
     pub fn now(&self) -> u64 {
@@ -110,8 +136,12 @@ impl Mount {
         let result = completion(start).await;
         self.shared.ledger.tick();
         tracing::info!("{what}: {:?}", result.as_ref().map(drop));
-        if let Some(errno) = result.as_ref().err().filter(|it| !expected.contains(it) && !self.was_troubled(since)) {
-            self.shared.ledger.fail(format!("process {}: {what} fails without a fault: {errno}", self.process));
+        match &result {
+            Err(errno) if self.failure.is_some() => _ = self.note_failure(format!("{what}: {errno}")),
+            Err(errno) if !expected.contains(errno) && !self.was_troubled(since) => {
+                self.shared.ledger.fail(format!("process {}: {what} fails without a fault: {errno}", self.process));
+            }
+            _ => {}
         }
         result
     }
@@ -183,7 +213,32 @@ impl Mount {
         self.call(format_args!("rename {from:?} to {to:?}"), (self.now(), &[]), rename).await
     }
 
-    /// It may report a loss from any time since the mount.
+    pub async fn link(&self, inode: InodeId, name: &Name) -> Result<(), Errno> {
+        let link = |done| self.core.link(inode, name.0, bytes(name).1, done);
+        self.call(format_args!("link {inode} as {name:?}"), (self.now(), &[]), link).await.map(drop)
+    }
+
+    pub async fn chmod(&self, inode: InodeId, mode: u32) -> Result<(), Errno> {
+        let set = SetAttr { mode: Some(mode), ..SetAttr::default() };
+        let by = ChangedBy { handle: None, credentials: Credentials::ROOT };
+        let change = |done| self.core.setattr_unless_protected(inode, set, by, done);
+        self.call(format_args!("chmod {inode}"), (self.now(), &[]), change).await.map(drop)
+    }
+
+    pub async fn set_xattr(&self, inode: InodeId, value: &[u8]) -> Result<(), Errno> {
+        let set = |done| self.core.setxattr(inode, XATTR.to_vec(), value.to_vec(), 0, done);
+        self.call(format_args!("setxattr {inode}"), (self.now(), &[]), set).await
+    }
+
+    pub async fn xattr(&self, inode: InodeId) -> Result<Option<Vec<u8>>, Errno> {
+        let get = |done| self.core.getxattr(inode, XATTR.to_vec(), done);
+        match self.call(format_args!("getxattr {inode}"), (self.now(), &[Errno::ENODATA]), get).await {
+            Err(Errno::ENODATA) => Ok(None),
+            value => value.map(Some),
+        }
+    }
+
+    /// It may report a loss from any time since the mount. It syncs a file just as well.
     pub async fn sync_directory(&self, inode: InodeId) -> Result<(), Errno> {
         self.call(format_args!("fsync {inode}"), (self.started, &[]), |done| self.core.sync(inode, done)).await
     }

@@ -1,8 +1,34 @@
 //! Snapshot policies.
 
-use super::{MIB, Sites};
+use super::{MIB, Site, Sites};
 use cairn_tests::process::{HANGS, poll};
 use serde_json::json;
+
+/// The management service runs the policy `files`, which has the directories `/srv/a,b` and `/gone`.
+fn a_missing_directory_fails_alone(site: &Site<'_>) {
+    let api = site.api();
+    let info = || api.get("/policies/files").expect(200);
+    let first =
+        poll("both directories have had a run", HANGS, || Some(info()).filter(|it| !it["directories"][1].is_null()));
+    assert_eq!(first["policy"]["directories"], json!(["/srv/a,b", "/gone"]));
+    assert!(first["status"]["volumes"] == 0 && first["status"]["error"].is_null(), "{first}");
+    site.done("directory snapshot create /srv/a,b mine");
+    let taken = site.json("directory snapshot list /gone");
+    site.done(&format!("directory snapshot delete /gone {} --yes", taken[0]["name"].as_str().expect("a name")));
+    site.done("directory delete /gone");
+
+    let run = api.post("/policies/files/run", json!({})).expect(200);
+    let error = "directory /gone: directory \"/gone\" does not exist";
+    assert_eq!((&run["errors"], &info()["status"]["error"]), (&json!([error]), &json!(error)));
+    let left = site.done("directory snapshot list /srv/a,b");
+    let newest = run["created"][0].as_str().and_then(|it| it.strip_prefix("/srv/a,b@")).expect("a new snapshot");
+    assert!(left.contains("mine") && left.contains(newest) && left.matches("auto-files-").count() == 1, "{left}");
+    let metrics = api.get_root("/metrics").text;
+    assert!(metrics.contains("cairn_policy_failing{policy=\"files\"} 1"));
+    assert!(metrics.contains("cairn_policy_directory_failing{policy=\"files\",path=\"/srv/a,b\"} 0"));
+    site.refused("policy create nested --keep daily=1 --directory /srv", "only one of them can have snapshots");
+    site.refused("policy create two --keep daily=1 --directory /a,/b", "give each by itself");
+}
 
 #[test]
 fn a_policy_cuts_groups_keeps_its_count_and_copies_to_a_tier_and_a_peer() {
@@ -16,6 +42,9 @@ fn a_policy_cuts_groups_keeps_its_count_and_copies_to_a_tier_and_a_peer() {
         "volume create data 1M --tag vm=web --tag class=gold --template fast",
         "volume create other 1M --template fast",
         "snapshot create root mine",
+        "directory create -p /srv/a,b",
+        "directory create /gone",
+        "policy create files --every 300d --keep last=1 --directory //srv/a,b/ --directory /gone",
         "policy create gold --every 300d --keep last=2 --tag class=gold --copy-to quickstart2 --copy-keep last=3",
         "policy create by-template --every 300d --keep last=1 --template fast --copy-to-tier 1 --copy-keep last=2",
     ] {
@@ -62,6 +91,8 @@ fn a_policy_cuts_groups_keeps_its_count_and_copies_to_a_tier_and_a_peer() {
     a.assert_content(&format!("other.tier1@{}", copies[1]), &small);
     a.assert_locked("other.tier1");
     assert!(api.get_root("/metrics").text.contains("cairn_policy_volumes{policy=\"gold\"} 2"));
+
+    a_missing_directory_fails_alone(&a);
 
     let tenant = api.post("/tokens", json!({"name": "tenant", "role": "operator", "tag": "tenant=a"})).expect(201);
     let tenant = api.with_token(tenant["token"].as_str().expect("a token"));

@@ -111,6 +111,11 @@ fn snapshots_and_clones_have_the_data_of_a_volume_in_use() {
     let snapshot = controller.snapshot(&origin, "snapshot of/Monday");
     assert!(snapshot.ready_to_use && snapshot.size_bytes == 8 * MIB && snapshot.source_volume_id == origin);
     nbd.write_durable_at(&[2; 4096], 0).expect("write");
+    for snapshot_id in [snapshot.snapshot_id.clone(), String::new()] {
+        let request = ListSnapshotsRequest { snapshot_id, ..Default::default() };
+        let listed: ListSnapshotsResponse = controller.call("Controller/ListSnapshots", &request).expect("list");
+        assert!(listed.entries.iter().any(|entry| entry.snapshot.as_ref() == Some(&snapshot)), "{listed:?}");
+    }
 
     let request = clone_request("pvc-copy-restored", 12 * MIB, &snapshot.snapshot_id);
     let restored = controller.create(&request);

@@ -56,6 +56,15 @@ fn request(name: &str, parameters: &[(&str, &str)]) -> CreateVolumeRequest {
     CreateVolumeRequest { volume_capabilities, parameters, ..create_request(name, 8 * MIB) }
 }
 
+fn restoring(name: &str, snapshot_id: &str) -> CreateVolumeRequest {
+    let volume_content_source = clone_request(name, 0, snapshot_id).volume_content_source;
+    CreateVolumeRequest { volume_content_source, ..request(name, &[]) }
+}
+
+fn delete_snapshot(controller: &Plugin, snapshot_id: &str) {
+    controller.twice::<()>("Controller/DeleteSnapshot", &DeleteSnapshotRequest { snapshot_id: snapshot_id.into() });
+}
+
 fn publishing(id: &str, node: &str) -> ControllerPublishVolumeRequest {
     ControllerPublishVolumeRequest { volume_capability: Some(shared()), ..publish_request(id, node, 0) }
 }
@@ -93,6 +102,8 @@ fn two_nodes_share_a_directory_within_its_quota_while_the_driver_restarts() {
     first.write_all(b"4").expect("write");
     drop((first, second));
     assert_eq!(fs::read_to_string(two.pod.target.join("log")).expect("read"), "1234");
+    let snapshot = controller.snapshot(&id, "snapshot-shared");
+    fs::write(two.pod.target.join("log"), "later").expect("overwrite the file");
 
     let mut large = File::create(two.pod.target.join("large")).expect("create a file");
     let mut grow = || large.write_all(&[1; 1 << 20]).and_then(|()| large.sync_all());
@@ -110,6 +121,15 @@ fn two_nodes_share_a_directory_within_its_quota_while_the_driver_restarts() {
     }
     controller.delete(&id);
     controller.must_fail(PUBLISH, &publishing(&id, "worker1"), Code::NotFound, "does not exist");
+
+    let restored = controller.create(&restoring("pvc-restored", &snapshot.snapshot_id)).volume_id;
+    delete_snapshot(&controller, &snapshot.snapshot_id);
+    controller.twice::<()>(PUBLISH, &publishing(&restored, one.name));
+    one.pod = Pod::new(&one.dir, &restored, shared());
+    one.pod.start(&one.node);
+    assert_eq!(fs::read_to_string(one.pod.target.join("log")).expect("read"), "1234");
+    assert_eq!((fs::read_dir(&one.pod.target).expect("list the volume").count(), one.quota().0), (1, 8 * MIB));
+    one.pod.stop(&one.node);
 }
 
 #[test]
@@ -129,10 +149,54 @@ fn what_a_directory_cannot_do_is_refused_and_foreign_ones_are_never_deleted() {
         controller.must_fail(CREATE, &request, code, cause);
     }
     controller.must_fail(PUBLISH, &publishing("dir:/kubernetes/pvc-dir-bad", "worker1"), Code::NotFound, "not exist");
-    controller.must_fail(SNAPSHOT, &snapshot_request(&id, "snapshot-dir"), Code::InvalidArgument, "no snapshots");
     let as_block = publish_request(&id, "worker1", MULTI_NODE_MULTI_WRITER);
     controller.must_fail(PUBLISH, &as_block, Code::InvalidArgument, "not a block device");
     let foreign = DeleteVolumeRequest { volume_id: "dir:/kubernetes".into() };
     controller.must_fail(DELETE, &foreign, Code::FailedPrecondition, "not created by this driver");
-    controller.delete(&id);
+    snapshots_outlive_their_directory(&cluster, &controller, &id);
+}
+
+/// Deletes the volume `id`, which is `/kubernetes/pvc-dir` and has 8 MiB.
+fn snapshots_outlive_their_directory(cluster: &Cluster, controller: &Plugin, id: &str) {
+    let exists = |path: &str| cluster.json(&["directory", "show", &format!("/kubernetes/{path}")]).is_some();
+    let list = |source: &str, snapshot: &str| -> Vec<Snapshot> {
+        let (source_volume_id, snapshot_id) = (source.into(), snapshot.into());
+        let request = ListSnapshotsRequest { source_volume_id, snapshot_id, ..Default::default() };
+        let reply: ListSnapshotsResponse = controller.call("Controller/ListSnapshots", &request).expect("list");
+        reply.entries.into_iter().filter_map(|entry| entry.snapshot).collect()
+    };
+    run(cluster, "directory create -p /kubernetes/pvc-dir/a/b");
+    let snapshot = controller.snapshot(id, "snapshot-dir");
+    assert!(snapshot.ready_to_use && snapshot.size_bytes == 8 * MIB, "{snapshot:?}");
+    controller.expand(id, 16 * MIB);
+    let source = snapshot.snapshot_id.as_str();
+    assert_eq!([list(id, ""), list("", source)], [[snapshot.clone()], [snapshot.clone()]]);
+    assert!(list("", "").contains(&snapshot) && list("", "dir:/nothing@snapshot-dir").is_empty());
+    run(cluster, "directory snapshot create /kubernetes/pvc-dir auto-gold-20260101T000000.000Z");
+
+    controller.delete(id);
+    assert!(exists("pvc-dir") && !exists("pvc-dir/a"), "the directory stays, and is empty");
+    controller.must_fail(SNAPSHOT, &snapshot_request(id, "snapshot-dir-late"), Code::NotFound, "does not exist");
+    let good = restoring("pvc-dir-restored", source);
+    let capacity_range = Some(CapacityRange { required_bytes: MIB, limit_bytes: MIB });
+    for (request, code, cause) in [
+        (request("pvc-dir", &[]), Code::AlreadyExists, "keeps the snapshots"),
+        (restoring("pvc-dir-restored", &format!("{id}@nothing")), Code::NotFound, "does not exist"),
+        (clone_request("pvc-dir-restored", MIB, source), Code::InvalidArgument, "ReadWriteMany"),
+        (CreateVolumeRequest { capacity_range, ..good.clone() }, Code::OutOfRange, "the limit"),
+    ] {
+        controller.must_fail(CREATE, &request, code, cause);
+    }
+    let restored = controller.create(&good);
+    assert_eq!((restored.capacity_bytes, &restored.content_source), (8 * MIB, &good.volume_content_source));
+    controller.must_fail(SNAPSHOT, &snapshot_request(&restored.volume_id, "snapshot-dir"), Code::AlreadyExists, id);
+    delete_snapshot(controller, source);
+    assert!(!exists("pvc-dir") && list(id, "").is_empty(), "the snapshot of a policy does not keep it");
+
+    // A driver that is killed after the restore leaves the directory without its quota.
+    run(cluster, "directory set /kubernetes/pvc-dir-restored quota-bytes=0");
+    assert_eq!(controller.create(&good), restored);
+    let shown = cluster.json(&["directory", "show", "/kubernetes/pvc-dir-restored"]).expect("show");
+    assert!(shown["quota"]["quota_bytes"] == 8 * MIB && exists("pvc-dir-restored/a/b"), "{shown}");
+    controller.delete(&restored.volume_id);
 }

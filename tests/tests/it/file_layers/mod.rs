@@ -8,6 +8,9 @@ mod quotas;
 mod storage;
 mod unnamed;
 
+pub(crate) use packs::recover;
+pub(crate) use storage::create_key;
+
 use crate::fsx::fallocate;
 use crate::mounting::MountPoint;
 use cairn_client::LocalClient;
@@ -31,7 +34,7 @@ fn run(cluster: &Cluster, line: &str) -> process::Outcome {
 }
 
 #[track_caller]
-fn done(cluster: &Cluster, line: &str) -> String {
+pub(crate) fn done(cluster: &Cluster, line: &str) -> String {
     run(cluster, line).must_succeed(line)
 }
 
@@ -42,14 +45,14 @@ fn refused(cluster: &Cluster, line: &str, part: &str) {
 }
 
 /// Another mount, and the test's directory on it.
-struct Mount {
+pub(crate) struct Mount {
     _point: MountPoint,
-    label: String,
-    dir: PathBuf,
+    pub label: String,
+    pub dir: PathBuf,
 }
 
 impl Mount {
-    fn new(cluster: &mut Cluster, name: &str, options: &str) -> Self {
+    pub fn new(cluster: &mut Cluster, name: &str, options: &str) -> Self {
         let (point, work) = (MountPoint(cluster.beside(name)), cluster.work_dir());
         let work = work.file_name().expect("a name");
         let (label, dir) = (format!("{name}{}", work.display()), point.0.join(work));

@@ -199,7 +199,7 @@ fn packs_take_little_space_and_give_back_that_of_deleted_files() {
 }
 
 /// Loses all metadata servers, recovers with these options, and mounts the result.
-pub(super) fn recover(cluster: &mut Cluster, name: &str, options: &str) -> (MountPoint, PathBuf) {
+pub(crate) fn recover(cluster: &mut Cluster, name: &str, options: &str) -> (MountPoint, PathBuf) {
     let top = cluster.dir().display().to_string();
     let state: Value = fs::read_to_string(format!("{top}/quickstart.json")).expect("read").parse().expect("JSON");
     (1..=3).for_each(|number| drop(fs::remove_dir_all(format!("{top}/mds{number}"))));

@@ -63,7 +63,7 @@ fn large_files_of_an_encoded_directory_are_sealed_and_return_to_replicas() {
     await_no_chunks(&cluster);
 }
 
-pub(super) fn create_key(cluster: &Cluster, name: &str) {
+pub(crate) fn create_key(cluster: &Cluster, name: &str) {
     let path = cluster.beside("secret");
     fs::write(&path, format!("{name:x<40}\n")).expect("write a secret");
     done(cluster, &format!("key create {name} --file {}", path.display()));

@@ -88,6 +88,10 @@ fn figures_are_streamed_and_bad_queries_are_refused() {
     let api = Api::of(&cluster).with_role("viewer");
     let disks = api.get("/metrics/current?scope=disk").expect(200);
     assert_eq!(disks["items"].as_array().map(Vec::len), Some(4), "{disks}");
+    assert_eq!(disks["items"][0]["take_overs"], Value::Null);
+    poll("a metadata server reports its take-overs", HANGS, || {
+        api.get("/metrics/current?scope=mds").expect(200)["items"][0]["take_overs"].as_u64()
+    });
     let id = disks["items"][0]["id"].as_str().expect("an id");
     let mut stream = api.stream(&format!("/metrics/stream?scope=disk&id={id}"));
     let (first, second) = (stream.next_event().expect("an event").data, stream.next_event().expect("an event").data);

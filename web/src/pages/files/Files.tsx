@@ -7,15 +7,13 @@ import { useMay } from "../../api/session";
 import { useParameter } from "../../lib/browser";
 import { bytes } from "../../lib/format";
 import { Action } from "../../ui/dialogs";
-import { Figures, None, When } from "../../ui/display";
+import { Figures } from "../../ui/display";
 import { Empty, Loaded, Page, Panel } from "../../ui/layout";
-import { type Columns, Table } from "../../ui/Table";
 import { CloneFile, EditAttributes, useAttributes } from "./dialogs";
+import { EntryTable, FileTabs, PAGE_SIZE } from "./parts";
+import { TakeSnapshot } from "./snapshotDialogs";
 
 type Entry = Schemas["FileEntry"];
-
-const PAGE_SIZE = 200;
-const KINDS: Record<string, string> = { file: "File", directory: "Directory", symlink: "Link", special: "Special" };
 
 const urlOf = (path: string, cursor?: string) => `/files?${new URLSearchParams({ path, ...(cursor && { cursor }) })}`;
 const joined = (names: string[]) => `/${names.join("/")}`;
@@ -28,8 +26,14 @@ export function Files() {
       Edit attributes
     </Action>
   );
+  const take = (
+    <Action needs="operator" dialog={<TakeSnapshot path={path} />}>
+      Take snapshot
+    </Action>
+  );
   return (
-    <Page title="Files">
+    <Page title="Files" actions={take}>
+      <FileTabs />
       <nav aria-label="Path" className="path">
         <Link href={urlOf("/")}>Root</Link>
         {names.map((name, index) => (
@@ -73,39 +77,17 @@ function Entries({ names }: { names: string[] }) {
   const [path, cursor] = [joined(names), useParameter("cursor")];
   const read = () => call(api.GET("/files", { params: { query: { path, cursor, limit: PAGE_SIZE } } }));
   const pathOf = ({ name }: Entry) => joined([...names, name]);
-  const columns: Columns<Entry> = [
-    {
-      title: "Name",
-      cell: (entry) =>
-        entry.kind === "directory" ? <Link href={urlOf(pathOf(entry))}>{entry.name}</Link> : entry.name,
-    },
-    { title: "Type", width: 90, cell: ({ kind }) => KINDS[kind] },
-    { title: "Size", width: 90, kind: "number", cell: ({ kind, size }) => (kind === "file" ? bytes(size) : <None />) },
-    { title: "Mode", width: 70, cell: ({ mode }) => <code>{mode}</code> },
-    { title: "Owner", width: 110, cell: ({ uid, gid }) => `${uid}:${gid}` },
-    { title: "Modified", width: 120, cell: ({ modified_ns }) => <When seconds={modified_ns / 1e9} /> },
-    { title: "Actions", kind: "actions", width: 170, cell: (entry) => <Actions entry={entry} path={pathOf(entry)} /> },
-  ];
-  const rank = ({ kind }: Entry) => (kind === "directory" ? 0 : 1);
   return (
     <Loaded query={useLive(["files", path, cursor], [], read)}>
-      {({ items, next_cursor }) => (
-        <>
-          <Table
-            label="Files"
-            columns={columns}
-            rows={items.toSorted((a, b) => rank(a) - rank(b) || a.name.localeCompare(b.name))}
-            rowKey={({ inode, name }) => `${inode}/${name}`}
-            empty={<Empty title="This directory is empty" />}
-          />
-          {(cursor || next_cursor) && (
-            <div className="body row">
-              <span className="muted">{`A page has up to ${PAGE_SIZE} entries, and is sorted by itself.`}</span>
-              {cursor && <Link href={urlOf(path)}>First page</Link>}
-              {next_cursor && <Link href={urlOf(path, next_cursor)}>Next page</Link>}
-            </div>
-          )}
-        </>
+      {(page) => (
+        <EntryTable<Entry>
+          page={page}
+          cursor={cursor}
+          pageUrl={(at) => urlOf(path, at)}
+          directoryUrl={(entry) => urlOf(pathOf(entry))}
+          rowKey={({ inode, name }) => `${inode}/${name}`}
+          actions={(entry) => <Actions entry={entry} path={pathOf(entry)} />}
+        />
       )}
     </Loaded>
   );

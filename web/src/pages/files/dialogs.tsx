@@ -97,7 +97,7 @@ export function CloneFile({ path, isDirectory }: Subject) {
     >
       <p>
         The clone shares its data with the original until either is written.
-        {isDirectory && " The files below the directory are cloned one after the other."}
+        {isDirectory && " Each file below the directory is cloned at an instant of its own."}
       </p>
       <TextField label="Path of the clone" hint="From the root of the cluster. It must not exist." {...target} />
     </ActionDialog>

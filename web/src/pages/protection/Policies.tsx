@@ -4,10 +4,10 @@ import { useQuery } from "@tanstack/react-query";
 import { type Schemas, api, call, everything, live } from "../../api/client";
 import { route, seenAt } from "../../api/seen";
 import { cairn } from "../../lib/command";
-import { plural } from "../../lib/format";
+import { listText, parseList, plural } from "../../lib/format";
 import { Action, ActionDialog } from "../../ui/dialogs";
 import { None } from "../../ui/display";
-import { SelectField, useField } from "../../ui/fields";
+import { SelectField, TextField, useField } from "../../ui/fields";
 import { Empty, Loaded, Page, Panel } from "../../ui/layout";
 import { type Columns, Table } from "../../ui/Table";
 import { actionsColumn, policyColumns, useKeep, usePolicyForm } from "./policyParts";
@@ -26,7 +26,9 @@ function placeOf({ copy }: Pick<Policy, "copy">): string {
 
 const COLUMNS: Columns<Row> = [
   { title: "Name", width: 120, cell: ({ policy }) => policy.name },
-  ...policyColumns<Row>(({ policy }) => policy.default && "all other volumes"),
+  ...policyColumns<Row>(({ policy: { default: hasOthers, directories = [] } }) =>
+    [...(hasOthers ? ["all other volumes"] : []), ...directories.map((path) => `directory ${path}`)].join(", "),
+  ),
   { title: "Copy", width: 90, cell: ({ policy }) => placeOf(policy) || <None /> },
   actionsColumn<Row>("operator", ({ policy }) => ({
     Run: <RunPolicy name={policy.name} />,
@@ -63,6 +65,8 @@ function EditPolicy({ policy }: { policy?: Policy }) {
     keep: NEW_KEEP,
     others: ["default", "All volumes that no other policy selects", policy?.default],
   });
+  const paths = useField(listText(policy?.directories));
+  const directories = parseList(paths.value);
   const place = useField(policy ? placeOf(policy) : "");
   const copyKeep = useKeep(policy?.copy?.keep ?? policy?.keep ?? NEW_KEEP, "Copies to keep");
   const places = [...[0, 1, 2, 3].map((tier) => `tier ${tier}`), ...(usePeers().data ?? []).map((peer) => peer.name)];
@@ -72,20 +76,23 @@ function EditPolicy({ policy }: { policy?: Policy }) {
   const body: Policy = {
     ...form.body,
     default: form.hasOthers,
+    directories: directories.length > 0 ? directories : undefined,
     copy: place.value ? { tier, peer, keep: copyKeep.value } : null,
   };
   const options = {
     ...form.options,
+    directory: directories.length > 0 || !policy?.directories?.length ? directories : [""],
     "copy-to": peer,
     "copy-to-tier": tier,
     "copy-keep": place.value && copyKeep.option,
     "no-copy": !place.value && Boolean(policy?.copy),
   };
+  const copyProblem = directories.length > 0 ? "Snapshots of directories cannot be copied." : copyKeep.problem;
   return (
     <ActionDialog
       title={policy ? `Edit policy ${policy.name}` : "Create a policy"}
       submit={policy ? "Save" : "Create"}
-      blocked={form.problem || (place.value && copyKeep.problem)}
+      blocked={form.problem || (place.value && copyProblem)}
       command={cairn(policy ? "policy set" : "policy create", [body.name || "NAME"], options)}
       seen={policy && seenPolicy(policy)}
       edits={policy && body}
@@ -98,6 +105,12 @@ function EditPolicy({ policy }: { policy?: Policy }) {
     >
       {policy && <p>Snapshots that it no longer keeps are deleted at once.</p>}
       {form.fields}
+      <TextField
+        label="Directories"
+        placeholder="/home, /projects"
+        hint="Put a path that has a comma in double quotes."
+        {...paths}
+      />
       <SelectField label="Copy to" options={[["", "Nowhere"], ...places]} {...place} />
       {place.value && copyKeep.fields}
     </ActionDialog>
@@ -116,7 +129,7 @@ function RunPolicy({ name }: { name: string }) {
         return `Took ${plural(created.length, "snapshot")}.`;
       }}
     >
-      <p>Each of its volumes gets a snapshot now, and expired snapshots are deleted.</p>
+      <p>Each of its volumes and directories gets a snapshot now, and expired snapshots are deleted.</p>
     </ActionDialog>
   );
 }
@@ -127,7 +140,7 @@ function DeletePolicy({ policy }: { policy: Policy }) {
     <ActionDialog
       title={`Delete policy ${name}`}
       submit="Delete"
-      loses="Its volumes get no more snapshots from it. The existing ones stay."
+      loses="Its volumes and directories get no more snapshots from it. The existing ones stay."
       command={cairn("policy delete", [name])}
       seen={seenPolicy(policy)}
       run={async (headers) => {

@@ -18,7 +18,7 @@ const LOOK_PAUSE: std::time::Duration = std::time::Duration::from_millis(50);
 /// Options of `file clone`.
 #[derive(Args, Debug)]
 pub struct CloneArgs {
-    /// Clones a directory with everything below it, one file after the other.
+    /// Clones a directory with everything below it. Each file is cloned at an instant of its own.
     #[arg(short = 'R')]
     recursive: bool,
     /// Interprets both paths relative to the cluster's root; no mount is needed.

@@ -1,4 +1,6 @@
-//! `cairn directory …`: directories of the shared file system and their quotas, without a mount.
+//! `cairn directory …`: directories of the shared file system with their quotas and snapshots, without a mount.
+
+mod snapshot;
 
 use crate::context::Context;
 use crate::exit::usage;
@@ -8,6 +10,7 @@ use crate::{confirm, units};
 use anyhow::{Result, bail};
 use cairn_admin::Local;
 use cairn_admin::directories::{self, Directory, NewDirectory};
+use cairn_admin::directory_snapshots::check_none_within;
 use cairn_admin::quotas::{self, Quota, QuotaChange};
 use cairn_command::facts::Facts;
 use cairn_types::{InodeId, format_size};
@@ -73,6 +76,9 @@ pub enum DirectoryVerb {
         #[arg(short = 'y', long)]
         yes: bool,
     },
+    /// Takes snapshots of a directory, and restores files from them.
+    #[command(subcommand)]
+    Snapshot(snapshot::SnapshotVerb),
 }
 
 /// Runs the command.
@@ -88,6 +94,7 @@ pub fn run(context: &Context, verb: &DirectoryVerb) -> Result<Report> {
         DirectoryVerb::List => context.with_local(async |local| Ok(list(quotas::list(local).await?))),
         DirectoryVerb::Set { recursive, path, pairs } => super::attr::set_in_cluster(context, path, pairs, recursive),
         DirectoryVerb::Delete { path, recursive, yes } => delete(context, &path, recursive, yes),
+        DirectoryVerb::Snapshot(verb) => snapshot::run(context, &verb),
     }
 }
 
@@ -111,8 +118,11 @@ fn list(quotas: Vec<Quota>) -> Report {
 
 fn delete(context: &Context, path: &str, recursive: bool, yes: bool) -> Result<Report> {
     if recursive && !yes {
-        let Directory { path, quota, .. } =
-            context.with_local(async |local| Ok(directories::get(local, path).await?))?;
+        let Directory { path, quota, .. } = context.with_local(async |local| {
+            let directory = directories::get(local, path).await?;
+            check_none_within(local, path).await?;
+            Ok(directory)
+        })?;
         let usage = quota.map(|it| format!(" ({} files, {})", it.used_files, format_size(it.used_bytes)));
         match confirm::ask(&format!("Delete {path} and everything below it{}?", usage.unwrap_or_default()))? {
             Some(true) => {}

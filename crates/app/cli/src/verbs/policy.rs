@@ -55,6 +55,9 @@ pub struct PolicyArgs {
     /// Applies to volumes that no other policy selects.
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     default: Option<bool>,
+    /// Applies to the directory with this path in the cluster; may be repeated. An empty value removes all.
+    #[arg(long, value_name = "PATH")]
+    directory: Vec<String>,
     /// Copies its snapshots to this peer.
     #[arg(long, value_name = "CLUSTER", group = "copy")]
     copy_to: Option<String>,
@@ -83,7 +86,10 @@ impl PolicyArgs {
         if copy.is_none() && self.copy_keep.is_some() {
             return Err(cairn_admin::Error::Invalid("--copy-keep needs --copy-to or --copy-to-tier".to_owned()));
         }
-        Ok(Policy { name: self.name.clone(), default: self.default.unwrap_or(old.default), copy, ..old })
+        let directories = if self.directory.is_empty() { &old.directories } else { &self.directory };
+        let directories = directories.iter().filter(|path| !path.is_empty()).cloned().collect();
+        let (name, default) = (self.name.clone(), self.default.unwrap_or(old.default));
+        Policy { name, default, directories, copy, ..old }.normalized()
     }
 }
 
@@ -162,8 +168,8 @@ fn doubts(context: &Context, policy: &Policy) -> Result<Vec<String>> {
     })?;
     let missing = policy.templates.iter().filter(|name| templates.iter().all(|(other, _)| other != *name));
     let mut notes: Vec<String> = missing.map(|name| format!("there is no template `{name}`")).collect();
-    if policy.tags.is_empty() && policy.templates.is_empty() && !policy.default {
-        notes.push("the policy applies to no volume; give --tag, --template or --default".to_owned());
+    if policy.tags.is_empty() && policy.templates.is_empty() && !policy.default && policy.directories.is_empty() {
+        notes.push("the policy applies to no volume; give --tag, --template, --default or --directory".to_owned());
     }
     let is_empty = |tier: &u8| servers.iter().all(|cs| cs.tier != *tier || cs.state == CsState::Dropped);
     if let Some(tier) = policy.copy.as_ref().and_then(|copy| copy.tier).filter(is_empty) {
@@ -174,7 +180,7 @@ fn doubts(context: &Context, policy: &Policy) -> Result<Vec<String>> {
 
 fn run_now(context: &Context, name: &str) -> Result<Report> {
     let run = context.with_local(async |local| Ok(cairn_policy::run(local, name, true).await?))?;
-    run.errors.iter().for_each(|error| eprintln!("{error}"));
+    run.errors.iter().for_each(|error| eprintln!("{}", crate::quote::escape(error)));
     let check = match run.errors.len() {
         0 => Ok(()),
         count => Err(anyhow!("the policy failed {count} time(s)")),
@@ -190,6 +196,7 @@ fn print(all: &[PolicyInfo]) {
     let row = |PolicyInfo { policy, status, next_run_ns, .. }: &PolicyInfo| {
         let mut chosen = selectors(policy);
         chosen.extend(policy.default.then(|| "default".to_owned()));
+        chosen.extend(policy.directories.iter().map(|path| format!("directory {path:?}")));
         let copy = policy.copy.as_ref().map(|copy| {
             format!("{} ({})", copy.peer.clone().unwrap_or_else(|| format!("tier {}", or_dash(copy.tier))), copy.keep)
         });
@@ -208,7 +215,11 @@ fn print(all: &[PolicyInfo]) {
         ["NAME", "EVERY", "KEEP", "APPLIES TO", "COPY", "VOLUMES", "LAST RUN", "NEXT RUN"],
         all.iter().map(row),
     );
-    for (name, error) in all.iter().filter_map(|it| Some((&it.policy.name, it.status.as_ref()?.error.as_ref()?))) {
-        eprintln!("policy {name}: {error}");
+    for PolicyInfo { policy, status, directories, .. } in all {
+        let first = status.as_ref().and_then(|status| status.error.as_ref());
+        let others = directories.iter().filter_map(|it| it.error.as_ref()).filter(|error| Some(*error) != first);
+        for error in first.into_iter().chain(others) {
+            eprintln!("policy {}: {}", policy.name, crate::quote::escape(error));
+        }
     }
 }

@@ -258,12 +258,13 @@ fn mark_roles(state: &mut MemKv, report: &Findings) {
     }
 }
 
-/// True for the record of a backup job or of an import. It may have ended since, and to resume it or to clean up after
-/// it would then destroy its result.
+/// True for the record of a backup job, an import or a restore of files. It may have ended since, and to resume it or
+/// to clean up after it would then destroy its result.
 fn is_unfinished_work(row: &[u8]) -> bool {
     use cairn_admin::backup_jobs::{PROGRESS, QUEUE};
-    let is_work =
-        |key: &str| key.starts_with(QUEUE) || key.starts_with(PROGRESS) || cairn_admin::images::is_record(key);
+    use cairn_admin::{directory_snapshots, images};
+    let is_transfer = |key: &str| images::is_record(key) || directory_snapshots::is_record(key);
+    let is_work = |key: &str| key.starts_with(QUEUE) || key.starts_with(PROGRESS) || is_transfer(key);
     cairn_meta::service_key(row).is_some_and(is_work)
 }
 

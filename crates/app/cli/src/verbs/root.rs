@@ -63,7 +63,7 @@ pub enum Verb {
     /// Manages snapshot policies: schedules and retention.
     #[command(subcommand, add = DATA)]
     Policy(policy::PolicyCommand),
-    /// Manages directories of the shared file system and lists their quotas, without a mount.
+    /// Manages directories of the shared file system, their quotas and their snapshots, without a mount.
     #[command(subcommand, add = DATA)]
     Directory(directory::DirectoryVerb),
     /// Shows and sets the attributes of files and directories, and clones them.

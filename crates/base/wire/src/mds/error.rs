@@ -75,6 +75,9 @@ pub enum MdsError {
         /// When to ask again.
         retry_after_ms: u32,
     },
+    /// A snapshot reads the chunks of this file, so they must be frozen before they change.
+    #[error("{0} is part of a snapshot of its directory: write to it through a mount")]
+    Borrowed(cairn_types::InodeId),
 }
 
 fn errno_text(errno: i32) -> String {

@@ -214,4 +214,6 @@ pub enum MdsReply {
     Following(super::locality::Following),
     /// About lost data.
     Damage(super::damage::DamageReply),
+    /// About the snapshots of directories.
+    DirectorySnapshot(super::directory_snapshots::DirectorySnapshotReply),
 }

@@ -634,6 +634,8 @@ pub enum MdsRequest {
         /// It does not answer the caller, which counts as a reset does.
         is_unresponsive: bool,
     },
+    /// Snapshots of directories. Of [`Level::DIRECTORY_SNAPSHOTS`].
+    DirectorySnapshot(super::directory_snapshots::DirectorySnapshotRequest),
 }
 
 /// What [`MdsRequest::CreateUnnamed`] creates.
@@ -691,6 +693,7 @@ impl MdsRequest {
             Self::ChunksFollow { .. } => locality::LEVEL,
             Self::ReplicaSlow { .. } | Self::ReadsSlow { .. } => Level::PROBATION,
             Self::Damage(_) => Level::DAMAGE,
+            Self::DirectorySnapshot(_) => Level::DIRECTORY_SNAPSHOTS,
             Self::TopologySince { .. } => Level::BRAKES,
             Self::SessionDead { .. } | Self::SessionContest { .. } => Level::TAKE_OVER,
             Self::SessionOpen { .. }
@@ -793,6 +796,7 @@ impl MdsRequest {
             SmallFile(request) => return request.is_read(),
             Quota(request) => return request.is_read(),
             Damage(request) => return request.is_read(),
+            DirectorySnapshot(request) => return request.is_read(),
             Replicas(request) => return !matches!(request, replicas::ReplicaRequest::Differences { .. }),
             _ => {}
         }

@@ -8,12 +8,13 @@ mod listing;
 mod names;
 mod permissions;
 
-use crate::export::{ExportRecord, export_of};
+use crate::export::{ExportRecord, Object, export_of};
 use crate::rpc::{Call, Failure, Outcome, Reader, User, pack};
 use crate::server::State;
 use cairn_types::InodeId;
 use cairn_vfs::completion;
 use cairn_vfs::core::Core;
+use cairn_vfs::snapshots::{is_in_snapshot, number_of, place_of};
 use cairn_wire::mds::Attr;
 use nfs3_types::nfs3::{NFS_PROGRAM, Nfs3Result, nfs_fh3, nfsstat3};
 use nfs3_types::xdr_codec::{Opaque, Pack, Void};
@@ -83,7 +84,9 @@ async fn dispatch(state: &State, client: SocketAddr, procedure: NFS_PROGRAM, cal
     }
     let session = Session::new(state, export, &user);
     let (object, arguments) = (&session.object(handle).await?, &mut arguments);
-    if session.export.read_only && changes(procedure) {
+    // The file logic answers a rename out of a snapshot so that the client copies instead.
+    let is_frozen = is_in_snapshot(object.inode) && procedure != NFSPROC3_RENAME;
+    if (session.export.read_only || is_frozen) && changes(procedure) {
         return Err(nfsstat3::NFS3ERR_ROFS.into());
     }
     match procedure {
@@ -125,7 +128,11 @@ impl<'a> Session<'a> {
     }
 
     async fn object(&self, handle: &[u8]) -> Outcome<Attr> {
-        self.attr(self.export.inode(handle).ok_or(nfsstat3::NFS3ERR_BADHANDLE)?).await
+        let inode = match self.export.object(handle).ok_or(nfsstat3::NFS3ERR_BADHANDLE)? {
+            Object::Live(inode) => inode,
+            Object::InSnapshot(place) => number_of(self.files, place).ok_or(nfsstat3::NFS3ERR_STALE)?,
+        };
+        self.attr(inode).await
     }
 
     /// The second file handle of a call, which must belong to the same export.
@@ -137,7 +144,11 @@ impl<'a> Session<'a> {
         self.object(handle).await
     }
 
+    pub fn handle_bytes(&self, inode: InodeId) -> Vec<u8> {
+        self.export.handle(place_of(self.files, inode).map_or(Object::Live(inode), Object::InSnapshot))
+    }
+
     fn handle(&self, inode: InodeId) -> nfs_fh3 {
-        nfs_fh3 { data: Opaque::owned(self.export.handle(inode)) }
+        nfs_fh3 { data: Opaque::owned(self.handle_bytes(inode)) }
     }
 }

@@ -4,6 +4,7 @@ use super::{Session, succeeded};
 use crate::rpc::{Outcome, Reader};
 use cairn_vfs::Errno;
 use cairn_vfs::acl::AclKind;
+use cairn_vfs::snapshots::is_in_snapshot;
 use cairn_wire::mds::{Attr, InodeKind};
 use nfs3_types::nfs3::{self, ACCESS3resok};
 
@@ -82,7 +83,8 @@ impl Session<'_> {
             _ => [(nfs3::ACCESS3_READ, READ), (nfs3::ACCESS3_EXECUTE, EXECUTE), (change, WRITE)],
         };
         // Writing to a device or a pipe does not change the file system.
-        let is_read_only = self.export.read_only && matches!(object.kind, InodeKind::File | InodeKind::Directory);
+        let is_read_only = (self.export.read_only || is_in_snapshot(object.inode))
+            && matches!(object.kind, InodeKind::File | InodeKind::Directory);
         let mut access = 0;
         for (bits, wanted) in rights {
             if !(is_read_only && wanted & WRITE != 0) && self.may(object, wanted).await? {

@@ -5,13 +5,15 @@ use crate::Errno;
 use crate::convert::FILE_SIZE_MAX;
 use crate::core::{Core, Done};
 use crate::file::table::File;
+use crate::snapshots::gate;
 use cairn_env::block::BlockOp;
 use cairn_wire::mds::{LeaseMode, MdsRequest, SetAttr};
 use std::rc::Rc;
 
 impl Core {
-    /// Runs `change` as soon as content may change: the lease is exclusive, no truncation is under way, and F6 holds.
-    /// Meanwhile a lease may be lost, so `change` has to look at its handle again. Without a lease `done` is told why.
+    /// Runs `change` as soon as content may change: the lease is exclusive, no truncation is under way, no snapshot
+    /// stands in the way, and F6 holds. Meanwhile a lease may be lost, so `change` has to look at its handle again.
+    /// Otherwise `done` is told why.
     pub fn begin_change<T: 'static>(
         self: &Rc<Self>,
         file: &Rc<File>,
@@ -30,6 +32,11 @@ impl Core {
         } else if file.held(LeaseMode::Exclusive).is_none() {
             self.with_volume(file, LeaseMode::Exclusive, move |core, volume| match volume {
                 Ok(_) => core.begin_change(&changed, done, change),
+                Err(errno) => done(Err(errno)),
+            });
+        } else if !gate::may_change(self, file) {
+            gate::wait(self, file, move |core, cleared| match cleared {
+                Ok(()) => core.begin_change(&changed, done, change),
                 Err(errno) => done(Err(errno)),
             });
         } else if file.has_remains.get() {

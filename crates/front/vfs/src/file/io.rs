@@ -56,6 +56,9 @@ impl Core {
         };
         file.writing.borrow_mut().extend(written);
         file.reads_in_flight.set(file.reads_in_flight.get() + u32::from(is_read));
+        if changes {
+            self.snapshots.gate.enter();
+        }
         let losses = file.losses.get();
         let (core, file, used) = (Rc::clone(self), Rc::clone(file), Rc::clone(volume));
         let complete = move |result: Result<BlockReply, BlockError>| {
@@ -88,6 +91,9 @@ impl Core {
                 }
             };
             done(&core, result);
+            if changes {
+                core.snapshots.gate.leave();
+            }
             file.pages_filled.set(file.pages_filled.get() + 1);
             file.reads_in_flight.set(file.reads_in_flight.get() - u32::from(is_read));
             file.in_flight.set(file.in_flight.get() - 1);

@@ -54,6 +54,7 @@ impl Core {
         file.size.set(volume.size());
         file.append_end.set(volume.size());
         file.has_remains.set(volume.has_remains() && !planted!("remains_stay_past_the_end"));
+        file.clearance.note_new_lease();
         file.holder.set(None);
         file.knows_flags.set(false);
         file.owned.set(false);
@@ -98,7 +99,10 @@ impl Core {
             self.depart(file, Departure::Wanted);
         } else if mode == LeaseMode::Exclusive {
             recalled.keep_despite_recall();
-            self.announce(file);
+            // This may be the mount's own cut, for which nobody forwards. The recalls of others repeat.
+            if !file.clearance.is_awaited() {
+                self.announce(file);
+            }
         }
     }
 

@@ -8,8 +8,8 @@ use crate::Errno;
 use crate::core::Core;
 use crate::file::table::File;
 use crate::kernel::interrupts::Caller;
+use crate::snapshots::gate;
 use cairn_env::block::{BlockOp, BlockReply};
-use cairn_wire::mds::LeaseMode;
 use std::rc::Rc;
 
 /// Called with the outcome of a data operation.
@@ -34,7 +34,7 @@ impl Core {
         done: impl FnOnce(&Rc<Self>, Result<BlockReply, Errno>) + 'static,
     ) {
         if self.fail_on_no_space {
-            return self.io(file, LeaseMode::Exclusive, op, done);
+            return gate::io(self, file, op, done);
         }
         let waiting = Waiting { file: Rc::clone(file), fences: file.fences.get(), op, caller, done: Box::new(done) };
         self.try_waiting(waiting);
@@ -42,7 +42,7 @@ impl Core {
 
     fn try_waiting(self: &Rc<Self>, waiting: Waiting) {
         let (file, op) = (Rc::clone(&waiting.file), waiting.op.clone());
-        self.io(&file, LeaseMode::Exclusive, op, move |core, result| match result {
+        gate::io(self, &file, op, move |core, result| match result {
             Err(errno) if errno == Errno::ENOSPC && !core.is_closing() => {
                 let mut all = core.no_room.borrow_mut();
                 if all.is_empty() {

@@ -37,6 +37,8 @@ use crate::Errno;
 use crate::backend::{Overwrites, Volume};
 use crate::core::{Core, Later};
 use crate::sharing::Holder;
+use crate::snapshots::content::SharedCut;
+use crate::snapshots::gate::Clearance;
 use cairn_types::InodeId;
 use cairn_wire::mds::{Attr, LeaseMode, MdsRequest};
 use std::cell::{Cell, RefCell};
@@ -182,6 +184,8 @@ pub struct File {
     pub(crate) is_estimated: Cell<bool>,
     /// The tick from which the blocks may be counted in the background again.
     pub(crate) count_after: Cell<u64>,
+    pub(crate) clearance: Clearance,
+    pub(crate) shared_cut: SharedCut,
 }
 
 impl File {
@@ -255,6 +259,8 @@ impl File {
             knows_flags: Cell::new(false),
             is_estimated: Cell::new(false),
             count_after: Cell::new(0),
+            clearance: Clearance::default(),
+            shared_cut: SharedCut::default(),
         }
     }
 

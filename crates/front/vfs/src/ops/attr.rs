@@ -9,6 +9,7 @@ use crate::kernel::credentials::{Capability, Credentials};
 use crate::ops::flags::FLAGS_ATTRIBUTE;
 use crate::ops::privileges::CAPABILITY;
 use crate::sharing::message::FileAction;
+use crate::snapshots::{self, gate};
 use cairn_env::Buf;
 use cairn_env::block::BlockOp;
 use cairn_stdx::planted;
@@ -45,6 +46,7 @@ impl Core {
         let asked_at = file.as_ref().map(|file| file.attr_changes());
         let done = self.with_holders_size(file.clone(), done);
         self.call_attr(MdsRequest::GetAttr { inode }, move |core, result| {
+            let result = result.and_then(|attr| snapshots::unless_removed(core, attr));
             done(result.map_err(of_inode).map(|attr| {
                 if let Some(file) = file.filter(|file| Some(file.attr_changes()) == asked_at) {
                     core.observe(&file, &attr);
@@ -62,6 +64,9 @@ impl Core {
 
     /// Changes attributes on behalf of a caller.
     pub fn setattr(self: &Rc<Self>, inode: InodeId, set: SetAttr, by: ChangedBy, done: Done<Stat>) {
+        if snapshots::is_in_snapshot(inode) && set != SetAttr::default() {
+            return done(Err(Errno::EROFS));
+        }
         if set.size.is_some_and(|size| size > FILE_SIZE_MAX) {
             return done(Err(Errno::EFBIG));
         }
@@ -210,9 +215,14 @@ impl Core {
             if let Err(errno) = volume {
                 return done(Err(errno));
             }
-            let inside = Rc::clone(&cut);
-            let zeroed = move |core: &Rc<Self>, file| core.cut_off(fences, file, size, set, done);
-            core.enter_attr(&cut, Box::new(move |core| core.zero_remains(inside, zeroed)));
+            gate::admit(core, &Rc::clone(&cut), move |core, admitted| {
+                if let Err(errno) = admitted {
+                    return done(Err(errno));
+                }
+                let (inside, done) = (Rc::clone(&cut), gate::in_flight(core, done));
+                let zeroed = move |core: &Rc<Self>, file| core.cut_off(fences, file, size, set, done);
+                core.enter_attr(&cut, Box::new(move |core| core.zero_remains(inside, zeroed)));
+            });
         };
         self.begin_use(&file, Waiter { need: LeaseMode::Exclusive, opens: true, then: Box::new(then) });
     }

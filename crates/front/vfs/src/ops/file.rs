@@ -12,6 +12,7 @@ use crate::ops::privileges::SetIdBits;
 use crate::quotas;
 use crate::sharing::FORWARD;
 use crate::sharing::message::FileAction;
+use crate::snapshots;
 use cairn_env::Buf;
 use cairn_env::block::{BlockOp, BlockReply};
 use cairn_types::InodeId;
@@ -50,6 +51,9 @@ impl Core {
     /// Opens a file and acquires its lease, so that a conflict with another mount shows here and not at some later
     /// read.
     pub fn open(self: &Rc<Self>, inode: InodeId, flags: i32, done: Done<Opened>) {
+        if snapshots::is_in_snapshot(inode) {
+            return snapshots::content::open(self, inode, flags, done);
+        }
         let writer = flags & libc::O_ACCMODE != libc::O_RDONLY;
         if writer && self.locks.forbids_changes() {
             return done(Err(Errno::EROFS));
@@ -190,6 +194,9 @@ impl Core {
 
     /// As [`Core::read`], without a handle.
     pub fn read_file(self: &Rc<Self>, file: &Rc<File>, offset: u64, len: u32, done: Done<Vec<Buf>>) {
+        if snapshots::is_in_snapshot(file.inode) {
+            return snapshots::content::read(self, file, offset, len, done);
+        }
         let read = Rc::clone(file);
         self.with_volume(file, LeaseMode::Shared, move |core, volume| {
             if let Err(errno) = volume {
@@ -418,6 +425,9 @@ impl Core {
 
     /// As [`Core::fsync`], without a handle.
     fn sync_file(self: &Rc<Self>, file: &Rc<File>, data_only: bool, done: Done<()>) {
+        let (owner, inode) = (Rc::clone(self), file.inode);
+        let done: Done<()> =
+            Box::new(move |result| done(owner.snapshots.attempts.take_failure(inode).map_or(result, Err)));
         let (core, synced) = (Rc::clone(self), Rc::clone(file));
         let report = move |result: Result<(), Errno>| match result {
             Ok(()) => core.report_for_sync(&synced, data_only, done),

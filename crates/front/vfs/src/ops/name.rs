@@ -5,6 +5,7 @@ use crate::core::{Core, Done, Handle, Stat};
 use crate::file::table::File;
 use crate::kernel::interrupts::Caller;
 use crate::ops::file::Opened;
+use crate::snapshots;
 use cairn_types::InodeId;
 use cairn_wire::mds::{Attr, InodeKind, MdsError, MdsReply, MdsRequest, NAME_MAX, RenameMode, SYMLINK_MAX};
 use std::cell::Cell;
@@ -43,7 +44,9 @@ impl Core {
             b".." => MdsRequest::Parent { inode: parent },
             _ => return self.find(caller, (parent, name), found),
         };
-        self.call_attr(request, |core, result| found(result.map(|attr| core.stat(attr))));
+        self.call_attr(request, |core, result| {
+            found(result.and_then(|attr| snapshots::unless_removed(core, attr)).map(|attr| core.stat(attr)));
+        });
     }
 
     /// Makes a directory, a node, or an empty file nobody opens.

@@ -9,6 +9,7 @@ use crate::kernel::interrupts::Caller;
 use crate::quotas;
 use crate::sharing::FORWARD;
 use crate::sharing::message::FileAction;
+use crate::snapshots::{self, gate};
 use cairn_env::Buf;
 use cairn_env::block::{BlockOp, BlockReply, Extent};
 use cairn_wire::mds::LeaseMode;
@@ -110,6 +111,9 @@ impl Core {
             Ok(handle) => Rc::clone(&handle.file),
             Err(errno) => return done(Err(errno)),
         };
+        if snapshots::is_in_snapshot(file.inode) {
+            return snapshots::content::seek(self, &file, offset, data, caller, done);
+        }
         let request = (FileAction::Seek { offset, data }, Buf::default());
         let again = move |core: &Rc<Self>, done| core.seek(number, offset, data, caller, done);
         let done = self.or_forward(&file, request, done, |_, (found, _), done| done(Ok(found)), again);
@@ -239,7 +243,7 @@ impl Core {
         then: impl FnOnce(&Rc<Self>, Result<BlockReply, Errno>) + 'static,
     ) {
         if fails_at_once {
-            self.io(to, LeaseMode::Exclusive, op, then);
+            gate::io(self, to, op, then);
         } else {
             self.io_with_room(to, op, caller, then);
         }
@@ -247,7 +251,7 @@ impl Core {
 }
 
 /// First byte at or after `from` that lies in an extent of the wanted kind.
-fn find(extents: &[Extent], from: u64, data: bool) -> Option<u64> {
+pub(crate) fn find(extents: &[Extent], from: u64, data: bool) -> Option<u64> {
     extents
         .iter()
         .find(|extent| extent.data == data && extent.offset + extent.len > from)

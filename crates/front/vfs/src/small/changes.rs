@@ -36,6 +36,8 @@ pub(super) fn make(shared: &Rc<Shared>, request: MdsRequest, done: CallDone) {
         {
             shared.inner.call(request, done);
         }
+        // The end of a pause must not wait for changes that are stuck.
+        MdsRequest::DirectorySnapshot(_) => shared.inner.call(request, done),
         _ if shared.options.async_metadata => defer_or_send(shared, request, done),
         // Only changes to files that are still open can be deferred here, and a new name has no bearing on those.
         MdsRequest::Create { .. } => send(shared, request, done),

@@ -20,19 +20,21 @@ mod opening;
 mod queries;
 mod queue;
 
-use crate::backend::{Backend, CallDone, Commit, Listening, OpenDone, Volume};
+use crate::backend::{Backend, CallDone, Commit, LayersDone, Listening, OpenDone, Volume};
 use crate::client::ClientBackend;
 use crate::core::Done;
 use crate::log::Log;
 use cache::Cache;
+use cairn_env::Buf;
 use cairn_env_real::runtime;
 use cairn_export::Cluster;
 use cairn_export::packs::{PackReader, PackWriter, index_packs};
 use cairn_service::Store;
 use cairn_stdx::FixedMap;
-use cairn_types::{InodeId, Level, VolumeId};
+use cairn_types::{ClientId, InodeId, Level, VolumeId};
+use cairn_wire::mds::directory_snapshots::SnapshotNews;
 use cairn_wire::mds::quotas::QuotaNews;
-use cairn_wire::mds::small_files::{SmallFileReply, SmallFileRequest};
+use cairn_wire::mds::small_files::{Pointer, SmallFileReply, SmallFileRequest};
 use cairn_wire::mds::{LeaseGrant, LeaseMode, MdsError, MdsReply, MdsRequest, Push};
 use changes::Reserved;
 use content::Content;
@@ -249,6 +251,27 @@ impl Backend for SmallFiles {
             QuotaNews::Overrun => shared.upgrade().iter().for_each(leases::surrender_all),
             _ => notify(news),
         }));
+    }
+
+    fn on_snapshot_news(&self, notify: Box<dyn Fn(SnapshotNews)>) {
+        self.0.inner.on_snapshot_news(notify);
+    }
+
+    fn has_met_snapshots(&self) -> bool {
+        self.0.inner.has_met_snapshots()
+    }
+
+    fn preserve(&self, file: InodeId, done: LayersDone<()>) {
+        self.0.inner.preserve(file, done);
+    }
+
+    fn read_record(&self, file: InodeId, pointer: Pointer, done: LayersDone<Buf>) {
+        let shared = Rc::clone(&self.0);
+        runtime::spawn(async move { done(shared.reader.read(file, pointer).await) });
+    }
+
+    fn session(&self) -> Option<ClientId> {
+        self.0.inner.session()
     }
 
     fn store(&self) -> Option<Store> {

@@ -494,7 +494,7 @@ impl CsCore {
                         let count = blocks.iter().zip(first..).take_while(|(block, at)| *block == at).count();
                         self.tell_of_damaged(caller, chunk, first..first + count.max(1) as u32, out);
                     }
-                    // Nothing is known of its content, so no other replica can ever mend it.
+                    // Nothing is known of its content, so no other replica can ever repair it.
                     false
                         if self.store.is_known_given_up(chunk, first)
                             && self.store.checksum(chunk, first).is_none() =>

@@ -651,7 +651,10 @@ fn a_contested_lease_passes_on_when_its_term_is_over() {
             lone.run(1_000);
             assert!(matches!(lone.acquire(ADMIN, admin, volume), Err(MdsError::Held { .. })));
         }
+        let wake = (ADMIN, Push::MapChanged { volume });
+        assert!(!lone.pushes.contains(&wake));
         lone.run(100);
+        assert!(lone.pushes.contains(&wake), "the waiter is woken");
         assert_eq!(lone.acquire(ADMIN, admin, volume), Ok(Epoch(epoch.0 + 1)));
         assert_eq!(lone.core.leader_tasks.take_overs, 1);
     }

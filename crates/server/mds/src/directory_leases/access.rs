@@ -2,6 +2,7 @@
 
 use cairn_meta::{Kv, Meta};
 use cairn_types::{ClientId, InodeId};
+use cairn_wire::mds::directory_snapshots::{DirectorySnapshotReply, DirectorySnapshotRequest};
 use cairn_wire::mds::file_layers::FileLayerRequest;
 use cairn_wire::mds::layers::LayerRequest;
 use cairn_wire::mds::small_files::{Question, SmallFileRequest, Step};
@@ -22,6 +23,8 @@ pub(crate) struct Access {
     pub removed: Option<InodeId>,
     /// The two directories of a rename.
     pub renamed: Option<[InodeId; 2]>,
+    /// It reads the whole tree below this directory.
+    pub snapshot_of: Option<InodeId>,
     /// The directories in which it creates, each with the new inode if the caller has chosen that.
     pub created: Vec<(InodeId, Option<InodeId>)>,
 }
@@ -79,6 +82,7 @@ impl Access {
                 access.reads.push(source);
                 access.writes.push(parent);
             }
+            DirectorySnapshot(ref request) => access.snapshots(request, meta),
             Layer(LayerRequest::CutBegin { ref members, .. }) => {
                 let files = members.iter().map(|(volume, _)| InodeId(volume.0)).filter(|id| meta.is_file(*id));
                 access.writes.extend(files);
@@ -99,6 +103,25 @@ impl Access {
             _ if !meta.is_file(inode) => {}
             LeaseMode::Shared => self.reads.push(inode),
             LeaseMode::Exclusive => self.follow([inode]),
+        }
+    }
+
+    /// The first snapshot of a directory changes it, and so does the deletion of the last.
+    fn snapshots<K: Kv>(&mut self, request: &DirectorySnapshotRequest, meta: &Meta<K>) {
+        use DirectorySnapshotRequest::*;
+        let ask = |request: DirectorySnapshotRequest| match meta.query(&MdsRequest::DirectorySnapshot(request)) {
+            Ok(MdsReply::DirectorySnapshot(DirectorySnapshotReply::Snapshots(all))) => all,
+            _ => Vec::new(),
+        };
+        match *request {
+            Clone { parent, .. } => self.writes.push(parent),
+            Delete { snapshot } => self.writes.extend(ask(Get { snapshot }).iter().map(|it| it.directory)),
+            Take { attempt } => {
+                self.snapshot_of = meta.root_of_attempt(attempt);
+                self.reads.extend(self.snapshot_of);
+                self.writes.extend(self.snapshot_of.filter(|root| ask(List { directory: *root }).is_empty()));
+            }
+            _ => {}
         }
     }
 

@@ -40,7 +40,10 @@ pub(crate) fn admit<B: Base>(core: &mut MdsCore<B>, now: Now, asked: Asked, call
         _ if !core.leading || core.meta.level() < Level::PACKS => return core.start_call(now, asked, call, effects),
         _ => {}
     }
-    let access = Access::of(&call, &core.meta);
+    let mut access = Access::of(&call, &core.meta);
+    if let Some(root) = access.snapshot_of {
+        access.reads.extend(core.directory_leases.exclusive(now.mono).filter(|it| core.meta.is_in_root(root, *it)));
+    }
     match core.directory_leases.obstacles(now.mono, &access) {
         None => {
             // The answer may come before `start_call` returns.

@@ -52,6 +52,8 @@ pub(crate) struct DirectoryLeases {
     parked: Vec<(Asked, Call, Access)>,
     /// The end of the leases of the previous leader.
     inherited_until: Option<Instant>,
+    /// Until then a snapshot waits for exclusive leases, and new ones could keep it waiting for ever.
+    shared_until: Instant,
     last_id: u64,
 }
 
@@ -70,6 +72,11 @@ impl DirectoryLeases {
     /// When the calls that wait are to be looked at.
     pub fn next_look(&self, now: Instant) -> Option<Instant> {
         (!self.parked.is_empty()).then_some(now + LOOK_EVERY)
+    }
+
+    /// The directories in which a session may have deferred changes.
+    pub(super) fn exclusive(&self, now: Instant) -> impl Iterator<Item = InodeId> {
+        self.leases.values().filter(move |lease| lease.is_exclusive && lease.until > now).map(|lease| lease.inode)
     }
 
     fn covering(&self, inode: InodeId, now: Instant) -> impl Iterator<Item = (u64, &Lease)> {
@@ -108,6 +115,9 @@ impl DirectoryLeases {
             found.extend(
                 self.covering(inode, now).filter(|(_, it)| is_in_the_way(it)).map(|(id, _)| (id, inode, is_write)),
             );
+        }
+        if access.snapshot_of.is_some() && !found.is_empty() {
+            self.shared_until = now + 2 * LOOK_EVERY;
         }
         let mut recalls = Vec::new();
         for &(id, inode, is_write) in &found {
@@ -205,6 +215,7 @@ impl DirectoryLeases {
     fn create(&mut self, now: Instant, session: ClientId, inode: InodeId, is_directory: bool) -> u64 {
         let is_alone = self.covering(inode, now).all(|(_, other)| other.session == session || other.inode != inode);
         let is_contended = self.contended.get(&inode).is_some_and(|it| it.until > now && it.writer != Some(session));
+        let is_contended = is_contended || now < self.shared_until;
         let is_exclusive = is_directory && is_alone && !is_contended && !self.lingers_elsewhere(now, session, inode);
         self.last_id += 1;
         let lease = Lease { session, inode, is_exclusive, until: now, recalled_at: None, covered: Vec::new() };

@@ -2,10 +2,16 @@
 
 use super::losses;
 use crate::command::Answer;
-use crate::state::Meta;
+use crate::layers;
+use crate::nodes::fleet::Fleet;
+use crate::redundancy::repair;
+use crate::redundancy::upkeep::Upkeep;
 use crate::storage::keys;
 use crate::storage::kv::Kv;
 use crate::storage::versioned::DataRole;
+use crate::stripes;
+use crate::tx::Tx;
+use crate::volume::chunks;
 use cairn_stdx::{limit, planted};
 use cairn_types::{BLOCK_SIZE_U64, InodeId, LayerId, VolumeId};
 use cairn_wire::mds::damage::{DamageReply, Loss, LossCause, Place};
@@ -19,23 +25,23 @@ const LAYERS_MAX: usize = 1024;
 const PAGE_ITEMS_MAX: usize = 16_384;
 
 /// See [`cairn_wire::mds::damage::DamageRequest::List`].
-pub(crate) fn list<K: Kv>(meta: &Meta<K>, from: Place) -> Answer {
+pub(crate) fn list<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, from: Place) -> Answer {
     let (page, mut places, mut last) = (limit!(1024, 2), BTreeSet::new(), None::<Place>);
-    let removed = meta.servers.iter().filter(|(_, server)| server.dropped);
+    let removed = fleet.servers.iter().filter(|(_, server)| server.dropped);
     let prefixes = removed.map(|(cs, _)| keys::server(keys::REPLICA, *cs).to_vec());
     for prefix in prefixes.chain([vec![keys::LOSS], vec![keys::UNHEALTHY]]) {
         let first = [&prefix[..], &from.0.0.to_be_bytes(), &from.1.to_be_bytes()].concat();
         let place = |key: &[u8]| (VolumeId(keys::number(key, prefix.len())), keys::number(key, prefix.len() + 8));
-        let rows = meta.kv.scan(&first, &keys::after(&prefix), page);
+        let rows = tx.kv().scan(&first, &keys::after(&prefix), page);
         places.extend(rows.iter().map(|(key, _)| place(key)));
         last = last.into_iter().chain(rows.get(page - 1).map(|(key, _)| place(key))).min();
     }
     let mut last = last.into_iter().chain(places.iter().nth(page).copied()).min();
     let places = places.into_iter().take_while(move |place| last.is_none_or(|last| *place <= last));
     let (mut losses, mut known, mut count) = (Vec::<Loss>::new(), BTreeMap::new(), 0);
-    for mut loss in places.filter_map(|place| loss_at(meta, place)) {
+    for mut loss in places.filter_map(|place| loss_at(tx, fleet, upkeep, place)) {
         if let Some(layer) = loss.layer {
-            loss.clones = known.entry(layer).or_insert_with(|| clones(meta, layer, loss.owner)).clone();
+            loss.clones = known.entry(layer).or_insert_with(|| clones(tx, layer, loss.owner)).clone();
         }
         count += loss.ranges.len() + loss.clones.len();
         losses.push(loss);
@@ -48,36 +54,36 @@ pub(crate) fn list<K: Kv>(meta: &Meta<K>, from: Place) -> Answer {
 }
 
 /// True when a part of the header or the whiteout bitmap of a layer is lost.
-pub(crate) fn lacks_header<K: Kv>(meta: &Meta<K>, data: VolumeId) -> bool {
-    let Some(inode) = meta.inode(InodeId(data.0)).ok().filter(|_| super::is_enabled(meta)) else { return false };
+pub(crate) fn lacks_header<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, data: VolumeId) -> bool {
+    let Some(inode) = tx.inode(InodeId(data.0)).ok().filter(|_| super::is_enabled(tx)) else { return false };
     let first = keys::chunk(data, LAYER_HEADER_OFFSET / inode.policy.chunk_size());
-    let chunks = meta.kv.scan(&first, &keys::after(&keys::one(keys::CHUNK, data.0)), 64);
-    chunks.iter().any(|(key, _)| loss_at(meta, (data, keys::number(key, 9))).is_some())
+    let chunks = tx.kv().scan(&first, &keys::after(&keys::one(keys::CHUNK, data.0)), 64);
+    chunks.iter().any(|(key, _)| loss_at(tx, fleet, upkeep, (data, keys::number(key, 9))).is_some())
 }
 
 /// The other volumes that have a layer above this one.
-fn clones<K: Kv>(meta: &Meta<K>, layer: LayerId, owner: VolumeId) -> Vec<VolumeId> {
-    let (mut above, mut at, mut found) = (meta.children(layer, LAYERS_MAX), 0, BTreeSet::new());
+fn clones<K: Kv>(tx: &Tx<K>, layer: LayerId, owner: VolumeId) -> Vec<VolumeId> {
+    let (mut above, mut at, mut found) = (layers::children(tx, layer, LAYERS_MAX), 0, BTreeSet::new());
     while let Some(&child) = above.get(at) {
-        found.extend(meta.layer(child).ok().map(|layer| layer.volume).filter(|volume| *volume != owner));
-        above.extend(meta.children(child, LAYERS_MAX.saturating_sub(above.len())));
+        found.extend(layers::layer(tx, child).ok().map(|layer| layer.volume).filter(|volume| *volume != owner));
+        above.extend(layers::children(tx, child, LAYERS_MAX.saturating_sub(above.len())));
         at += 1;
     }
     found.into_iter().collect()
 }
 
 /// It has no clones yet.
-fn loss_at<K: Kv>(meta: &Meta<K>, place: Place) -> Option<Loss> {
+fn loss_at<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, place: Place) -> Option<Loss> {
     let (volume, index) = place;
-    let inode = meta.inode(InodeId(volume.0)).ok().filter(|_| !meta.dropping(volume).contains(&index))?;
+    let inode = tx.inode(InodeId(volume.0)).ok().filter(|_| !chunks::dropping(tx, volume).contains(&index))?;
     let (size, mut older) = (inode.policy.chunk_size(), None);
-    let (cause, ranges) = match meta.chunk(volume, index) {
-        _ if meta.is_group_lost(place) => (LossCause::Shards, Vec::new()),
-        Some(chunk) if meta.group_of(volume, &chunk).is_some() => return None,
-        Some(chunk) if meta.is_given_up(&chunk) => (LossCause::Removed, vec![(index * size, size)]),
+    let (cause, ranges) = match chunks::chunk(tx, volume, index) {
+        _ if stripes::health::is_group_lost(tx, fleet, upkeep, place) => (LossCause::Shards, Vec::new()),
+        Some(chunk) if stripes::health::group_of(tx, volume, &chunk).is_some() => return None,
+        Some(chunk) if repair::is_given_up(fleet, &chunk) => (LossCause::Removed, vec![(index * size, size)]),
         chunk => {
-            let chunk = chunk.filter(|chunk| losses::holds(meta, chunk))?;
-            let lost = losses::of(meta, place, chunk.id).filter(|_| !planted!("lost_blocks_are_not_named"))?;
+            let chunk = chunk.filter(|chunk| losses::holds(fleet, upkeep, chunk))?;
+            let lost = losses::of(tx, upkeep, place, chunk.id).filter(|_| !planted!("lost_blocks_are_not_named"))?;
             older = lost.older.filter(|cs| chunk.servers().any(|other| other == *cs));
             let bytes = |blocks: u32| u64::from(blocks) * BLOCK_SIZE_U64;
             let ranges = lost.runs.iter().map(|run| (index * size + bytes(run.0), bytes(run.1))).collect();
@@ -85,17 +91,17 @@ fn loss_at<K: Kv>(meta: &Meta<K>, place: Place) -> Option<Loss> {
         }
     };
     let (mut owner, mut is_frozen) = (volume, false);
-    let layer = if let Some(DataRole::Layer(id)) = meta.role(volume) { Some(id) } else { None };
+    let layer = if let Some(DataRole::Layer(id)) = layers::role(tx, volume) { Some(id) } else { None };
     if let Some(id) = layer {
-        let layer = meta.layer(id).ok()?;
+        let layer = layers::layer(tx, id).ok()?;
         (owner, is_frozen) = (layer.volume, layer.state == LayerState::Frozen);
     }
-    let is_volume = meta.inode(InodeId(owner.0)).is_ok_and(|owner| owner.kind == InodeKind::Volume);
-    let name = if is_volume { meta.shown_name(volume, &inode) } else { String::new() };
-    let owner = crate::packs::pack_of_layer(meta, volume).unwrap_or(owner);
-    let is_sealed = meta.sealed(volume).is_some();
+    let is_volume = tx.inode(InodeId(owner.0)).is_ok_and(|owner| owner.kind == InodeKind::Volume);
+    let name = if is_volume { layers::shown_name(tx, volume, &inode) } else { String::new() };
+    let owner = crate::packs::pack_of_layer(tx, volume).unwrap_or(owner);
+    let is_sealed = stripes::sealed(tx, volume).is_some();
     // Before its header, a sealed layer has only its index.
-    let end = meta.inode(InodeId(owner.0)).map_or(0, |owner| owner.size);
+    let end = tx.inode(InodeId(owner.0)).map_or(0, |owner| owner.size);
     let indexed = |(offset, len): (u64, u64)| match offset < LAYER_HEADER_OFFSET && is_sealed {
         true => {
             let [start, len] = [offset, len].map(|bytes| bytes.saturating_mul(INDEX_PAGE_SPAN));

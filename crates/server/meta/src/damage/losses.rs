@@ -2,12 +2,20 @@
 
 use super::is_enabled;
 use crate::command::Answer;
+use crate::config;
+use crate::handlers::{ChunkHandler, DamageHandler};
+use crate::monitor::health_events;
+use crate::nodes::fleet::Fleet;
+use crate::nodes::lineage;
 use crate::redundancy::placement::PlacementRequest;
-use crate::redundancy::probation;
-use crate::state::Meta;
+use crate::redundancy::upkeep::Upkeep;
+use crate::redundancy::{damaged, probation, repair};
 use crate::storage::keys;
 use crate::storage::kv::Kv;
 use crate::storage::record::{Chunk, ChunkState, Order, OrderKindRecord};
+use crate::stripes;
+use crate::tx::Tx;
+use crate::volume::{chunks, leases};
 use cairn_types::{BLOCK_SIZE_U64, ChunkId, ChunkVersion, ClientId, CsId, Epoch};
 use cairn_wire::mds::damage::{LOST_RUNS_MAX, Place, UnreadableBlocks};
 use cairn_wire::mds::{MdsError, MdsReply, Replica, ReplicaRole, Severity};
@@ -34,177 +42,200 @@ fn key((volume, index): Place) -> Vec<u8> {
     keys::two(keys::LOSS, volume.0, index).to_vec()
 }
 
-pub(crate) fn of<K: Kv>(meta: &Meta<K>, place: Place, chunk: ChunkId) -> Option<LostBlocks> {
-    meta.damage.losses.contains(&chunk).then(|| meta.row(&key(place))).flatten()
+pub(crate) fn of<K: Kv>(tx: &Tx<K>, upkeep: &Upkeep, place: Place, chunk: ChunkId) -> Option<LostBlocks> {
+    upkeep.damage.losses.contains(&chunk).then(|| tx.row(&key(place))).flatten()
 }
 
-fn store<K: Kv>(meta: &mut Meta<K>, place: Place, lost: &LostBlocks) {
-    meta.damage.losses.insert(lost.chunk);
-    meta.put_row(&key(place), lost);
+impl<K: Kv> DamageHandler<'_, K> {
+    fn store(&mut self, place: Place, lost: &LostBlocks) {
+        self.upkeep.damage.losses.insert(lost.chunk);
+        self.tx.put_row(&key(place), lost);
+    }
+
+    /// Has the replica on `cs` fetch its damaged blocks, unless it has another order.
+    pub(crate) fn order_mend(&mut self, (volume, index): Place, chunk: &Chunk, cs: CsId) {
+        if self.tx.record::<Order>(&keys::order(cs, chunk.id)).is_none() {
+            let order = Order { kind: OrderKindRecord::Check, volume, index, version: chunk.version };
+            self.chunks().set_order(cs, chunk.id, None, Some(order));
+        }
+    }
+
+    /// Has the replicas of a torn chunk mend each other now: the one on `changed`, those that are due, and all while it
+    /// is not known what is lost.
+    pub(crate) fn review(&mut self, place: Place, changed: Option<CsId>) {
+        if self.upkeep.damaged.is_empty() || !is_enabled(self.tx) {
+            return;
+        }
+        let Some(chunk) = chunks::chunk(self.tx, place.0, place.1)
+            .filter(|it| damaged::is_torn(self.fleet, self.upkeep, it) && is_mended(self.tx, place, it))
+        else {
+            return;
+        };
+        let is_known = of(self.tx, self.upkeep, place, chunk.id).is_some();
+        for cs in chunk.currents().filter(|cs| !is_known || Some(*cs) == changed) {
+            self.doubt_mark(&chunk, cs);
+        }
+        self.check_copies(place.0, place.1, &chunk);
+    }
+
+    /// A new process knows no lost block, and would not tell when one is overwritten. The rest wait for their hourly
+    /// check.
+    pub(crate) fn recheck(&mut self, cs: CsId) {
+        let own =
+            self.upkeep.damaged.iter().filter(|(chunk, on)| *on == cs && self.upkeep.damage.losses.contains(chunk));
+        let places: Vec<Place> = own.filter_map(|(chunk, _)| chunks::place(self.tx, cs, *chunk)).take(1024).collect();
+        places.into_iter().for_each(|place| self.review(place, Some(cs)));
+    }
+
+    /// A replica lacks `block`, and so did its sources. What else they lack is not known yet.
+    pub(crate) fn note_first(&mut self, place: Place, chunk: &Chunk, block: u32) {
+        if is_mended(self.tx, place, chunk) && damaged::is_torn(self.fleet, self.upkeep, chunk) {
+            if of(self.tx, self.upkeep, place, chunk.id).is_none() {
+                self.store(place, &LostBlocks { chunk: chunk.id, runs: vec![(block, 1)], ..LostBlocks::default() });
+            }
+            chunk.currents().for_each(|cs| self.doubt_mark(chunk, cs));
+        }
+    }
+
+    /// See [`cairn_wire::mds::damage::DamageRequest::Unreadable`].
+    pub(super) fn unreadable(&mut self, cs: CsId, boot: u64, blocks: UnreadableBlocks) -> Answer {
+        let UnreadableBlocks { chunk: id, mut runs, sources, has_older } = blocks;
+        runs.truncate(LOST_RUNS_MAX);
+        let place = chunks::place(self.tx, cs, id).filter(|_| lineage::is_of_last_start(self.tx, cs, boot));
+        let (Some(place), Some(&(first, _))) = (place, runs.first()) else { return Ok(MdsReply::Done) };
+        let old = chunks::chunk(self.tx, place.0, place.1).expect("the index by server names chunks that exist");
+        let asked = [cs].into_iter().filter(|_| !has_older).chain(sources);
+        let asked: Vec<CsId> = asked.filter(|cs| old.currents().any(|other| other == *cs)).collect();
+        if !has_older && asked.first() != Some(&cs) {
+            return Ok(MdsReply::Done);
+        }
+        asked.iter().for_each(|cs| self.lower_mark(&old, *cs, first));
+        let mut new = old.clone();
+        if damaged::is_torn(self.fleet, self.upkeep, &old) {
+            let known = of(self.tx, self.upkeep, place, id);
+            let count = |runs: &[(u32, u32)]| runs.iter().map(|run| u64::from(run.1)).sum::<u64>();
+            let is_worse = known.as_ref().is_none_or(|known| count(&known.runs) < count(&runs));
+            let known = known.unwrap_or_default();
+            let older = if has_older { Some(cs) } else { known.older };
+            // A replica that is brought up to date asks only for some blocks.
+            let runs = if has_older && !is_worse { known.runs } else { runs };
+            let is_older_accepted = known.is_older_accepted && older == known.older && !is_worse;
+            self.store(place, &LostBlocks { chunk: id, runs, older, is_older_accepted, ..known });
+            if is_worse {
+                self.tell_of_loss(place, id, cs, first);
+            }
+            if !has_older && damaged::is_scattered(self.tx, self.fleet, self.upkeep, &old) {
+                new.gathered = asked;
+            }
+        }
+        self.chunks().change_chunk(place.0, place.1, &old, &mut new);
+        self.review(place, None);
+        Ok(MdsReply::Done)
+    }
+
+    /// See [`cairn_wire::mds::damage::DamageRequest::AcceptOlder`].
+    pub(super) fn accept_older(&mut self, place: Place) -> Answer {
+        let chunk = chunks::chunk(self.tx, place.0, place.1);
+        let lost = chunk
+            .as_ref()
+            .and_then(|chunk| of(self.tx, self.upkeep, place, chunk.id))
+            .filter(|lost| lost.older.is_some());
+        let (Some(old), Some(lost)) = (chunk, lost) else {
+            return Err(MdsError::Refused(format!(
+                "no older replica has the lost blocks of {}",
+                health_events::what_is(self.tx, place.0)
+            )));
+        };
+        self.store(place, &LostBlocks { is_older_accepted: true, ..lost });
+        let text = format!(
+            "older data is accepted for the lost blocks in chunk {} of {}",
+            place.1,
+            health_events::what_is(self.tx, place.0)
+        );
+        self.tx.event(Severity::Warning, "MDS-5014", text);
+        let mut new = Chunk { queued: None, ..old.clone() };
+        new.stale.iter_mut().for_each(|stale| stale.failed = false);
+        self.chunks().change_chunk(place.0, place.1, &old, &mut new);
+        Ok(MdsReply::Done)
+    }
+
+    /// The replica on `cs` is current again, so what was accepted of it is used up.
+    pub(crate) fn note_rebuilt(&mut self, place: Place, chunk: ChunkId, cs: CsId) {
+        if let Some(lost) = of(self.tx, self.upkeep, place, chunk).filter(|lost| lost.older == Some(cs)) {
+            self.store(place, &LostBlocks { older: None, is_older_accepted: false, ..lost });
+        }
+    }
+
+    /// See [`cairn_wire::mds::damage::DamageRequest::Refill`]. A removed server stays the current replica until a new
+    /// one is complete, so the chunk never passes for one that was not written.
+    pub(super) fn refill(&mut self, client: ClientId, epoch: Epoch, place: Place) -> Answer {
+        let (volume, index) = place;
+        let policy = leases::held_inode(self.tx, client, volume, epoch, true)?.policy;
+        let old = chunks::chunk(self.tx, volume, index).filter(|_| !chunks::dropping(self.tx, volume).contains(&index));
+        let Some(old) = old else { return Ok(MdsReply::Chunks(Vec::new())) };
+        if !repair::is_given_up(self.fleet, &old) || old.is_replicating() {
+            return Ok(MdsReply::Chunks(vec![chunks::map_entry(self.fleet, volume, index, &old)]));
+        }
+        if config::on_hold(self.tx) {
+            return Err(MdsError::Refused("nothing is replaced during the hold after a recovery".to_owned()));
+        }
+        let id = ChunkId(self.tx.globals.next_chunk);
+        let wish = PlacementRequest { count: policy.replicas.into(), ..chunks::wish(self.tx, id, &policy, true) };
+        let targets = probation::choose(self.tx, self.fleet, &wish);
+        if targets.len() < policy.minimum.into() {
+            return Err(MdsError::NoSpace(format!(
+                "too few servers can take a new chunk of {}",
+                health_events::what_is(self.tx, volume)
+            )));
+        }
+        self.tx.globals.next_chunk += 1;
+        let (removed, version) = (old.currents().next().expect("rule 13"), ChunkVersion(1));
+        let mut lost = Chunk {
+            id,
+            version,
+            used: true,
+            holders: vec![removed],
+            replicas: vec![Replica { cs: removed, role: ReplicaRole::Current, since: version }],
+            stale: Vec::new(),
+            state: ChunkState::Offline,
+            queued: None,
+            ..old.clone()
+        };
+        self.chunks().set_chunk(volume, index, Some(&old), None, false);
+        self.chunks().set_chunk(volume, index, None, Some(&mut lost), false);
+        let runs = vec![(0, (policy.chunk_size() / BLOCK_SIZE_U64) as u32)];
+        self.store(place, &LostBlocks { chunk: id, runs, is_refilled: true, ..LostBlocks::default() });
+        let mut new = Chunk { version: REFILLED, ..lost.clone() };
+        new.replicas.extend(targets.into_iter().map(|cs| Replica {
+            cs,
+            role: ReplicaRole::Rebuilding,
+            since: REFILLED,
+        }));
+        self.chunks().change_chunk(volume, index, &lost, &mut new);
+        Ok(MdsReply::Chunks(vec![chunks::map_entry(self.fleet, volume, index, &new)]))
+    }
 }
 
 /// True when the record of a chunk counts.
-pub(super) fn holds<K: Kv>(meta: &Meta<K>, chunk: &Chunk) -> bool {
-    meta.is_torn(chunk) || meta.is_given_up(chunk)
+pub(super) fn holds(fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk) -> bool {
+    damaged::is_torn(fleet, upkeep, chunk) || repair::is_given_up(fleet, chunk)
 }
 
 /// Forgets the loss of a chunk that is gone, or has an intact replica again.
-pub(crate) fn chunk_changed<K: Kv>(meta: &mut Meta<K>, place: Place, id: ChunkId, new: Option<&Chunk>) {
-    if meta.damage.losses.contains(&id) && new.is_none_or(|chunk| !holds(meta, chunk)) {
-        meta.damage.losses.remove(&id);
-        meta.delete(&key(place));
+pub(crate) fn chunk_changed<K: Kv>(chunks: &mut ChunkHandler<'_, K>, place: Place, id: ChunkId, new: Option<&Chunk>) {
+    if chunks.upkeep.damage.losses.contains(&id) && new.is_none_or(|chunk| !holds(chunks.fleet, chunks.upkeep, chunk)) {
+        chunks.upkeep.damage.losses.remove(&id);
+        chunks.tx.delete(&key(place));
     }
 }
 
 /// True for a chunk whose replicas mend each other. A shard has none, and is decoded instead.
-pub(crate) fn is_mended<K: Kv>(meta: &Meta<K>, place: Place, chunk: &Chunk) -> bool {
-    is_enabled(meta) && meta.group_of(place.0, chunk).is_none()
-}
-
-/// Has the replica on `cs` fetch its damaged blocks, unless it has another order.
-pub(crate) fn order_mend<K: Kv>(meta: &mut Meta<K>, (volume, index): Place, chunk: &Chunk, cs: CsId) {
-    if meta.record::<Order>(&keys::order(cs, chunk.id)).is_none() {
-        let order = Order { kind: OrderKindRecord::Check, volume, index, version: chunk.version };
-        meta.set_order(cs, chunk.id, None, Some(order));
-    }
-}
-
-/// Has the replicas of a torn chunk mend each other now: the one on `changed`, those that are due, and all while it is
-/// not known what is lost.
-pub(crate) fn review<K: Kv>(meta: &mut Meta<K>, place: Place, changed: Option<CsId>) {
-    if meta.damaged.is_empty() || !is_enabled(meta) {
-        return;
-    }
-    let Some(chunk) = meta.chunk(place.0, place.1).filter(|it| meta.is_torn(it) && is_mended(meta, place, it)) else {
-        return;
-    };
-    let is_known = of(meta, place, chunk.id).is_some();
-    for cs in chunk.currents().filter(|cs| !is_known || Some(*cs) == changed) {
-        meta.doubt_mark(&chunk, cs);
-    }
-    meta.check_copies(place.0, place.1, &chunk);
-}
-
-/// A new process knows no lost block, and would not tell when one is overwritten. The rest wait for their hourly check.
-pub(crate) fn recheck<K: Kv>(meta: &mut Meta<K>, cs: CsId) {
-    let own = meta.damaged.iter().filter(|(chunk, on)| *on == cs && meta.damage.losses.contains(chunk));
-    let places: Vec<Place> = own.filter_map(|(chunk, _)| meta.place(cs, *chunk)).take(1024).collect();
-    places.into_iter().for_each(|place| review(meta, place, Some(cs)));
-}
-
-/// A replica lacks `block`, and so did its sources. What else they lack is not known yet.
-pub(crate) fn note_first<K: Kv>(meta: &mut Meta<K>, place: Place, chunk: &Chunk, block: u32) {
-    if is_mended(meta, place, chunk) && meta.is_torn(chunk) {
-        if of(meta, place, chunk.id).is_none() {
-            store(meta, place, &LostBlocks { chunk: chunk.id, runs: vec![(block, 1)], ..LostBlocks::default() });
-        }
-        chunk.currents().for_each(|cs| meta.doubt_mark(chunk, cs));
-    }
-}
-
-/// See [`cairn_wire::mds::damage::DamageRequest::Unreadable`].
-pub(super) fn unreadable<K: Kv>(meta: &mut Meta<K>, cs: CsId, boot: u64, blocks: UnreadableBlocks) -> Answer {
-    let UnreadableBlocks { chunk: id, mut runs, sources, has_older } = blocks;
-    runs.truncate(LOST_RUNS_MAX);
-    let place = meta.place(cs, id).filter(|_| meta.is_of_last_start(cs, boot));
-    let (Some(place), Some(&(first, _))) = (place, runs.first()) else { return Ok(MdsReply::Done) };
-    let old = meta.chunk(place.0, place.1).expect("the index by server names chunks that exist");
-    let asked = [cs].into_iter().filter(|_| !has_older).chain(sources);
-    let asked: Vec<CsId> = asked.filter(|cs| old.currents().any(|other| other == *cs)).collect();
-    if !has_older && asked.first() != Some(&cs) {
-        return Ok(MdsReply::Done);
-    }
-    asked.iter().for_each(|cs| meta.lower_mark(&old, *cs, first));
-    let mut new = old.clone();
-    if meta.is_torn(&old) {
-        let known = of(meta, place, id);
-        let count = |runs: &[(u32, u32)]| runs.iter().map(|run| u64::from(run.1)).sum::<u64>();
-        let is_worse = known.as_ref().is_none_or(|known| count(&known.runs) < count(&runs));
-        let known = known.unwrap_or_default();
-        let older = if has_older { Some(cs) } else { known.older };
-        // A replica that is brought up to date asks only for some blocks.
-        let runs = if has_older && !is_worse { known.runs } else { runs };
-        let is_older_accepted = known.is_older_accepted && older == known.older && !is_worse;
-        store(meta, place, &LostBlocks { chunk: id, runs, older, is_older_accepted, ..known });
-        if is_worse {
-            meta.tell_of_loss(place, id, cs, first);
-        }
-        if !has_older && meta.is_scattered(&old) {
-            new.gathered = asked;
-        }
-    }
-    meta.change_chunk(place.0, place.1, &old, &mut new);
-    review(meta, place, None);
-    Ok(MdsReply::Done)
-}
-
-/// See [`cairn_wire::mds::damage::DamageRequest::AcceptOlder`].
-pub(super) fn accept_older<K: Kv>(meta: &mut Meta<K>, place: Place) -> Answer {
-    let chunk = meta.chunk(place.0, place.1);
-    let lost = chunk.as_ref().and_then(|chunk| of(meta, place, chunk.id)).filter(|lost| lost.older.is_some());
-    let (Some(old), Some(lost)) = (chunk, lost) else {
-        return Err(MdsError::Refused(format!("no older replica has the lost blocks of {}", meta.what_is(place.0))));
-    };
-    store(meta, place, &LostBlocks { is_older_accepted: true, ..lost });
-    let text = format!("older data is accepted for the lost blocks in chunk {} of {}", place.1, meta.what_is(place.0));
-    meta.event(Severity::Warning, "MDS-5014", text);
-    let mut new = Chunk { queued: None, ..old.clone() };
-    new.stale.iter_mut().for_each(|stale| stale.failed = false);
-    meta.change_chunk(place.0, place.1, &old, &mut new);
-    Ok(MdsReply::Done)
-}
-
-/// The replica on `cs` is current again, so what was accepted of it is used up.
-pub(crate) fn note_rebuilt<K: Kv>(meta: &mut Meta<K>, place: Place, chunk: ChunkId, cs: CsId) {
-    if let Some(lost) = of(meta, place, chunk).filter(|lost| lost.older == Some(cs)) {
-        store(meta, place, &LostBlocks { older: None, is_older_accepted: false, ..lost });
-    }
+pub(crate) fn is_mended<K: Kv>(tx: &Tx<K>, place: Place, chunk: &Chunk) -> bool {
+    is_enabled(tx) && stripes::health::group_of(tx, place.0, chunk).is_none()
 }
 
 /// True when the replica on `cs` is to be built with every block lost, from no source.
-pub(crate) fn is_refilling<K: Kv>(meta: &Meta<K>, place: Place, chunk: &Chunk, cs: CsId) -> bool {
+pub(crate) fn is_refilling<K: Kv>(tx: &Tx<K>, upkeep: &Upkeep, place: Place, chunk: &Chunk, cs: CsId) -> bool {
     chunk.replica(cs).is_some_and(|replica| replica.since == REFILLED)
-        && of(meta, place, chunk.id).is_some_and(|lost| lost.is_refilled)
-}
-
-/// See [`cairn_wire::mds::damage::DamageRequest::Refill`]. A removed server stays the current replica until a new one
-/// is complete, so the chunk never passes for one that was not written.
-pub(super) fn refill<K: Kv>(meta: &mut Meta<K>, client: ClientId, epoch: Epoch, place: Place) -> Answer {
-    let (volume, index) = place;
-    let policy = meta.held_inode(client, volume, epoch, true)?.policy;
-    let old = meta.chunk(volume, index).filter(|_| !meta.dropping(volume).contains(&index));
-    let Some(old) = old else { return Ok(MdsReply::Chunks(Vec::new())) };
-    if !meta.is_given_up(&old) || old.is_replicating() {
-        return Ok(MdsReply::Chunks(vec![meta.map_entry(volume, index, &old)]));
-    }
-    if meta.on_hold() {
-        return Err(MdsError::Refused("nothing is replaced during the hold after a recovery".to_owned()));
-    }
-    let id = ChunkId(meta.globals.next_chunk);
-    let wish = PlacementRequest { count: policy.replicas.into(), ..meta.wish(id, &policy, true) };
-    let targets = probation::choose(meta, &wish);
-    if targets.len() < policy.minimum.into() {
-        return Err(MdsError::NoSpace(format!("too few servers can take a new chunk of {}", meta.what_is(volume))));
-    }
-    meta.globals.next_chunk += 1;
-    let (removed, version) = (old.currents().next().expect("rule 13"), ChunkVersion(1));
-    let mut lost = Chunk {
-        id,
-        version,
-        used: true,
-        holders: vec![removed],
-        replicas: vec![Replica { cs: removed, role: ReplicaRole::Current, since: version }],
-        stale: Vec::new(),
-        state: ChunkState::Offline,
-        queued: None,
-        ..old.clone()
-    };
-    meta.set_chunk(volume, index, Some(&old), None, false);
-    meta.set_chunk(volume, index, None, Some(&mut lost), false);
-    let runs = vec![(0, (policy.chunk_size() / BLOCK_SIZE_U64) as u32)];
-    store(meta, place, &LostBlocks { chunk: id, runs, is_refilled: true, ..LostBlocks::default() });
-    let mut new = Chunk { version: REFILLED, ..lost.clone() };
-    new.replicas.extend(targets.into_iter().map(|cs| Replica { cs, role: ReplicaRole::Rebuilding, since: REFILLED }));
-    meta.change_chunk(volume, index, &lost, &mut new);
-    Ok(MdsReply::Chunks(vec![meta.map_entry(volume, index, &new)]))
+        && of(tx, upkeep, place, chunk.id).is_some_and(|lost| lost.is_refilled)
 }

@@ -6,10 +6,11 @@ pub(crate) mod salvage;
 pub(crate) mod witness;
 
 use crate::command::Answer;
-use crate::state::Meta;
+use crate::handlers::DamageHandler;
 use crate::storage::keys;
 use crate::storage::kv::Kv;
 use crate::storage::versioned::decode_row;
+use crate::tx::Tx;
 use cairn_types::{ChunkId, ClientId, CsId, Level};
 use cairn_wire::mds::MdsError;
 use cairn_wire::mds::damage::DamageRequest;
@@ -41,18 +42,22 @@ impl DamageIndex {
     }
 }
 
-pub(crate) fn is_enabled<K: Kv>(meta: &Meta<K>) -> bool {
-    meta.level() >= Level::DAMAGE
+pub(crate) fn is_enabled<K: Kv>(tx: &Tx<K>) -> bool {
+    tx.level() >= Level::DAMAGE
 }
 
-pub(crate) fn call<K: Kv>(meta: &mut Meta<K>, client: ClientId, request: DamageRequest) -> Answer {
-    match request {
-        DamageRequest::Unreadable { cs, boot, blocks } => losses::unreadable(meta, cs, boot, blocks),
-        DamageRequest::Reconciled { volume, epoch } => witness::reconciled(meta, client, volume, epoch),
-        DamageRequest::Refill { volume, epoch, index } => losses::refill(meta, client, epoch, (volume, index)),
-        DamageRequest::AcceptOlder { place } => losses::accept_older(meta, place),
-        DamageRequest::Salvage { cs, from } => salvage::salvage(meta, cs, from),
-        DamageRequest::Readmit { cs } => salvage::readmit(meta, cs),
-        DamageRequest::List { .. } => Err(MdsError::Invalid("a listing changes nothing".to_owned())),
+impl<K: Kv> DamageHandler<'_, K> {
+    pub(crate) fn call(&mut self, client: ClientId, request: DamageRequest) -> Answer {
+        match request {
+            DamageRequest::Unreadable { cs, boot, blocks } => self.unreadable(cs, boot, blocks),
+            DamageRequest::Reconciled { volume, epoch } => {
+                witness::reconciled(self.tx, self.fleet, self.upkeep, client, volume, epoch)
+            }
+            DamageRequest::Refill { volume, epoch, index } => self.refill(client, epoch, (volume, index)),
+            DamageRequest::AcceptOlder { place } => self.accept_older(place),
+            DamageRequest::Salvage { cs, from } => self.salvage(cs, from),
+            DamageRequest::Readmit { cs } => self.readmit(cs),
+            DamageRequest::List { .. } => Err(MdsError::Invalid("a listing changes nothing".to_owned())),
+        }
     }
 }

@@ -1,54 +1,62 @@
 //! Takes a store back that has lost flushed writes. It counts only where no other current replica exists.
 
 use crate::command::Answer;
-use crate::state::Meta;
+use crate::handlers::DamageHandler;
+use crate::monitor::health_events;
+use crate::nodes::{lineage, servers};
 use crate::storage::keys;
 use crate::storage::kv::Kv;
+use crate::stripes;
+use crate::volume::chunks;
 use cairn_stdx::limit;
 use cairn_types::{CsId, VolumeId};
 use cairn_wire::mds::damage::{DamageReply, Place};
 use cairn_wire::mds::{MdsError, MdsReply, Severity};
 
-/// See [`cairn_wire::mds::damage::DamageRequest::Salvage`].
-pub(super) fn salvage<K: Kv>(meta: &mut Meta<K>, cs: CsId, from: Place) -> Answer {
-    if meta.known_server(cs)?.state().serves() {
-        return Err(MdsError::Unavailable(format!("{cs} still counts as running")));
-    }
-    meta.forget_starts(cs);
-    let (page, end) = (limit!(1024, 2), keys::after(&keys::server(keys::REPLICA, cs)));
-    let rows = meta.kv.scan(&keys::replica(cs, from.0, from.1), &end, page);
-    let places: Vec<Place> =
-        rows.iter().map(|(key, _)| (VolumeId(keys::number(key, 5)), keys::number(key, 13))).collect();
-    let (mut outdated, mut alone) = (0, Vec::new());
-    for &(volume, index) in &places {
-        let old = meta.chunk(volume, index).expect("the index by server names chunks that exist");
-        let is_member = |other: CsId| other != cs && meta.servers.get(&other).is_some_and(|server| !server.dropped);
-        if old.currents().any(is_member) || !old.currents().any(|own| own == cs) {
-            let mut new = old.clone();
-            new.bump();
-            new.take_out(cs, false);
-            meta.change_chunk(volume, index, &old, &mut new);
-            outdated += 1;
-        } else if meta.group_of(volume, &old).is_none() && alone.last() != Some(&volume) {
-            // A shard is written once, and a reader notices what it lacks.
-            alone.push(volume);
+impl<K: Kv> DamageHandler<'_, K> {
+    /// See [`cairn_wire::mds::damage::DamageRequest::Salvage`].
+    pub(super) fn salvage(&mut self, cs: CsId, from: Place) -> Answer {
+        if servers::known_server(self.fleet, cs)?.state().serves() {
+            return Err(MdsError::Unavailable(format!("{cs} still counts as running")));
         }
+        lineage::forget_starts(self.tx, cs);
+        let (page, end) = (limit!(1024, 2), keys::after(&keys::server(keys::REPLICA, cs)));
+        let rows = self.tx.kv().scan(&keys::replica(cs, from.0, from.1), &end, page);
+        let places: Vec<Place> =
+            rows.iter().map(|(key, _)| (VolumeId(keys::number(key, 5)), keys::number(key, 13))).collect();
+        let (mut outdated, mut alone) = (0, Vec::new());
+        for &(volume, index) in &places {
+            let old = chunks::chunk(self.tx, volume, index).expect("the index by server names chunks that exist");
+            let is_member =
+                |other: CsId| other != cs && self.fleet.servers.get(&other).is_some_and(|server| !server.dropped);
+            if old.currents().any(is_member) || !old.currents().any(|own| own == cs) {
+                let mut new = old.clone();
+                new.bump();
+                new.take_out(cs, false);
+                self.chunks().change_chunk(volume, index, &old, &mut new);
+                outdated += 1;
+            } else if stripes::health::group_of(self.tx, volume, &old).is_none() && alone.last() != Some(&volume) {
+                // A shard is written once, and a reader notices what it lacks.
+                alone.push(volume);
+            }
+        }
+        let alone: Vec<String> = alone.into_iter().map(|volume| health_events::what_is(self.tx, volume)).collect();
+        if let Some(first) = alone.first() {
+            let more = if alone.len() > 1 { format!(" and {} more", alone.len() - 1) } else { String::new() };
+            let text =
+                format!("{cs} is salvaged, and has the only replicas of {first}{more}: the last writes may be lost");
+            self.tx.event(Severity::Error, "MDS-5015", text);
+        }
+        let next = places.get(page - 1).map(|(volume, index)| (*volume, index + 1));
+        Ok(MdsReply::Damage(DamageReply::Salvaged { outdated, alone, next }))
     }
-    let alone: Vec<String> = alone.into_iter().map(|volume| meta.what_is(volume)).collect();
-    if let Some(first) = alone.first() {
-        let more = if alone.len() > 1 { format!(" and {} more", alone.len() - 1) } else { String::new() };
-        let text = format!("{cs} is salvaged, and has the only replicas of {first}{more}: the last writes may be lost");
-        meta.event(Severity::Error, "MDS-5015", text);
-    }
-    let next = places.get(page - 1).map(|(volume, index)| (*volume, index + 1));
-    Ok(MdsReply::Damage(DamageReply::Salvaged { outdated, alone, next }))
-}
 
-/// See [`cairn_wire::mds::damage::DamageRequest::Readmit`].
-pub(super) fn readmit<K: Kv>(meta: &mut Meta<K>, cs: CsId) -> Answer {
-    if meta.known_server(cs)?.state().serves() {
-        return Err(MdsError::Refused(format!("{cs} is running")));
+    /// See [`cairn_wire::mds::damage::DamageRequest::Readmit`].
+    pub(super) fn readmit(&mut self, cs: CsId) -> Answer {
+        if servers::known_server(self.fleet, cs)?.state().serves() {
+            return Err(MdsError::Refused(format!("{cs} is running")));
+        }
+        self.tx.delete(&keys::server(keys::LINEAGE, cs));
+        Ok(MdsReply::Done)
     }
-    meta.delete(&keys::server(keys::LINEAGE, cs));
-    Ok(MdsReply::Done)
 }

@@ -4,58 +4,61 @@
 //! told succeeded: their clients are told to stop instead.
 
 use super::{QuotaId, counting, enclosing, ledger, quota};
-use crate::state::{Meta, errno, posix};
+use crate::namespace::tree;
+use crate::state::{errno, posix};
 use crate::storage::kv::Kv;
 use crate::storage::record::Dentry;
+use crate::tx::Tx;
 use cairn_types::{ClientId, InodeId};
 use cairn_wire::mds::file_layers::FileLayerRequest;
 use cairn_wire::mds::layers::LayerRequest;
 use cairn_wire::mds::{InodeKind, MdsError, MdsRequest, RenameMode};
 
-pub(crate) fn admit<K: Kv>(meta: &Meta<K>, request: &MdsRequest) -> Result<(), MdsError> {
+pub(crate) fn admit<K: Kv>(tx: &Tx<K>, request: &MdsRequest) -> Result<(), MdsError> {
     use MdsRequest::*;
-    if meta.quotas.is_empty() {
+    if tx.quotas.is_empty() {
         return Ok(());
     }
     // A name that is taken gets its own error.
-    let is_free = |parent: &InodeId, name: &[u8]| meta.entry(*parent, name).is_none();
+    let is_free = |parent: &InodeId, name: &[u8]| tree::entry(tx, *parent, name).is_none();
     match request {
-        Create { parent, name, .. } | Symlink { parent, name, .. } if is_free(parent, name) => create(meta, *parent, 0),
-        CreateUnnamed(file) => create(meta, file.parent, 0),
+        Create { parent, name, .. } | Symlink { parent, name, .. } if is_free(parent, name) => create(tx, *parent, 0),
+        CreateUnnamed(file) => create(tx, file.parent, 0),
         Layer(LayerRequest::File(FileLayerRequest::Clone { source, parent, name, .. })) if is_free(parent, name) => {
-            create(meta, *parent, cost_of(meta, *source))
+            create(tx, *parent, cost_of(tx, *source))
         }
-        Link { inode, parent, name } if is_free(parent, name) => enter(meta, *inode, counting(meta, *parent), None),
+        Link { inode, parent, name } if is_free(parent, name) => enter(tx, *inode, counting(tx, *parent), None),
         Rename { parent, name, new_parent, new_name, mode } if parent != new_parent => {
-            let (Some(source), target) = (meta.entry(*parent, name), meta.entry(*new_parent, new_name)) else {
+            let (Some(source), target) = (tree::entry(tx, *parent, name), tree::entry(tx, *new_parent, new_name))
+            else {
                 return Ok(());
             };
-            let (from, to) = (enclosing(meta, *parent), enclosing(meta, *new_parent));
+            let (from, to) = (enclosing(tx, *parent), enclosing(tx, *new_parent));
             match (mode, target) {
                 (RenameMode::NoReplace, Some(_)) | (RenameMode::Exchange, None) => Ok(()),
                 (RenameMode::Exchange, Some(other)) => {
-                    cross(meta, source, (&from, &to), target).and(cross(meta, other, (&to, &from), Some(source)))
+                    cross(tx, source, (&from, &to), target).and(cross(tx, other, (&to, &from), Some(source)))
                 }
-                _ => cross(meta, source, (&from, &to), target),
+                _ => cross(tx, source, (&from, &to), target),
             }
         }
         _ => Ok(()),
     }
 }
 
-fn cost_of<K: Kv>(meta: &Meta<K>, inode: InodeId) -> u64 {
-    meta.inode(inode).as_ref().map_or(0, ledger::cost)
+fn cost_of<K: Kv>(tx: &Tx<K>, inode: InodeId) -> u64 {
+    tx.inode(inode).as_ref().map_or(0, ledger::cost)
 }
 
-fn create<K: Kv>(meta: &Meta<K>, directory: InodeId, bytes: u64) -> Result<(), MdsError> {
-    let mut quotas = counting(meta, directory).into_iter().map(|id| quota(meta, id));
+fn create<K: Kv>(tx: &Tx<K>, directory: InodeId, bytes: u64) -> Result<(), MdsError> {
+    let mut quotas = counting(tx, directory).into_iter().map(|id| quota(tx, id));
     let is_refused = quotas.any(|quota| quota.is_used_up() || quota.bytes_left().is_some_and(|left| left < bytes));
     if is_refused { Err(posix(errno::EDQUOT)) } else { Ok(()) }
 }
 
 /// On `EXDEV`, mv(1) copies the directory.
 fn cross<K: Kv>(
-    meta: &Meta<K>,
+    tx: &Tx<K>,
     moved: Dentry,
     (from, to): (&[QuotaId], &[QuotaId]),
     replaced: Option<Dentry>,
@@ -64,20 +67,15 @@ fn cross<K: Kv>(
         return Err(posix(errno::EXDEV));
     }
     let entered = to.iter().copied().filter(|id| !from.contains(id)).collect();
-    enter(meta, moved.inode, entered, replaced.map(|entry| entry.inode))
+    enter(tx, moved.inode, entered, replaced.map(|entry| entry.inode))
 }
 
 /// Checks that an existing inode fits into those of `quotas` that it is not in, in the place of `replaced`.
-fn enter<K: Kv>(
-    meta: &Meta<K>,
-    inode: InodeId,
-    quotas: Vec<QuotaId>,
-    replaced: Option<InodeId>,
-) -> Result<(), MdsError> {
-    let (own, bytes) = (ledger::charge(meta, inode), cost_of(meta, inode));
-    let leaving = replaced.map(|inode| ledger::charge(meta, inode)).unwrap_or_default();
+fn enter<K: Kv>(tx: &Tx<K>, inode: InodeId, quotas: Vec<QuotaId>, replaced: Option<InodeId>) -> Result<(), MdsError> {
+    let (own, bytes) = (ledger::charge(tx, inode), cost_of(tx, inode));
+    let leaving = replaced.map(|inode| ledger::charge(tx, inode)).unwrap_or_default();
     let fits = |id: &QuotaId| {
-        let (quota, frees) = (quota(meta, *id), leaving.shares.get(id) == Some(&1));
+        let (quota, frees) = (quota(tx, *id), leaving.shares.get(id) == Some(&1));
         let added = bytes.saturating_sub(if frees { leaving.bytes } else { 0 });
         (frees || quota.files_left() != Some(0)) && quota.bytes_left().is_none_or(|left| added <= left)
     };
@@ -86,14 +84,14 @@ fn enter<K: Kv>(
 }
 
 /// False for a directory in which a create would be refused, so that no client may answer one before it commits.
-pub(crate) fn allows_deferral<K: Kv>(meta: &Meta<K>, inode: InodeId) -> bool {
-    meta.quotas.is_empty() || meta.directory(inode).is_err() || create(meta, inode, 0).is_ok()
+pub(crate) fn allows_deferral<K: Kv>(tx: &Tx<K>, inode: InodeId) -> bool {
+    tx.quotas.is_empty() || tree::directory(tx, inode).is_err() || create(tx, inode, 0).is_ok()
 }
 
 /// A batch of `client` is about to create an inode in `directory`.
-pub(crate) fn note_deferred_create<K: Kv>(meta: &mut Meta<K>, client: ClientId, directory: InodeId) {
-    ledger::settle(meta);
-    if !allows_deferral(meta, directory) {
-        meta.quotas.overruns.insert(client);
+pub(crate) fn note_deferred_create<K: Kv>(tx: &mut Tx<K>, client: ClientId, directory: InodeId) {
+    ledger::settle(tx);
+    if !allows_deferral(tx, directory) {
+        tx.quotas.overruns.insert(client);
     }
 }

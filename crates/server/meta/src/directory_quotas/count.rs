@@ -5,10 +5,11 @@
 
 use super::QuotaId;
 use super::ledger::{self, Charge};
-use crate::state::{Meta, decode_record};
+use crate::state::decode_record;
 use crate::storage::keys;
 use crate::storage::kv::Kv;
 use crate::storage::versioned::decode_row;
+use crate::tx::Tx;
 use cairn_types::InodeId;
 
 /// Names that are counted by the command that sets a quota.
@@ -26,75 +27,75 @@ fn sweep_key() -> [u8; 9] {
     keys::one(keys::CHARGE, 0)
 }
 
-fn first_cursor<K: Kv>(meta: &Meta<K>, prefix: &[u8]) -> Option<(InodeId, Cursor)> {
-    let (key, value) = meta.kv.scan(prefix, &keys::after(prefix), 1).pop()?;
+fn first_cursor<K: Kv>(tx: &Tx<K>, prefix: &[u8]) -> Option<(InodeId, Cursor)> {
+    let (key, value) = tx.kv().scan(prefix, &keys::after(prefix), 1).pop()?;
     Some((InodeId(keys::number(&key, 9)), decode_row(&value)))
 }
 
-pub(super) fn is_counting<K: Kv>(meta: &Meta<K>, id: QuotaId) -> bool {
-    first_cursor(meta, &keys::one(keys::QUOTA_COUNT, id.generation)).is_some()
+pub(super) fn is_counting<K: Kv>(tx: &Tx<K>, id: QuotaId) -> bool {
+    first_cursor(tx, &keys::one(keys::QUOTA_COUNT, id.generation)).is_some()
 }
 
 /// True when the count is past the entry with this key, in a directory that it has reached.
-pub(super) fn has_passed<K: Kv>(meta: &Meta<K>, id: QuotaId, entry: &[u8]) -> bool {
-    let cursor: Option<Cursor> = meta.row(&cursor_key(id, InodeId(keys::number(entry, 1))));
+pub(super) fn has_passed<K: Kv>(tx: &Tx<K>, id: QuotaId, entry: &[u8]) -> bool {
+    let cursor: Option<Cursor> = tx.row(&cursor_key(id, InodeId(keys::number(entry, 1))));
     cursor.is_none_or(|(_, last)| entry <= &last[..])
 }
 
 /// Has the entries of a directory counted.
-pub(super) fn queue<K: Kv>(meta: &mut Meta<K>, id: QuotaId, directory: InodeId) {
-    meta.put_row(&cursor_key(id, directory), &(id, keys::one(keys::DENTRY, directory.0).to_vec()));
+pub(super) fn queue<K: Kv>(tx: &mut Tx<K>, id: QuotaId, directory: InodeId) {
+    tx.put_row(&cursor_key(id, directory), &(id, keys::one(keys::DENTRY, directory.0).to_vec()));
 }
 
 /// Starts the count of a new quota. That of a small tree ends at once.
-pub(super) fn begin<K: Kv>(meta: &mut Meta<K>, id: QuotaId) {
-    queue(meta, id, id.directory);
-    count(meta, &keys::one(keys::QUOTA_COUNT, id.generation), INLINE_NAMES_MAX);
+pub(super) fn begin<K: Kv>(tx: &mut Tx<K>, id: QuotaId) {
+    queue(tx, id, id.directory);
+    count(tx, &keys::one(keys::QUOTA_COUNT, id.generation), INLINE_NAMES_MAX);
 }
 
-pub(super) fn begin_sweep<K: Kv>(meta: &mut Meta<K>) {
-    meta.put_row(&sweep_key(), &1u64);
+pub(super) fn begin_sweep<K: Kv>(tx: &mut Tx<K>) {
+    tx.put_row(&sweep_key(), &1u64);
 }
 
-pub(crate) fn has_work<K: Kv>(meta: &Meta<K>) -> bool {
-    first_cursor(meta, &[keys::QUOTA_COUNT]).is_some() || meta.kv.view(&sweep_key(), |row| row.is_some())
+pub(crate) fn has_work<K: Kv>(tx: &Tx<K>) -> bool {
+    first_cursor(tx, &[keys::QUOTA_COUNT]).is_some() || tx.kv().view(&sweep_key(), |row| row.is_some())
 }
 
 /// Counts at most `limit` names, and sweeps as many charges.
-pub(crate) fn run<K: Kv>(meta: &mut Meta<K>, limit: usize) {
-    ledger::settle(meta);
-    count(meta, &[keys::QUOTA_COUNT], limit);
-    sweep(meta, limit);
+pub(crate) fn run<K: Kv>(tx: &mut Tx<K>, limit: usize) {
+    ledger::settle(tx);
+    count(tx, &[keys::QUOTA_COUNT], limit);
+    sweep(tx, limit);
 }
 
-fn count<K: Kv>(meta: &mut Meta<K>, prefix: &[u8], mut left: usize) {
+fn count<K: Kv>(tx: &mut Tx<K>, prefix: &[u8], mut left: usize) {
     while left > 0
-        && let Some((directory, (id, last))) = first_cursor(meta, prefix)
+        && let Some((directory, (id, last))) = first_cursor(tx, prefix)
     {
         let (from, to) = ([&last[..], &[0]].concat(), keys::after(&keys::one(keys::DENTRY, directory.0)));
-        let mut page = if meta.quotas.is_live(id) { meta.kv.scan(&from, &to, left) } else { Vec::new() };
-        page.iter().for_each(|(_, entry)| ledger::add_name(meta, &[id], decode_record(entry)));
+        let mut page = if tx.quotas.is_live(id) { tx.kv().scan(&from, &to, left) } else { Vec::new() };
+        page.iter().for_each(|(_, entry)| ledger::add_name(tx, &[id], decode_record(entry)));
         let found = page.len();
         match page.pop().filter(|_| found == left) {
-            Some((last, _)) => meta.put_row(&cursor_key(id, directory), &(id, last)),
-            None => meta.delete(&cursor_key(id, directory)),
+            Some((last, _)) => tx.put_row(&cursor_key(id, directory), &(id, last)),
+            None => tx.delete(&cursor_key(id, directory)),
         }
         left -= found.max(1);
     }
 }
 
-fn sweep<K: Kv>(meta: &mut Meta<K>, limit: usize) {
-    let Some(from) = meta.row::<u64>(&sweep_key()) else { return };
-    let page = meta.kv.scan(&keys::one(keys::CHARGE, from), &[keys::CHARGE + 1], limit);
+fn sweep<K: Kv>(tx: &mut Tx<K>, limit: usize) {
+    let Some(from) = tx.row::<u64>(&sweep_key()) else { return };
+    let page = tx.kv().scan(&keys::one(keys::CHARGE, from), &[keys::CHARGE + 1], limit);
     for (key, value) in &page {
         let inode = InodeId(keys::number(key, 1));
-        let live = ledger::charge(meta, inode);
+        let live = ledger::charge(tx, inode);
         if live != decode_row::<Charge>(value) {
-            ledger::put_charge(meta, inode, &live);
+            ledger::put_charge(tx, inode, &live);
         }
     }
     match page.last().filter(|_| page.len() == limit) {
-        Some((key, _)) => meta.put_row(&sweep_key(), &(keys::number(key, 1) + 1)),
-        None => meta.delete(&sweep_key()),
+        Some((key, _)) => tx.put_row(&sweep_key(), &(keys::number(key, 1) + 1)),
+        None => tx.delete(&sweep_key()),
     }
 }

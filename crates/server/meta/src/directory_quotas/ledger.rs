@@ -4,10 +4,13 @@
 //! can forget a quota, and the order of the writes within one does not matter.
 
 use super::{QuotaId, count, counting, key, quota, remove};
-use crate::state::{Meta, decode_record};
+use crate::directory_snapshots;
+use crate::namespace::{inodes, tree};
+use crate::state::decode_record;
 use crate::storage::keys;
 use crate::storage::kv::Kv;
 use crate::storage::record::{Dentry, Inode};
+use crate::tx::Tx;
 use cairn_types::{BLOCK_SIZE_U64, InodeId};
 use cairn_wire::mds::InodeKind;
 use serde::{Deserialize, Serialize};
@@ -30,53 +33,61 @@ pub(super) struct Journal {
 }
 
 /// The bytes that an inode costs. Holes are free.
-pub(super) fn cost(inode: &Inode) -> u64 {
+pub(crate) fn cost(inode: &Inode) -> u64 {
     if inode.kind == InodeKind::File { inode.allocated.min(inode.size.next_multiple_of(BLOCK_SIZE_U64)) } else { 0 }
 }
 
 /// The charge of an inode, without the shares of quotas that were removed.
-pub(super) fn charge<K: Kv>(meta: &Meta<K>, inode: InodeId) -> Charge {
-    let mut charge: Charge = meta.row(&keys::one(keys::CHARGE, inode.0)).unwrap_or_default();
-    charge.shares.retain(|id, _| meta.quotas.is_live(*id));
+pub(super) fn charge<K: Kv>(tx: &Tx<K>, inode: InodeId) -> Charge {
+    let mut charge: Charge = tx.row(&keys::one(keys::CHARGE, inode.0)).unwrap_or_default();
+    charge.shares.retain(|id, _| tx.quotas.is_live(*id));
     charge
 }
 
-/// The record of an inode that has not been freed.
-pub(super) fn living<K: Kv>(meta: &Meta<K>, id: InodeId) -> Option<Inode> {
-    meta.inode(id).ok().filter(|inode| inode.kind != InodeKind::Volume && !meta.is_garbage(id, inode))
+/// The record of an inode that has not been freed, and is not kept for snapshots alone.
+pub(super) fn living<K: Kv>(tx: &Tx<K>, id: InodeId) -> Option<Inode> {
+    let is_only_borrowed = |it: &Inode| it.nlink == 0 && it.handles == 0 && directory_snapshots::has_borrowers(tx, id);
+    tx.inode(id)
+        .ok()
+        .filter(|it| it.kind != InodeKind::Volume && !inodes::is_garbage(tx, id, it) && !is_only_borrowed(it))
 }
 
-pub(super) fn put_charge<K: Kv>(meta: &mut Meta<K>, inode: InodeId, charge: &Charge) {
+pub(super) fn put_charge<K: Kv>(tx: &mut Tx<K>, inode: InodeId, charge: &Charge) {
     let key = keys::one(keys::CHARGE, inode.0);
-    if charge.shares.is_empty() { meta.delete(&key) } else { meta.put_row(&key, charge) }
+    if charge.shares.is_empty() { tx.delete(&key) } else { tx.put_row(&key, charge) }
 }
 
 /// Changes the charge of an inode, and the usage of its quotas with it (Q1).
-fn change<K: Kv>(meta: &mut Meta<K>, inode: InodeId, edit: impl FnOnce(&Meta<K>, &mut Charge)) {
-    let old = charge(meta, inode);
+fn change<K: Kv>(tx: &mut Tx<K>, inode: InodeId, edit: impl FnOnce(&Tx<K>, &mut Charge)) {
+    let old = charge(tx, inode);
     let mut new = old.clone();
-    edit(meta, &mut new);
+    edit(tx, &mut new);
     if new == old {
         return;
     }
-    put_charge(meta, inode, &new);
+    put_charge(tx, inode, &new);
     for id in old.shares.keys().chain(new.shares.keys()).collect::<BTreeSet<_>>() {
+        match [&old, &new].map(|charge| charge.shares.get(id).is_some_and(|names| *names > 0)) {
+            [false, true] => directory_snapshots::entered(tx, id.directory, inode),
+            [true, false] => directory_snapshots::left(tx, id.directory, inode),
+            _ => {}
+        }
         let part = |charge: &Charge| if charge.shares.contains_key(id) { (charge.bytes, 1) } else { (0, 0) };
         let (before, after) = (part(&old), part(&new));
         if before != after {
-            let mut row = quota(meta, *id);
+            let mut row = quota(tx, *id);
             // Clients report any number they like, so a sum may wrap. It is right again when that file goes.
             row.used.bytes = row.used.bytes.wrapping_sub(before.0).wrapping_add(after.0);
             row.used.files = row.used.files + after.1 - before.1;
-            meta.put_row(&key(id.directory), &row);
+            tx.put_row(&key(id.directory), &row);
         }
     }
 }
 
 /// Counts one name of an inode in these quotas.
-pub(super) fn add_name<K: Kv>(meta: &mut Meta<K>, quotas: &[QuotaId], entry: Dentry) {
-    let (inode, mut joined) = (living(meta, entry.inode), Vec::new());
-    change(meta, entry.inode, |_, charge| {
+pub(super) fn add_name<K: Kv>(tx: &mut Tx<K>, quotas: &[QuotaId], entry: Dentry) {
+    let (inode, mut joined) = (living(tx, entry.inode), Vec::new());
+    change(tx, entry.inode, |_, charge| {
         charge.bytes = inode.as_ref().map_or(0, cost);
         for id in quotas {
             let names = charge.shares.entry(*id).or_default();
@@ -88,14 +99,14 @@ pub(super) fn add_name<K: Kv>(meta: &mut Meta<K>, quotas: &[QuotaId], entry: Den
         }
     });
     if inode.is_some_and(|inode| inode.size > 0) {
-        joined.into_iter().for_each(|id| count::queue(meta, id, entry.inode));
+        joined.into_iter().for_each(|id| count::queue(tx, id, entry.inode));
     }
 }
 
 /// A directory keeps its shares until it is freed (Q3).
-fn remove_name<K: Kv>(meta: &mut Meta<K>, quotas: &[QuotaId], entry: Dentry) {
+fn remove_name<K: Kv>(tx: &mut Tx<K>, quotas: &[QuotaId], entry: Dentry) {
     if entry.kind != InodeKind::Directory {
-        change(meta, entry.inode, |_, charge| {
+        change(tx, entry.inode, |_, charge| {
             let counted = charge.shares.iter_mut().filter(|(id, _)| quotas.contains(id));
             counted.for_each(|(_, names)| *names = names.saturating_sub(1));
         });
@@ -103,55 +114,55 @@ fn remove_name<K: Kv>(meta: &mut Meta<K>, quotas: &[QuotaId], entry: Dentry) {
 }
 
 /// Charges a file that is created without a name to the quotas of its directory.
-pub(crate) fn add_unnamed<K: Kv>(meta: &mut Meta<K>, directory: InodeId, file: InodeId) {
-    if !meta.quotas.is_empty() {
-        let quotas = counting(meta, directory);
-        change(meta, file, |_, charge| charge.shares.extend(quotas.into_iter().map(|id| (id, 0))));
+pub(crate) fn add_unnamed<K: Kv>(tx: &mut Tx<K>, directory: InodeId, file: InodeId) {
+    if !tx.quotas.is_empty() {
+        let quotas = counting(tx, directory);
+        change(tx, file, |_, charge| charge.shares.extend(quotas.into_iter().map(|id| (id, 0))));
     }
 }
 
 /// A truncation may come without a new count of blocks. The old one would be charged again when the file is extended.
-pub(crate) fn clamp_allocated<K: Kv>(meta: &Meta<K>, file: InodeId, inode: &mut Inode) {
-    if !meta.quotas.is_empty() && !charge(meta, file).shares.is_empty() {
+pub(crate) fn clamp_allocated<K: Kv>(tx: &Tx<K>, file: InodeId, inode: &mut Inode) {
+    if !tx.quotas.is_empty() && !charge(tx, file).shares.is_empty() {
         inode.allocated = cost(inode);
     }
 }
 
 /// Notes a row that is about to be written or deleted.
-pub(crate) fn note_row<K: Kv>(meta: &mut Meta<K>, key: &[u8], value: Option<&[u8]>) {
+pub(crate) fn note_row<K: Kv>(tx: &mut Tx<K>, key: &[u8], value: Option<&[u8]>) {
     match key[0] {
-        _ if meta.quotas.is_empty() => {}
-        keys::INODE => drop(meta.quotas.journal.inodes.insert(InodeId(keys::number(key, 1)))),
+        _ if tx.quotas.is_empty() => {}
+        keys::INODE => drop(tx.quotas.journal.inodes.insert(InodeId(keys::number(key, 1)))),
         keys::DENTRY => {
-            let old = meta.record(key);
-            meta.quotas.journal.entries.push((key.to_vec(), old, value.map(decode_record)));
+            let old = tx.record(key);
+            tx.quotas.journal.entries.push((key.to_vec(), old, value.map(decode_record)));
         }
         _ => {}
     }
 }
 
 /// Accounts for all that was noted.
-pub(crate) fn settle<K: Kv>(meta: &mut Meta<K>) {
-    let Journal { entries, mut inodes } = std::mem::take(&mut meta.quotas.journal);
+pub(crate) fn settle<K: Kv>(tx: &mut Tx<K>) {
+    let Journal { entries, mut inodes } = std::mem::take(&mut tx.quotas.journal);
     for (key, old, new) in entries {
-        let mut quotas = counting(meta, InodeId(keys::number(&key, 1)));
-        quotas.retain(|id| count::has_passed(meta, *id, &key));
+        let mut quotas = counting(tx, InodeId(keys::number(&key, 1)));
+        quotas.retain(|id| count::has_passed(tx, *id, &key));
         if !quotas.is_empty() {
-            old.into_iter().for_each(|entry| remove_name(meta, &quotas, entry));
-            new.into_iter().for_each(|entry| add_name(meta, &quotas, entry));
+            old.into_iter().for_each(|entry| remove_name(tx, &quotas, entry));
+            new.into_iter().for_each(|entry| add_name(tx, &quotas, entry));
             inodes.extend(old.map(|entry| entry.inode));
         }
     }
     for id in inodes {
-        change(meta, id, |meta, charge| match (!charge.shares.is_empty()).then(|| living(meta, id)).flatten() {
+        change(tx, id, |tx, charge| match (!charge.shares.is_empty()).then(|| living(tx, id)).flatten() {
             Some(inode) => {
                 charge.bytes = cost(&inode);
                 charge.shares.retain(|_, names| *names > 0 || inode.nlink == 0);
             }
             None => charge.shares.clear(),
         });
-        if meta.quotas.of(id).is_some() && meta.named_directory(id).is_err() {
-            remove(meta, id);
+        if tx.quotas.of(id).is_some() && tree::named_directory(tx, id).is_err() {
+            remove(tx, id);
         }
     }
 }

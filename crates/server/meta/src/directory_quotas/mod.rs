@@ -16,13 +16,18 @@ mod ledger;
 pub(crate) use admission::{admit, allows_deferral, note_deferred_create};
 pub(crate) use check::check;
 pub(crate) use count::{has_work, run};
-pub(crate) use ledger::{Charge, add_unnamed, clamp_allocated, note_row, settle};
+pub(crate) use ledger::{Charge, add_unnamed, clamp_allocated, cost, note_row, settle};
 
 use crate::command::{Answer, Recipient};
+use crate::directory_snapshots;
+use crate::layers;
+use crate::namespace::tree;
+use crate::nodes::sessions::Sessions;
 use crate::state::Meta;
 use crate::storage::keys;
 use crate::storage::kv::Kv;
 use crate::storage::versioned::{DataRole, decode_row};
+use crate::tx::Tx;
 use cairn_types::{ClientId, InodeId, Level, VolumeId};
 use cairn_wire::mds::quotas::{
     Covering, QUOTA_PAGE_MAX, QUOTA_PATH_MAX, QUOTAS_MAX, QuotaAmount, QuotaInfo, QuotaNews, QuotaReply, QuotaRequest,
@@ -92,7 +97,7 @@ impl DirectoryQuotas {
         }
     }
 
-    fn of(&self, directory: InodeId) -> Option<QuotaId> {
+    pub fn of(&self, directory: InodeId) -> Option<QuotaId> {
         self.generations.get(&directory).map(|generation| QuotaId { directory, generation: *generation })
     }
 
@@ -104,7 +109,7 @@ impl DirectoryQuotas {
 impl<K: Kv> Meta<K> {
     /// True when a directory has a quota.
     pub fn has_directory_quotas(&self) -> bool {
-        !self.quotas.is_empty()
+        !self.tx.quotas.is_empty()
     }
 }
 
@@ -112,118 +117,172 @@ fn key(directory: InodeId) -> [u8; 9] {
     keys::one(keys::QUOTA, directory.0)
 }
 
-fn quota<K: Kv>(meta: &Meta<K>, id: QuotaId) -> Quota {
-    meta.row(&key(id.directory)).expect("a live quota has a record")
+fn quota<K: Kv>(tx: &Tx<K>, id: QuotaId) -> Quota {
+    tx.row(&key(id.directory)).expect("a live quota has a record")
 }
 
 /// The quotas that count an inode, and that of a directory itself.
-fn counting<K: Kv>(meta: &Meta<K>, inode: InodeId) -> Vec<QuotaId> {
-    ledger::charge(meta, inode).shares.into_keys().chain(meta.quotas.of(inode)).collect()
+fn counting<K: Kv>(tx: &Tx<K>, inode: InodeId) -> Vec<QuotaId> {
+    ledger::charge(tx, inode).shares.into_keys().chain(tx.quotas.of(inode)).collect()
+}
+
+/// The directories with quotas below which an inode has a name, and the inode itself if it is one.
+pub(crate) fn named_in<K: Kv>(tx: &Tx<K>, inode: InodeId) -> impl Iterator<Item = InodeId> + use<K> {
+    let named = ledger::charge(tx, inode).shares.into_iter().filter(|(_, names)| *names > 0).map(|(id, _)| id);
+    named.chain(tx.quotas.of(inode)).map(|id| id.directory)
 }
 
 /// A directory and its ancestors, from it upward.
-fn ancestry<K: Kv>(meta: &Meta<K>, directory: InodeId) -> impl Iterator<Item = InodeId> {
-    let parent = |at: &InodeId| meta.named_directory(*at).ok().map(|it| it.parent).filter(|parent| parent != at);
+pub(crate) fn ancestry<K: Kv>(tx: &Tx<K>, directory: InodeId) -> impl Iterator<Item = InodeId> {
+    let parent =
+        move |at: &InodeId| tree::named_directory(tx, *at).ok().map(|it| it.parent).filter(|parent| parent != at);
     std::iter::successors(Some(directory), parent)
 }
 
 /// The quotas at and above a directory, innermost first, whether or not their first count has reached it.
-fn enclosing<K: Kv>(meta: &Meta<K>, directory: InodeId) -> Vec<QuotaId> {
-    ancestry(meta, directory).filter_map(|at| meta.quotas.of(at)).collect()
+fn enclosing<K: Kv>(tx: &Tx<K>, directory: InodeId) -> Vec<QuotaId> {
+    ancestry(tx, directory).filter_map(|at| tx.quotas.of(at)).collect()
 }
 
-fn allocated_max<K: Kv>(meta: &Meta<K>, file: InodeId) -> Option<u64> {
-    let charge = ledger::charge(meta, file);
-    let left = charge.shares.keys().filter_map(|id| quota(meta, *id).bytes_left()).min()?;
+fn allocated_max<K: Kv>(tx: &Tx<K>, file: InodeId) -> Option<u64> {
+    let charge = ledger::charge(tx, file);
+    let left = charge.shares.keys().filter_map(|id| quota(tx, *id).bytes_left()).min()?;
     Some(charge.bytes.saturating_add(left))
 }
 
 /// Accounts for the command that ends, and tells writers what they may add.
-pub(crate) fn end_command<K: Kv>(meta: &mut Meta<K>) {
-    settle(meta);
-    for (client, volume) in std::mem::take(&mut meta.quotas.writers) {
-        let owner = match meta.role(volume) {
-            Some(DataRole::Layer(layer)) => meta.layer(layer).map_or(volume, |layer| layer.volume),
+pub(crate) fn end_command<K: Kv>(tx: &mut Tx<K>) {
+    settle(tx);
+    for (client, volume) in std::mem::take(&mut tx.quotas.writers) {
+        let owner = match layers::role(tx, volume) {
+            Some(DataRole::Layer(layer)) => layers::layer(tx, layer).map_or(volume, |layer| layer.volume),
             _ => volume,
         };
         let file = InodeId(owner.0);
-        if let Some(allocated_max) = allocated_max(meta, file) {
-            meta.push(Recipient::Session(client), Push::Quota(QuotaNews::Ceiling { file, allocated_max }));
+        named_in(tx, file).for_each(|directory| directory_snapshots::note_writer(tx, client, directory));
+        if let Some(allocated_max) = allocated_max(tx, file) {
+            tx.push(Recipient::Session(client), Push::Quota(QuotaNews::Ceiling { file, allocated_max }));
         }
     }
-    for client in std::mem::take(&mut meta.quotas.overruns) {
-        meta.push(Recipient::Session(client), Push::Quota(QuotaNews::Overrun));
+    for client in std::mem::take(&mut tx.quotas.overruns) {
+        tx.push(Recipient::Session(client), Push::Quota(QuotaNews::Overrun));
     }
 }
 
-fn info<K: Kv>(meta: &Meta<K>, id: QuotaId) -> QuotaInfo {
-    let Quota { limit, used, path, .. } = quota(meta, id);
-    let is_current = matches!(meta.resolve(&path), Ok(MdsReply::Attr(attr)) if attr.inode == id.directory);
-    let is_counting = count::is_counting(meta, id);
-    QuotaInfo { directory: id.directory, path: is_current.then_some(path), limit, used, is_counting }
+/// The stored path of a directory with a quota, if it still leads there.
+pub(crate) fn current_path<K: Kv>(tx: &Tx<K>, directory: InodeId) -> Option<Vec<u8>> {
+    let path = quota(tx, tx.quotas.of(directory)?).path;
+    matches!(tree::resolve(tx, &path), Ok(MdsReply::Attr(attr)) if attr.inode == directory).then_some(path)
 }
 
-fn covering<K: Kv>(meta: &Meta<K>, inode: InodeId) -> Answer {
-    let ids = if meta.inode(inode)?.kind == InodeKind::Directory {
-        enclosing(meta, inode)
+/// The inodes that the first count has found, until it ends.
+pub(crate) fn counted_so_far<K: Kv>(tx: &Tx<K>, directory: InodeId) -> Option<u64> {
+    tx.quotas.of(directory).filter(|id| count::is_counting(tx, *id)).map(|id| quota(tx, id).used.files)
+}
+
+/// None for the quota of a root of snapshots that has no limits.
+fn info<K: Kv>(tx: &Tx<K>, id: QuotaId) -> Option<QuotaInfo> {
+    let (Quota { limit, used, .. }, directory) = (quota(tx, id), id.directory);
+    (limit != QuotaAmount::default()).then(|| QuotaInfo {
+        directory,
+        path: current_path(tx, directory),
+        limit,
+        used,
+        is_counting: count::is_counting(tx, id),
+    })
+}
+
+fn covering<K: Kv>(tx: &Tx<K>, inode: InodeId) -> Answer {
+    let ids = if tx.inode(inode)?.kind == InodeKind::Directory {
+        enclosing(tx, inode)
     } else {
-        let mut ids = counting(meta, inode);
-        ids.sort_by_cached_key(|id| std::cmp::Reverse(ancestry(meta, id.directory).count()));
+        let mut ids = counting(tx, inode);
+        ids.sort_by_cached_key(|id| std::cmp::Reverse(ancestry(tx, id.directory).count()));
         ids
     };
-    let quotas = ids.into_iter().take(QUOTA_PAGE_MAX).map(|id| info(meta, id)).collect();
-    Ok(MdsReply::Quota(QuotaReply::Covering(Covering { quotas, allocated_max: allocated_max(meta, inode) })))
+    let quotas = ids.into_iter().filter_map(|id| info(tx, id)).take(QUOTA_PAGE_MAX).collect();
+    Ok(MdsReply::Quota(QuotaReply::Covering(Covering { quotas, allocated_max: allocated_max(tx, inode) })))
 }
 
-pub(crate) fn query<K: Kv>(meta: &Meta<K>, request: &QuotaRequest) -> Answer {
+pub(crate) fn query<K: Kv>(tx: &Tx<K>, request: &QuotaRequest) -> Answer {
     match *request {
-        QuotaRequest::Get { inode } => covering(meta, inode),
+        QuotaRequest::Get { inode } => covering(tx, inode),
         QuotaRequest::List { after } => {
-            let ids = meta.quotas.generations.range(InodeId(after.0.saturating_add(1))..).take(QUOTA_PAGE_MAX);
-            let page = ids.map(|(&directory, &generation)| info(meta, QuotaId { directory, generation }));
-            Ok(MdsReply::Quota(QuotaReply::List(page.collect())))
+            let ids = tx.quotas.generations.range(InodeId(after.0.saturating_add(1))..);
+            let page = ids.filter_map(|(&directory, &generation)| info(tx, QuotaId { directory, generation }));
+            Ok(MdsReply::Quota(QuotaReply::List(page.take(QUOTA_PAGE_MAX).collect())))
         }
         QuotaRequest::Set { .. } => Err(MdsError::Invalid(format!("not a query: {request:?}"))),
     }
 }
 
-pub(crate) fn call<K: Kv>(meta: &mut Meta<K>, request: QuotaRequest) -> Answer {
-    let QuotaRequest::Set { directory, path, bytes, files } = request else { return query(meta, &request) };
-    meta.named_directory(directory)?;
-    if path.len() > QUOTA_PATH_MAX {
-        return Err(MdsError::Invalid(format!("a path has at most {QUOTA_PATH_MAX} bytes")));
-    }
-    let old = meta.quotas.of(directory).map(|id| quota(meta, id));
-    let before = old.as_ref().map(|old| old.limit).unwrap_or_default();
+pub(crate) fn call<K: Kv>(tx: &mut Tx<K>, sessions: &Sessions, request: QuotaRequest) -> Answer {
+    let QuotaRequest::Set { directory, path, bytes, files } = request else { return query(tx, &request) };
+    tree::named_directory(tx, directory)?;
+    check_path(&path)?;
+    let before = tx.quotas.of(directory).map(|id| quota(tx, id).limit).unwrap_or_default();
     let limit = QuotaAmount { bytes: bytes.unwrap_or(before.bytes), files: files.unwrap_or(before.files) };
-    if meta.level() >= Level::OPEN_PACKS && limit.bytes > 0 {
+    if tx.level() >= Level::OPEN_PACKS && limit.bytes > 0 {
         // Mounts then ask before their next append to a file that is open already.
-        for client in meta.sessions.keys().copied().collect::<Vec<_>>() {
-            meta.push(Recipient::Session(client), Push::Quota(QuotaNews::InUse));
+        for client in sessions.keys().copied().collect::<Vec<_>>() {
+            tx.push(Recipient::Session(client), Push::Quota(QuotaNews::InUse));
         }
     }
-    match old {
-        _ if limit == QuotaAmount::default() => remove(meta, directory),
-        Some(old) => meta.put_row(&key(directory), &Quota { limit, path, ..old }),
-        None if meta.quotas.generations.len() >= QUOTAS_MAX => {
+    match limit == QuotaAmount::default() && !directory_snapshots::is_root(tx, directory) {
+        true => remove(tx, directory),
+        false => put(tx, directory, path, Some(limit))?,
+    }
+    covering(tx, directory)
+}
+
+fn check_path(path: &[u8]) -> Result<(), MdsError> {
+    match path.len() > QUOTA_PATH_MAX {
+        true => Err(MdsError::Invalid(format!("a path has at most {QUOTA_PATH_MAX} bytes"))),
+        false => Ok(()),
+    }
+}
+
+/// Writes the quota of a directory. Without `limit` it keeps the limits that it has.
+fn put<K: Kv>(tx: &mut Tx<K>, directory: InodeId, path: Vec<u8>, limit: Option<QuotaAmount>) -> Result<(), MdsError> {
+    match tx.quotas.of(directory).map(|id| quota(tx, id)) {
+        Some(old) => tx.put_row(&key(directory), &Quota { limit: limit.unwrap_or(old.limit), path, ..old }),
+        None if tx.quotas.generations.len() >= QUOTAS_MAX && limit.is_none() => {
+            let text = format!("a cluster has at most {QUOTAS_MAX} directories with quotas or snapshots");
+            return Err(MdsError::Refused(text));
+        }
+        None if tx.quotas.generations.len() >= QUOTAS_MAX => {
             return Err(MdsError::Refused(format!("a cluster has at most {QUOTAS_MAX} quotas")));
         }
         None => {
-            let generation = meta.globals.applied;
-            meta.put_row(&key(directory), &Quota { generation, limit, used: QuotaAmount::default(), path });
-            meta.quotas.generations.insert(directory, generation);
-            count::begin(meta, QuotaId { directory, generation });
+            let (generation, limit) = (tx.globals.applied, limit.unwrap_or_default());
+            tx.put_row(&key(directory), &Quota { generation, limit, used: QuotaAmount::default(), path });
+            tx.quotas.generations.insert(directory, generation);
+            count::begin(tx, QuotaId { directory, generation });
         }
     }
-    covering(meta, directory)
+    Ok(())
+}
+
+/// Gives a root of snapshots a quota without limits, unless it has one.
+pub(crate) fn ensure<K: Kv>(tx: &mut Tx<K>, directory: InodeId, path: Vec<u8>) -> Result<(), MdsError> {
+    check_path(&path)?;
+    put(tx, directory, path, None)
+}
+
+/// Removes a quota that has no limits, and that no snapshot needs.
+pub(crate) fn remove_if_unused<K: Kv>(tx: &mut Tx<K>, directory: InodeId) {
+    let has_no_limits = tx.quotas.of(directory).is_some_and(|id| quota(tx, id).limit == QuotaAmount::default());
+    if has_no_limits && !directory_snapshots::is_root(tx, directory) {
+        remove(tx, directory);
+    }
 }
 
 /// Removes the quota of a directory, if it has one. Its shares are void at once, and are cleared away later.
-fn remove<K: Kv>(meta: &mut Meta<K>, directory: InodeId) {
-    let Some(id) = meta.quotas.of(directory) else { return };
-    if quota(meta, id).used.files > 0 {
-        count::begin_sweep(meta);
+fn remove<K: Kv>(tx: &mut Tx<K>, directory: InodeId) {
+    let Some(id) = tx.quotas.of(directory) else { return };
+    if quota(tx, id).used.files > 0 {
+        count::begin_sweep(tx);
     }
-    meta.delete(&key(directory));
-    meta.quotas.generations.remove(&directory);
+    tx.delete(&key(directory));
+    tx.quotas.generations.remove(&directory);
 }

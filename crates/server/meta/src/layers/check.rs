@@ -1,42 +1,41 @@
-//! The layer tables checked against each other, for [`Meta::check`].
+//! The layer tables checked against each other, for [`crate::Meta::check`].
 
-use crate::state::Meta;
+use crate::layers::{self, files, receive};
 use crate::storage::keys;
 use crate::storage::kv::Kv;
 use crate::storage::record::Inode;
 use crate::storage::versioned::{Layer, decode_row};
+use crate::tx::Tx;
 use cairn_types::{InodeId, LayerId, VolumeId};
 use cairn_wire::mds::layers::LayerState;
 use std::collections::BTreeMap;
 
-impl<K: Kv> Meta<K> {
-    pub(crate) fn check_layers(&self, inodes: &BTreeMap<InodeId, Inode>) {
-        let table = |table: u8| self.kv.scan(&[table], &[table + 1], usize::MAX);
-        let (mut layers, mut children, mut snapshots) = (0, 0, 0);
-        for (key, value) in table(keys::LAYER) {
-            let (id, layer) = (LayerId(keys::number(&key, 1)), decode_row::<Layer>(&value));
-            layers += 1;
-            children += usize::from(layer.parent.is_some());
-            snapshots += usize::from(layer.snapshot.is_some());
-            let data = &inodes[&InodeId(layer.data.0)];
-            assert!(data.nlink > 0 || !data.is_hidden(), "I13: the data of {id} are being freed");
-            assert!(layer.size <= layer.span, "{id} is larger than its span");
-            let has_children = !self.children(id, 1).is_empty();
-            match layer.state {
-                LayerState::Head => assert_eq!(self.extras(layer.volume).head, Some(id), "{id} is a stray head"),
-                LayerState::Receiving => assert!(self.receiver(id).is_some(), "nobody receives {id}"),
-                _ => assert!(
-                    has_children || layer.snapshot.is_some() || self.pinned_size(id).is_some(),
-                    "nothing needs {id}"
-                ),
-            }
-            let is_writable = matches!(layer.state, LayerState::Head | LayerState::Receiving);
-            assert!(!(is_writable && has_children), "I13: {id} is writable and has children");
+pub(crate) fn check_layers<K: Kv>(tx: &Tx<K>, inodes: &BTreeMap<InodeId, Inode>) {
+    let table = |table: u8| tx.kv().scan(&[table], &[table + 1], usize::MAX);
+    let (mut layers, mut children, mut snapshots) = (0, 0, 0);
+    for (key, value) in table(keys::LAYER) {
+        let (id, layer) = (LayerId(keys::number(&key, 1)), decode_row::<Layer>(&value));
+        layers += 1;
+        children += usize::from(layer.parent.is_some());
+        snapshots += usize::from(layer.snapshot.is_some());
+        let data = &inodes[&InodeId(layer.data.0)];
+        assert!(data.nlink > 0 || !data.is_hidden(), "I13: the data of {id} are being freed");
+        assert!(layer.size <= layer.span, "{id} is larger than its span");
+        let has_children = !layers::children(tx, id, 1).is_empty();
+        match layer.state {
+            LayerState::Head => assert_eq!(layers::extras(tx, layer.volume).head, Some(id), "{id} is a stray head"),
+            LayerState::Receiving => assert!(receive::receiver(tx, id).is_some(), "nobody receives {id}"),
+            _ => assert!(
+                has_children || layer.snapshot.is_some() || files::pinned_size(tx, id).is_some(),
+                "nothing needs {id}"
+            ),
         }
-        let counted = [keys::VOLUME_LAYER, keys::CHILD, keys::SNAPSHOT].map(|index| table(index).len());
-        assert_eq!(counted, [layers, children, snapshots], "indexes of layers");
-        for (id, _) in inodes.iter().filter(|(_, inode)| inode.is_hidden() && inode.nlink > 0) {
-            assert!(self.role(VolumeId(id.0)).is_some(), "{id} is a data volume without a use");
-        }
+        let is_writable = matches!(layer.state, LayerState::Head | LayerState::Receiving);
+        assert!(!(is_writable && has_children), "I13: {id} is writable and has children");
+    }
+    let counted = [keys::VOLUME_LAYER, keys::CHILD, keys::SNAPSHOT].map(|index| table(index).len());
+    assert_eq!(counted, [layers, children, snapshots], "indexes of layers");
+    for (id, _) in inodes.iter().filter(|(_, inode)| inode.is_hidden() && inode.nlink > 0) {
+        assert!(layers::role(tx, VolumeId(id.0)).is_some(), "{id} is a data volume without a use");
     }
 }

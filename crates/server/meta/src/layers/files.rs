@@ -4,11 +4,19 @@
 
 use super::reply;
 use crate::command::Answer;
+use crate::handlers::LayerHandler;
+use crate::layers::{self, cut};
+use crate::namespace;
+use crate::nodes::fleet::Fleet;
+use crate::nodes::sessions::Sessions;
 use crate::state::Meta;
 use crate::storage::keys;
 use crate::storage::kv::Kv;
 use crate::storage::record::{Inode, Policy};
 use crate::storage::versioned::{CutMember, DataRole, Layer, VolumeExtras};
+use crate::stripes;
+use crate::tx::Tx;
+use crate::volume::{catalog, chunks, leases};
 use cairn_types::{BLOCK_SIZE_U64, ClientId, InodeId, LayerId, VolumeId};
 use cairn_wire::mds::encryption::Encryption;
 use cairn_wire::mds::file_layers::{FileLayerRequest, FileLayers, SEALED_FILE_SIZE_MIN};
@@ -35,103 +43,21 @@ fn too_large(file: VolumeId) -> MdsError {
 }
 
 impl<K: Kv> Meta<K> {
-    pub(super) fn file_layer_call(&mut self, client: ClientId, request: FileLayerRequest) -> Answer {
-        match request {
-            FileLayerRequest::Get { file } => self.file_layers(file),
-            FileLayerRequest::Reserve { file, end } => self.reserve(client, file, end),
-            FileLayerRequest::Clone { source, parent, name, basis } => {
-                self.clone_inode(client, source, (parent, &name), basis)
-            }
-        }
-    }
-
-    /// The inode of a regular file.
-    pub(crate) fn file_inode(&self, file: VolumeId) -> Result<Inode, MdsError> {
-        let inode = self.volume_inode(file).ok().filter(|inode| inode.kind == InodeKind::File);
-        inode.ok_or_else(|| MdsError::NotFound(InodeId(file.0).to_string()))
-    }
-
     /// True for a regular file that can be opened.
     pub fn is_file(&self, id: InodeId) -> bool {
-        !is_pack(VolumeId::of_inode(id)) && self.file_inode(VolumeId::of_inode(id)).is_ok()
+        is_file(&self.tx, id)
     }
+}
 
-    /// The inode of something that may have layers: a block volume or a file.
-    pub(crate) fn layer_owner(&self, volume: VolumeId) -> Result<Inode, MdsError> {
-        self.block_volume(volume).or_else(|error| self.file_inode(volume).map_err(|_| error))
-    }
-
-    /// The name of a block volume or file in jobs and events.
-    pub(crate) fn owner_name(&self, volume: VolumeId) -> String {
-        match self.layer_owner(volume) {
-            _ if is_pack(volume) => crate::packs::name(volume),
-            Ok(inode) if inode.kind == InodeKind::File => format!("file {}", InodeId(volume.0)),
-            Ok(inode) => String::from_utf8_lossy(&inode.text).into_owned(),
-            Err(_) => volume.to_string(),
+impl<K: Kv> LayerHandler<'_, K> {
+    pub(super) fn file_layer_call(&mut self, client: ClientId, request: FileLayerRequest) -> Answer {
+        match request {
+            FileLayerRequest::Get { file } => file_layers(self.tx, file),
+            FileLayerRequest::Reserve { file, end } => self.reserve(client, file, end),
+            FileLayerRequest::Clone { source, parent, name, basis } => {
+                self.namespace().clone_inode(client, source, (parent, &name), Some(basis))
+            }
         }
-    }
-
-    /// True for a file whose content is not simply the volume with its id.
-    pub(crate) fn is_layered_file(&self, id: InodeId, inode: &Inode) -> bool {
-        let file = VolumeId::of_inode(id);
-        inode.kind == InodeKind::File && (self.extras(file).head.is_some() || self.role(file).is_some())
-    }
-
-    /// True for a file that stays replicated whatever its encoding. One that was sealed before stays so.
-    pub(crate) fn is_small_file(&self, volume: VolumeId) -> bool {
-        self.file_inode(volume).is_ok_and(|inode| inode.size < SEALED_FILE_SIZE_MIN)
-            && self.layers_of(volume).all(|(_, layer)| self.sealed(layer.data).is_none())
-    }
-
-    pub(super) fn file_layers(&self, file: VolumeId) -> Answer {
-        let (inode, head) = (self.file_inode(file)?, self.head(file).map(|(_, head)| head));
-        if head.is_none() && self.role(file).is_some() {
-            let id = InodeId(file.0);
-            return Err(MdsError::Refused(format!("{id} was deleted before the metadata were recovered; remove it")));
-        }
-        reply(LayerReply::File(FileLayers {
-            head: head.as_ref().map(|head| head.data),
-            has_cut: self.extras(file).cut.is_some(),
-            encryption: match &head {
-                Some(head) => Encryption::of_marker(&head.marker),
-                None => self.key_of(InodeId(file.0)).map(|key| self.encryption_for(file, key)),
-            },
-            size: inode.size,
-            capacity: head.map_or(0, |head| head.size),
-            remains: inode.lease.remains,
-        }))
-    }
-
-    /// Refuses a caller that would take the first layer of a file for its content.
-    pub(super) fn refuse_if_layered_file(&self, file: VolumeId, inode: &Inode) -> Result<(), MdsError> {
-        let id = InodeId(file.0);
-        if self.is_layered_file(id, inode) || (inode.kind == InodeKind::File && self.extras(file).cut.is_some()) {
-            return Err(MdsError::Refused(format!(
-                "{id} is cloned, erasure-coded or encrypted, and this program cannot read layers: open it through a \
-                 mount of a release after 0.1.0"
-            )));
-        }
-        Ok(())
-    }
-
-    /// The end of a plain file or of its last chunk, whichever is higher. Its holder may not have reported its size.
-    pub(super) fn plain_file_end(&self, file: VolumeId, inode: &Inode) -> Result<u64, MdsError> {
-        let mut end = inode.size;
-        while end <= LAYERED_SIZE_MAX {
-            let next = end.div_ceil(inode.policy.chunk_size());
-            let MdsReply::Chunks(beyond) = self.chunk_map(file, next, LIST_MAX as u32)? else { break };
-            let Some(last) = beyond.last() else { return Ok(next * inode.policy.chunk_size()) };
-            end = (last.index + 1) * inode.policy.chunk_size();
-        }
-        Err(too_large(file))
-    }
-
-    /// The first layer of a plain file with a pending cut. It stays in the file's own inode.
-    pub(super) fn first_layer(&self, file: VolumeId) -> Result<(LayerId, Layer), MdsError> {
-        let ended = || MdsError::NotFound(format!("a cut of {}", InodeId(file.0)));
-        let (_, CutMember { layer, marker, .. }) = self.cut_member(file).ok_or_else(ended)?;
-        let size = capacity_for(self.plain_file_end(file, &self.file_inode(file)?)?);
-        Ok((layer, root(file, file, marker, size)))
     }
 
     pub(super) fn set_head(&mut self, (id, head): (LayerId, Layer)) {
@@ -145,67 +71,46 @@ impl<K: Kv> Meta<K> {
         self.set_head((LayerId(data.0), root(file, data, marker, capacity_for(0))));
     }
 
-    pub(crate) fn holds_head(&self, client: ClientId, volume: VolumeId) -> bool {
-        self.data_inode(self.head_data(volume)).lease.exclusive == Some(client)
-    }
-
     fn reserve(&mut self, client: ClientId, file: VolumeId, end: u64) -> Answer {
-        let inode = self.file_inode(file)?;
+        let inode = file_inode(self.tx, file)?;
         // The holder of a bare file keeps that lease beside the one of the head, which it takes next.
-        if let Some(key) = self.key_of(InodeId(file.0))
-            && (end, inode.lease.exclusive, self.role(file)) == (0, Some(client), None)
+        if let Some(key) = namespace::storage::key_of(self.tx, InodeId(file.0))
+            && (end, inode.lease.exclusive, layers::role(self.tx, file)) == (0, Some(client), None)
         {
-            if self.extras(file).head.is_none() {
-                self.encrypt_new_file(file, inode.policy, key);
+            if layers::extras(self.tx, file).head.is_none() {
+                self.namespace().encrypt_new_file(file, inode.policy, key);
             }
-            return self.file_layers(file);
+            return file_layers(self.tx, file);
         }
-        if !self.holds_head(client, file) {
+        if !holds_head(self.tx, &self.sessions, client, file) {
             return Err(MdsError::StaleEpoch {
                 volume: file,
-                current: self.data_inode(self.head_data(file)).lease.epoch,
+                current: layers::data_inode(self.tx, &self.sessions, layers::head_data(self.tx, file)).lease.epoch,
             });
         }
-        let (id, mut head) = self.head(file).map_or_else(|| self.first_layer(file), Ok)?;
+        let (id, mut head) = layers::head(self.tx, file).map_or_else(|| first_layer(self.tx, &self.fleet, file), Ok)?;
         if end > head.size {
             head.size = capacity_for(end);
             head.span = head.size;
         }
         self.set_head((id, head));
-        self.file_layers(file)
-    }
-
-    /// Whether a file that is being truncated has layers. Its holder has then discarded what lies past the new end,
-    /// and no chunks are dropped.
-    pub(crate) fn shrinks_in_layers(&self, client: ClientId, id: InodeId, inode: &Inode) -> Result<bool, MdsError> {
-        let is_layered = self.is_layered_file(id, inode);
-        if is_layered && !self.holds_head(client, VolumeId::of_inode(id)) {
-            return Err(MdsError::Refused(format!("{id} has layers: only the holder of its lease can truncate it")));
-        }
-        Ok(is_layered)
-    }
-
-    /// The file whose head has this data volume.
-    pub(super) fn file_of_head(&self, data: VolumeId) -> Option<(InodeId, Inode)> {
-        let DataRole::Layer(id) = self.role(data)? else { return None };
-        let head = self.layer(id).ok().filter(|layer| layer.state == LayerState::Head && layer.volume != data)?;
-        Some((InodeId(head.volume.0), self.file_inode(head.volume).ok()?))
+        file_layers(self.tx, file)
     }
 
     /// Notes in the file that a writer of its head has died, because a cut may replace that head.
     pub(super) fn pass_remains_on(&mut self, data: VolumeId) {
-        let mut head = self.data_inode(data);
-        if let Some((id, mut file)) = head.lease.remains.then(|| self.file_of_head(data)).flatten() {
+        let mut head = layers::data_inode(self.tx, &self.sessions, data);
+        if let Some((id, mut file)) = head.lease.remains.then(|| file_of_head(self.tx, data)).flatten() {
             (file.lease.remains, head.lease.remains) = (true, false);
-            self.put_inode(id, &file);
-            self.put_inode(InodeId(data.0), &head);
+            self.tx.put_inode(id, &file);
+            self.tx.put_inode(InodeId(data.0), &head);
         }
     }
 
     /// The lease of a data volume may have ended. If it is the head of a file without names, that file is freed.
     pub(crate) fn free_file_of_head(&mut self, data: VolumeId) {
-        if let Some((id, file)) = self.file_of_head(data) {
-            self.free_if_orphan(id, file);
+        if let Some((id, file)) = file_of_head(self.tx, data) {
+            self.namespace().free_if_orphan(id, file);
         }
     }
 
@@ -213,8 +118,11 @@ impl<K: Kv> Meta<K> {
     /// inode must stay: its head is still held, or it lives on as the data volume of a layer.
     pub(crate) fn free_layers(&mut self, id: InodeId, inode: &Inode) -> bool {
         let file = VolumeId::of_inode(id);
-        let (VolumeExtras { head, cut, .. }, is_data) = (self.extras(file), self.role(file).is_some());
-        if head.is_some() && !self.data_inode(self.head_data(file)).lease.is_free() {
+        let (VolumeExtras { head, cut, .. }, is_data) =
+            (layers::extras(self.tx, file), layers::role(self.tx, file).is_some());
+        if head.is_some()
+            && !layers::data_inode(self.tx, &self.sessions, layers::head_data(self.tx, file)).lease.is_free()
+        {
             self.notify_holders(file);
             return true;
         }
@@ -225,8 +133,8 @@ impl<K: Kv> Meta<K> {
         if is_data {
             let mut data = inode.clone();
             (data.kind, data.nlink) = (InodeKind::Volume, 1);
-            self.globals.inodes -= 1;
-            self.put_inode(id, &data);
+            self.tx.globals.inodes -= 1;
+            self.tx.put_inode(id, &data);
         }
         let below = head.and_then(|head| self.drop_layer(head));
         self.reconsider(below, true);
@@ -237,28 +145,144 @@ impl<K: Kv> Meta<K> {
     /// live merge has left with one layer.
     pub(super) fn thaw_if_uncut(&mut self, id: LayerId, head: &Layer) {
         let is_idle = |inode: Inode| inode.lease.is_free() && !inode.lease.unclean;
-        let has_live_merges = crate::redundancy::reserve::is_enabled(self);
-        let owner = if has_live_merges { self.layer_owner(head.volume) } else { self.file_inode(head.volume) };
-        if head.data == head.volume && self.extras(head.volume).cut.is_none() && owner.is_ok_and(is_idle) {
+        let has_live_merges = crate::redundancy::reserve::is_enabled(self.tx);
+        let owner = if has_live_merges { layer_owner(self.tx, head.volume) } else { file_inode(self.tx, head.volume) };
+        if head.data == head.volume && layers::extras(self.tx, head.volume).cut.is_none() && owner.is_ok_and(is_idle) {
             self.thaw(id, head);
         }
     }
 
     /// Keeps the layer that a cut freezes from being merged away until the cut ends, and notes the size of its file.
     pub(super) fn pin(&mut self, layer: LayerId, size: u64) {
-        self.put_row(&keys::one(keys::PIN, layer.0), &size);
-    }
-
-    pub(crate) fn pinned_size(&self, layer: LayerId) -> Option<u64> {
-        self.row(&keys::one(keys::PIN, layer.0))
+        self.tx.put_row(&keys::one(keys::PIN, layer.0), &size);
     }
 
     pub(super) fn unpin(&mut self, layer: LayerId) {
-        if self.pinned_size(layer).is_some() {
-            self.delete(&keys::one(keys::PIN, layer.0));
+        if pinned_size(self.tx, layer).is_some() {
+            self.tx.delete(&keys::one(keys::PIN, layer.0));
             self.reconsider(Some(layer), false);
         }
     }
+}
+
+/// The inode of a regular file.
+pub(crate) fn file_inode<K: Kv>(tx: &Tx<K>, file: VolumeId) -> Result<Inode, MdsError> {
+    let inode = leases::volume_inode(tx, file).ok().filter(|inode| inode.kind == InodeKind::File);
+    inode.ok_or_else(|| MdsError::NotFound(InodeId(file.0).to_string()))
+}
+
+pub(crate) fn is_file<K: Kv>(tx: &Tx<K>, id: InodeId) -> bool {
+    !is_pack(VolumeId::of_inode(id)) && file_inode(tx, VolumeId::of_inode(id)).is_ok()
+}
+
+/// The inode of something that may have layers: a block volume or a file.
+pub(crate) fn layer_owner<K: Kv>(tx: &Tx<K>, volume: VolumeId) -> Result<Inode, MdsError> {
+    catalog::block_volume(tx, volume).or_else(|error| file_inode(tx, volume).map_err(|_| error))
+}
+
+/// The name of a block volume or file in jobs and events.
+pub(crate) fn owner_name<K: Kv>(tx: &Tx<K>, volume: VolumeId) -> String {
+    match layer_owner(tx, volume) {
+        _ if is_pack(volume) => crate::packs::name(volume),
+        Ok(inode) if inode.kind == InodeKind::File => format!("file {}", InodeId(volume.0)),
+        Ok(inode) => String::from_utf8_lossy(&inode.text).into_owned(),
+        Err(_) => volume.to_string(),
+    }
+}
+
+/// True for a file whose content is not simply the volume with its id.
+pub(crate) fn is_layered_file<K: Kv>(tx: &Tx<K>, id: InodeId, inode: &Inode) -> bool {
+    let file = VolumeId::of_inode(id);
+    inode.kind == InodeKind::File && (layers::extras(tx, file).head.is_some() || layers::role(tx, file).is_some())
+}
+
+/// True for a file that stays replicated whatever its encoding. One that was sealed before stays so.
+pub(crate) fn is_small_file<K: Kv>(tx: &Tx<K>, volume: VolumeId) -> bool {
+    file_inode(tx, volume).is_ok_and(|inode| inode.size < SEALED_FILE_SIZE_MIN)
+        && layers::layers_of(tx, volume).all(|(_, layer)| stripes::sealed(tx, layer.data).is_none())
+}
+
+pub(super) fn file_layers<K: Kv>(tx: &Tx<K>, file: VolumeId) -> Answer {
+    let (inode, head) = (file_inode(tx, file)?, layers::head(tx, file).map(|(_, head)| head));
+    if head.is_none() && layers::role(tx, file).is_some() {
+        let id = InodeId(file.0);
+        return Err(MdsError::Refused(format!("{id} was deleted before the metadata were recovered; remove it")));
+    }
+    reply(LayerReply::File(FileLayers {
+        head: head.as_ref().map(|head| head.data),
+        has_cut: layers::extras(tx, file).cut.is_some(),
+        encryption: match &head {
+            Some(head) => Encryption::of_marker(&head.marker),
+            None => namespace::storage::key_of(tx, InodeId(file.0))
+                .map(|key| namespace::storage::encryption_for(tx, file, key)),
+        },
+        size: inode.size,
+        capacity: head.map_or(0, |head| head.size),
+        remains: inode.lease.remains,
+    }))
+}
+
+/// Refuses a caller that would take the first layer of a file for its content.
+pub(super) fn refuse_if_layered_file<K: Kv>(tx: &Tx<K>, file: VolumeId, inode: &Inode) -> Result<(), MdsError> {
+    let id = InodeId(file.0);
+    if is_layered_file(tx, id, inode) || (inode.kind == InodeKind::File && layers::extras(tx, file).cut.is_some()) {
+        return Err(MdsError::Refused(format!(
+            "{id} is cloned, erasure-coded or encrypted, and this program cannot read layers: open it through a \
+             mount of a release after 0.1.0"
+        )));
+    }
+    Ok(())
+}
+
+/// The end of a plain file or of its last chunk, whichever is higher. Its holder may not have reported its size.
+pub(super) fn plain_file_end<K: Kv>(tx: &Tx<K>, fleet: &Fleet, file: VolumeId, inode: &Inode) -> Result<u64, MdsError> {
+    let mut end = inode.size;
+    while end <= LAYERED_SIZE_MAX {
+        let next = end.div_ceil(inode.policy.chunk_size());
+        let MdsReply::Chunks(beyond) = chunks::chunk_map(tx, fleet, file, next, LIST_MAX as u32)? else { break };
+        let Some(last) = beyond.last() else { return Ok(next * inode.policy.chunk_size()) };
+        end = (last.index + 1) * inode.policy.chunk_size();
+    }
+    Err(too_large(file))
+}
+
+/// The first layer of a plain file with a pending cut. It stays in the file's own inode.
+pub(super) fn first_layer<K: Kv>(tx: &Tx<K>, fleet: &Fleet, file: VolumeId) -> Result<(LayerId, Layer), MdsError> {
+    let ended = || MdsError::NotFound(format!("a cut of {}", InodeId(file.0)));
+    let (_, CutMember { layer, marker, .. }) = cut::cut_member(tx, file).ok_or_else(ended)?;
+    let size = capacity_for(plain_file_end(tx, fleet, file, &file_inode(tx, file)?)?);
+    Ok((layer, root(file, file, marker, size)))
+}
+
+pub(crate) fn holds_head<K: Kv>(tx: &Tx<K>, sessions: &Sessions, client: ClientId, volume: VolumeId) -> bool {
+    layers::data_inode(tx, sessions, layers::head_data(tx, volume)).lease.exclusive == Some(client)
+}
+
+/// Whether a file that is being truncated has layers. Its holder has then discarded what lies past the new end,
+/// and no chunks are dropped.
+pub(crate) fn shrinks_in_layers<K: Kv>(
+    tx: &Tx<K>,
+    sessions: &Sessions,
+    client: ClientId,
+    id: InodeId,
+    inode: &Inode,
+) -> Result<bool, MdsError> {
+    let is_layered = is_layered_file(tx, id, inode);
+    if is_layered && !holds_head(tx, sessions, client, VolumeId::of_inode(id)) {
+        return Err(MdsError::Refused(format!("{id} has layers: only the holder of its lease can truncate it")));
+    }
+    Ok(is_layered)
+}
+
+/// The file whose head has this data volume.
+pub(super) fn file_of_head<K: Kv>(tx: &Tx<K>, data: VolumeId) -> Option<(InodeId, Inode)> {
+    let DataRole::Layer(id) = layers::role(tx, data)? else { return None };
+    let head = layers::layer(tx, id).ok().filter(|layer| layer.state == LayerState::Head && layer.volume != data)?;
+    Some((InodeId(head.volume.0), file_inode(tx, head.volume).ok()?))
+}
+
+pub(crate) fn pinned_size<K: Kv>(tx: &Tx<K>, layer: LayerId) -> Option<u64> {
+    tx.row(&keys::one(keys::PIN, layer.0))
 }
 
 fn root(volume: VolumeId, data: VolumeId, marker: Marker, size: u64) -> Layer {

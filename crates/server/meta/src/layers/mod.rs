@@ -4,26 +4,28 @@
 //! root of a volume that began as a plain one, which stays in the volume's own inode. This file keeps a layer's record
 //! and its indexes in step; the others implement the requests.
 
-mod check;
-mod cut;
-mod files;
-mod lease;
+pub(crate) mod check;
+pub(crate) mod cut;
+pub(crate) mod files;
+pub(crate) mod lease;
 mod live_merge;
-mod merge;
-mod query;
+pub(crate) mod merge;
+pub(crate) mod query;
 mod receive;
-mod snapshots;
+pub(crate) mod snapshots;
 
 pub(crate) use files::{capacity_for, whole_blocks};
 pub(crate) use merge::changed;
 
 use crate::command::Answer;
-use crate::state::Meta;
+use crate::handlers::LayerHandler;
+use crate::nodes::sessions::Sessions;
 use crate::storage::keys;
 use crate::storage::kv::Kv;
 use crate::storage::record::{Inode, Policy};
 use crate::storage::versioned::{DataRole, Layer, VolumeExtras};
-use crate::volume::continuity;
+use crate::tx::Tx;
+use crate::volume::{continuity, leases};
 use cairn_types::{ClientId, InodeId, LayerId, VolumeId};
 use cairn_wire::mds::layers::{LayerReply, LayerRequest, LayerState};
 use cairn_wire::mds::services::Change;
@@ -47,13 +49,17 @@ impl Layer {
     }
 }
 
-impl<K: Kv> Meta<K> {
+impl<K: Kv> LayerHandler<'_, K> {
     pub(crate) fn layer_call(&mut self, client: ClientId, request: LayerRequest) -> Answer {
         use LayerRequest::*;
         match request {
-            Acquire { data, mode } => self.layer_acquire(client, data, mode).inspect(|_| self.may_write(data, mode)),
+            Acquire { data, mode } => {
+                self.layer_acquire(client, data, mode).inspect(|_| self.volumes().may_write(data, mode))
+            }
             AcquireQuietly { data, mode } => self.layer_acquire(client, data, mode),
-            BeginWrites { volume, resumes } => continuity::begin_writes(self, client, volume, resumes),
+            BeginWrites { volume, resumes } => {
+                continuity::begin_writes(self.tx, &self.sessions, client, volume, resumes)
+            }
             CutBegin { members, marker } => self.cut_begin(client, members, marker),
             CutPoll { cut } => self.cut_poll(cut),
             CutReady { volume, next, epoch } => self.cut_ready(client, volume, next, epoch),
@@ -70,7 +76,9 @@ impl<K: Kv> Meta<K> {
             ReceiveCommit { layer, size, label, volume_name, head } => {
                 self.receive_commit(client, layer, size, label, volume_name, head)
             }
-            AllocateReserved { data, epoch, index } => self.chunk_allocate(client, data, epoch, &[index], true),
+            AllocateReserved { data, epoch, index } => {
+                self.volumes().chunk_allocate(client, data, epoch, &[index], true)
+            }
             Reclaim { volume } => merge::reclaim(self, volume),
             LiveMergeCommit { volume, head, parent } => live_merge::commit(self, client, volume, head, parent),
             File(request) => self.file_layer_call(client, request),
@@ -81,64 +89,20 @@ impl<K: Kv> Meta<K> {
             | SnapshotGet { .. }
             | SnapshotList { .. }
             | Continuity { .. }
-            | LiveMergeGet { .. } => self.layer_query(&request),
+            | LiveMergeGet { .. } => query::layer_query(self.tx, &self.sessions, &self.fleet, &request),
         }
-    }
-
-    pub(crate) fn layer(&self, id: LayerId) -> Result<Layer, MdsError> {
-        self.row(&keys::one(keys::LAYER, id.0)).ok_or_else(|| MdsError::NotFound(id.to_string()))
-    }
-
-    /// A layer and its ancestors. The chain ends early where a recovery could not find a parent.
-    pub(crate) fn ancestry(&self, id: LayerId) -> impl Iterator<Item = (LayerId, Layer)> + '_ {
-        let load = |id: LayerId| Some((id, self.layer(id).ok()?));
-        std::iter::successors(load(id), move |(_, layer)| load(layer.parent?))
-    }
-
-    pub(crate) fn children(&self, id: LayerId, limit: usize) -> Vec<LayerId> {
-        self.index_of(keys::CHILD, id.0, 0, limit).into_iter().map(LayerId).collect()
-    }
-
-    pub(crate) fn layers_of(&self, volume: VolumeId) -> impl Iterator<Item = (LayerId, Layer)> + '_ {
-        let ids = self.index_of(keys::VOLUME_LAYER, volume.0, 0, usize::MAX).into_iter().map(LayerId);
-        ids.map(|id| (id, self.layer(id).expect("the index names layers that exist")))
-    }
-
-    pub(crate) fn role(&self, data: VolumeId) -> Option<DataRole> {
-        self.row(&keys::one(keys::DATA_ROLE, data.0))
-    }
-
-    pub(crate) fn extras(&self, volume: VolumeId) -> VolumeExtras {
-        self.row(&keys::one(keys::EXTRAS, volume.0)).unwrap_or_default()
     }
 
     /// Writes nothing when nothing changes, so that it is safe below level 3.
     pub(crate) fn change_extras(&mut self, volume: VolumeId, change: impl FnOnce(&mut VolumeExtras)) {
-        let (key, old) = (keys::one(keys::EXTRAS, volume.0), self.extras(volume));
+        let (key, old) = (keys::one(keys::EXTRAS, volume.0), extras(self.tx, volume));
         let mut new = old.clone();
         change(&mut new);
         match new {
             _ if new == old => {}
-            _ if new == VolumeExtras::default() => self.delete(&key),
-            _ => self.put_row(&key, &new),
+            _ if new == VolumeExtras::default() => self.tx.delete(&key),
+            _ => self.tx.put_row(&key, &new),
         }
-    }
-
-    pub(crate) fn head(&self, volume: VolumeId) -> Option<(LayerId, Layer)> {
-        let id = self.extras(volume).head?;
-        Some((id, self.layer(id).expect("the head of a volume exists")))
-    }
-
-    /// The data volume whose lease is the lease of a block volume.
-    pub(crate) fn head_data(&self, volume: VolumeId) -> VolumeId {
-        self.head(volume).map_or(volume, |(_, head)| head.data)
-    }
-
-    /// The inode of a data volume that is in use, without void holders.
-    pub(crate) fn data_inode(&self, data: VolumeId) -> Inode {
-        let mut inode = self.inode(InodeId(data.0)).expect("a layer has its data volume");
-        self.lease_settle(&mut inode.lease);
-        inode
     }
 
     /// Replaces the record of a layer, or removes it, and updates every index.
@@ -149,62 +113,62 @@ impl<K: Kv> Meta<K> {
             entries.extend(layer.snapshot.as_ref().map(|label| keys::snapshot(layer.volume, &label.name)));
             entries
         };
-        let old = self.layer(id).ok();
+        let old = self::layer(self.tx, id).ok();
         let (before, after) = (old.as_ref().map_or(Vec::new(), entries), new.map_or(Vec::new(), entries));
-        before.iter().filter(|key| !after.contains(key)).for_each(|key| self.delete(key));
-        after.iter().filter(|key| !before.contains(key)).for_each(|key| self.put_row(key, &id));
+        before.iter().filter(|key| !after.contains(key)).for_each(|key| self.tx.delete(key));
+        after.iter().filter(|key| !before.contains(key)).for_each(|key| self.tx.put_row(key, &id));
         for layer in old.iter().chain(new) {
-            self.note(Change::Volume(layer.volume));
+            self.tx.note(Change::Volume(layer.volume));
             if layer.snapshot.is_some() {
-                self.note(Change::Snapshots(layer.volume));
+                self.tx.note(Change::Snapshots(layer.volume));
             }
         }
         let (old_data, new_data) = (old.map(|layer| layer.data), new.map(|layer| layer.data));
         if old_data != new_data {
-            old_data.into_iter().for_each(|data| self.delete(&keys::one(keys::DATA_ROLE, data.0)));
+            old_data.into_iter().for_each(|data| self.tx.delete(&keys::one(keys::DATA_ROLE, data.0)));
             let role = DataRole::Layer(id);
-            new_data.into_iter().for_each(|data| self.put_row(&keys::one(keys::DATA_ROLE, data.0), &role));
+            new_data.into_iter().for_each(|data| self.tx.put_row(&keys::one(keys::DATA_ROLE, data.0), &role));
         }
         match new {
-            Some(layer) => self.put_row(&keys::one(keys::LAYER, id.0), layer),
-            None => self.delete(&keys::one(keys::LAYER, id.0)),
+            Some(layer) => self.tx.put_row(&keys::one(keys::LAYER, id.0), layer),
+            None => self.tx.delete(&keys::one(keys::LAYER, id.0)),
         }
     }
 
     /// A number that no inode, layer or cut has had.
     pub(crate) fn fresh_id(&mut self) -> u64 {
-        self.globals.next_inode += 1;
-        self.changed();
-        self.globals.next_inode - 1
+        self.tx.globals.next_inode += 1;
+        self.tx.changed();
+        self.tx.globals.next_inode - 1
     }
 
     pub(crate) fn create_data(&mut self, policy: Policy) -> VolumeId {
         let id = self.fresh_id();
-        self.put_inode(InodeId(id), &Inode::new(InodeKind::Volume, 0o600, 0, 0, policy, self.globals.wall_ns));
+        self.tx.put_inode(InodeId(id), &Inode::new(InodeKind::Volume, 0o600, 0, 0, policy, self.tx.globals.wall_ns));
         VolumeId(id)
     }
 
     /// Frees a data volume as soon as nobody holds its lease.
     pub(crate) fn free_data(&mut self, data: VolumeId) {
-        let mut inode = self.inode(InodeId(data.0)).expect("a layer has its data volume");
+        let mut inode = self.tx.inode(InodeId(data.0)).expect("a layer has its data volume");
         if inode.is_hidden() {
-            self.retire_groups(data);
+            self.stripes().retire_groups(data);
             inode.nlink = 0;
-            self.put_inode(InodeId(data.0), &inode);
-            self.free_if_orphan(InodeId(data.0), inode);
+            self.tx.put_inode(InodeId(data.0), &inode);
+            self.namespace().free_if_orphan(InodeId(data.0), inode);
         }
     }
 
     /// Gives a volume a new, empty head over a layer, and that layer's size. The caller disposes of the old head.
     pub(crate) fn new_head(&mut self, volume: VolumeId, parent: LayerId) {
-        let mut inode = self.inode(InodeId(volume.0)).expect("found by the caller");
+        let mut inode = self.tx.inode(InodeId(volume.0)).expect("found by the caller");
         let data = self.create_data(inode.policy);
-        let mut head = self.layer(parent).expect("found by the caller").child(parent, data, volume);
+        let mut head = layer(self.tx, parent).expect("found by the caller").child(parent, data, volume);
         match inode.kind {
             InodeKind::File => head.size = head.span,
             _ => inode.size = head.size,
         }
-        self.put_inode(InodeId(volume.0), &inode);
+        self.tx.put_inode(InodeId(volume.0), &inode);
         self.set_layer(LayerId(data.0), Some(&head));
         self.change_extras(volume, |extras| extras.head = Some(LayerId(data.0)));
     }
@@ -218,28 +182,72 @@ impl<K: Kv> Meta<K> {
         self.change_extras(volume, |extras| extras.head = Some(LayerId(data.0)));
     }
 
-    /// `VOLUME@NAME` for a snapshot, otherwise the name of the layer's volume.
-    pub(crate) fn layer_name(&self, layer: &Layer) -> String {
-        let volume = self.owner_name(layer.volume);
-        layer.snapshot.as_ref().map_or(volume.clone(), |label| format!("{volume}@{}", label.name))
-    }
-
-    /// The name under which users know a volume, also when it is the data volume of a layer.
-    pub(crate) fn shown_name(&self, volume: VolumeId, inode: &Inode) -> String {
-        match self.role(volume) {
-            Some(DataRole::Layer(id)) => self.layer(id).map_or(id.to_string(), |layer| self.layer_name(&layer)),
-            Some(DataRole::Shard(data, _)) => match self.inode(InodeId(data.0)) {
-                Ok(inode) => self.shown_name(data, &inode),
-                Err(_) => data.to_string(),
-            },
-            _ if inode.is_hidden() => volume.to_string(),
-            _ => String::from_utf8_lossy(&inode.text).into_owned(),
-        }
-    }
-
     /// Ends the cuts and receives of sessions that are gone.
     pub(crate) fn clear_abandoned(&mut self) {
         self.clear_abandoned_cuts();
         self.clear_abandoned_receives();
+    }
+}
+
+pub(crate) fn layer<K: Kv>(tx: &Tx<K>, id: LayerId) -> Result<Layer, MdsError> {
+    tx.row(&keys::one(keys::LAYER, id.0)).ok_or_else(|| MdsError::NotFound(id.to_string()))
+}
+
+/// A layer and its ancestors. The chain ends early where a recovery could not find a parent.
+pub(crate) fn ancestry<K: Kv>(tx: &Tx<K>, id: LayerId) -> impl Iterator<Item = (LayerId, Layer)> {
+    let load = move |id: LayerId| Some((id, self::layer(tx, id).ok()?));
+    std::iter::successors(load(id), move |(_, layer)| load(layer.parent?))
+}
+
+pub(crate) fn children<K: Kv>(tx: &Tx<K>, id: LayerId, limit: usize) -> Vec<LayerId> {
+    tx.index_of(keys::CHILD, id.0, 0, limit).into_iter().map(LayerId).collect()
+}
+
+pub(crate) fn layers_of<K: Kv>(tx: &Tx<K>, volume: VolumeId) -> impl Iterator<Item = (LayerId, Layer)> {
+    let ids = tx.index_of(keys::VOLUME_LAYER, volume.0, 0, usize::MAX).into_iter().map(LayerId);
+    ids.map(move |id| (id, layer(tx, id).expect("the index names layers that exist")))
+}
+
+pub(crate) fn role<K: Kv>(tx: &Tx<K>, data: VolumeId) -> Option<DataRole> {
+    tx.row(&keys::one(keys::DATA_ROLE, data.0))
+}
+
+pub(crate) fn extras<K: Kv>(tx: &Tx<K>, volume: VolumeId) -> VolumeExtras {
+    tx.row(&keys::one(keys::EXTRAS, volume.0)).unwrap_or_default()
+}
+
+pub(crate) fn head<K: Kv>(tx: &Tx<K>, volume: VolumeId) -> Option<(LayerId, Layer)> {
+    let id = extras(tx, volume).head?;
+    Some((id, layer(tx, id).expect("the head of a volume exists")))
+}
+
+/// The data volume whose lease is the lease of a block volume.
+pub(crate) fn head_data<K: Kv>(tx: &Tx<K>, volume: VolumeId) -> VolumeId {
+    self::head(tx, volume).map_or(volume, |(_, head)| head.data)
+}
+
+/// The inode of a data volume that is in use, without void holders.
+pub(crate) fn data_inode<K: Kv>(tx: &Tx<K>, sessions: &Sessions, data: VolumeId) -> Inode {
+    let mut inode = tx.inode(InodeId(data.0)).expect("a layer has its data volume");
+    leases::lease_settle(sessions, &mut inode.lease);
+    inode
+}
+
+/// `VOLUME@NAME` for a snapshot, otherwise the name of the layer's volume.
+pub(crate) fn layer_name<K: Kv>(tx: &Tx<K>, layer: &Layer) -> String {
+    let volume = files::owner_name(tx, layer.volume);
+    layer.snapshot.as_ref().map_or(volume.clone(), |label| format!("{volume}@{}", label.name))
+}
+
+/// The name under which users know a volume, also when it is the data volume of a layer.
+pub(crate) fn shown_name<K: Kv>(tx: &Tx<K>, volume: VolumeId, inode: &Inode) -> String {
+    match role(tx, volume) {
+        Some(DataRole::Layer(id)) => self::layer(tx, id).map_or(id.to_string(), |layer| layer_name(tx, &layer)),
+        Some(DataRole::Shard(data, _)) => match tx.inode(InodeId(data.0)) {
+            Ok(inode) => shown_name(tx, data, &inode),
+            Err(_) => data.to_string(),
+        },
+        _ if inode.is_hidden() => volume.to_string(),
+        _ => String::from_utf8_lossy(&inode.text).into_owned(),
     }
 }

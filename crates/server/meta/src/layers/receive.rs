@@ -2,11 +2,14 @@
 
 use super::reply;
 use crate::command::Answer;
-use crate::state::Meta;
+use crate::handlers::LayerHandler;
+use crate::layers::{self, snapshots};
+use crate::nodes::sessions;
 use crate::storage::keys;
 use crate::storage::kv::Kv;
 use crate::storage::versioned::{Layer, decode_row};
-use crate::volume::catalog::check_size;
+use crate::tx::Tx;
+use crate::volume::catalog::{self, check_size};
 use cairn_types::{ClientId, Epoch, InodeId, LayerId, VolumeId};
 use cairn_wire::mds::layers::{LAYERED_SIZE_MAX, LayerReply, LayerState, Marker, SnapshotLabel};
 use cairn_wire::mds::{MdsError, MdsReply, Severity};
@@ -21,11 +24,7 @@ pub(super) fn check_marker(marker: &Marker) -> Result<(), MdsError> {
     }
 }
 
-impl<K: Kv> Meta<K> {
-    pub(super) fn receiver(&self, id: LayerId) -> Option<ClientId> {
-        self.row(&keys::one(keys::RECEIVE, id.0))
-    }
-
+impl<K: Kv> LayerHandler<'_, K> {
     pub(super) fn receive_begin(
         &mut self,
         client: ClientId,
@@ -41,22 +40,22 @@ impl<K: Kv> Meta<K> {
         let state = LayerState::Receiving;
         let layer = match base {
             Some(base) => {
-                let parent = self.frozen_snapshot(base)?;
-                let data = self.create_data(self.block_volume(parent.volume)?.policy);
+                let parent = snapshots::frozen_snapshot(self.tx, base)?;
+                let data = self.create_data(catalog::block_volume(self.tx, parent.volume)?.policy);
                 // Large enough to discard what the base has beyond the new size.
                 let span = parent.span.max(size);
                 Layer { state, size: size.max(parent.size), span, ..parent.child(base, data, parent.volume) }
             }
             None => {
-                let policy = self.inode(InodeId::ROOT)?.policy;
+                let policy = self.tx.inode(InodeId::ROOT)?.policy;
                 let (volume, data) = (VolumeId(self.fresh_id()), self.create_data(policy));
                 Layer { data, volume, marker, parent: None, state, size, span: size, snapshot: None, job: None }
             }
         };
         let id = LayerId(layer.data.0);
         self.set_layer(id, Some(&layer));
-        self.put_row(&keys::one(keys::RECEIVE, id.0), &client);
-        reply(LayerReply::Layers(vec![self.layer_info(id, layer)]))
+        self.tx.put_row(&keys::one(keys::RECEIVE, id.0), &client);
+        reply(LayerReply::Layers(vec![super::query::layer_info(self.tx, &self.sessions, id, layer)]))
     }
 
     pub(super) fn receive_commit(
@@ -68,38 +67,44 @@ impl<K: Kv> Meta<K> {
         volume_name: String,
         head: Option<(VolumeId, Epoch)>,
     ) -> Answer {
-        let layer = self.layer(id).ok().filter(|_| self.receiver(id) == Some(client));
+        let layer = layers::layer(self.tx, id).ok().filter(|_| receiver(self.tx, id) == Some(client));
         let layer = layer.ok_or_else(|| MdsError::Refused("the session that received the stream has ended".into()))?;
-        let (volume, data) = (layer.volume, self.data_inode(layer.data));
+        let (volume, data) = (layer.volume, layers::data_inode(self.tx, &self.sessions, layer.data));
         check_size(size)?;
         if data.lease.unclean || size > layer.size {
             return Err(MdsError::Refused("the received data were not flushed".into()));
         }
-        self.check_snapshot_name(volume, &label.name)?;
+        snapshots::check_snapshot_name(self.tx, volume, &label.name)?;
         if layer.parent.is_some() {
-            self.block_volume(volume)?;
+            catalog::block_volume(self.tx, volume)?;
             self.check_head_may_go(volume)?;
-            let now = self.head_data(volume);
-            if head.is_some_and(|before| before != (now, self.data_inode(now).lease.epoch)) {
+            let now = layers::head_data(self.tx, volume);
+            if head.is_some_and(|before| before != (now, layers::data_inode(self.tx, &self.sessions, now).lease.epoch))
+            {
                 return Err(MdsError::Refused("the volume was opened while the stream was received".into()));
             }
         } else {
-            self.check_volume_name(&volume_name)?;
-            self.insert_volume(volume, volume_name, size, data.policy, self.globals.wall_ns);
+            catalog::check_volume_name(self.tx, &volume_name)?;
+            let now_ns = self.tx.globals.wall_ns;
+            self.volumes().insert_volume(volume, volume_name, size, data.policy, now_ns);
         }
         let layer = Layer { state: LayerState::Frozen, size, snapshot: Some(label), ..layer };
-        self.delete(&keys::one(keys::RECEIVE, id.0));
+        self.tx.delete(&keys::one(keys::RECEIVE, id.0));
         self.set_layer(id, Some(&layer));
         self.replace_head(volume, id);
-        self.seal_if_encoded(volume);
+        self.stripes().seal_if_encoded(volume);
         self.reconsider(layer.parent, true);
-        self.event(Severity::Info, "MDS-6004", format!("snapshot {} was received", self.layer_name(&layer)));
+        self.tx.event(
+            Severity::Info,
+            "MDS-6004",
+            format!("snapshot {} was received", layers::layer_name(self.tx, &layer)),
+        );
         Ok(MdsReply::Done)
     }
 
     pub(super) fn receive_abort(&mut self, client: ClientId, id: LayerId) -> Answer {
-        if self.receiver(id) == Some(client) {
-            self.delete(&keys::one(keys::RECEIVE, id.0));
+        if receiver(self.tx, id) == Some(client) {
+            self.tx.delete(&keys::one(keys::RECEIVE, id.0));
             let below = self.drop_layer(id);
             self.reconsider(below, true);
         }
@@ -107,11 +112,15 @@ impl<K: Kv> Meta<K> {
     }
 
     pub(super) fn clear_abandoned_receives(&mut self) {
-        for (key, value) in self.kv.scan(&[keys::RECEIVE], &[keys::RECEIVE + 1], STEP_RECEIVES) {
+        for (key, value) in self.tx.kv().scan(&[keys::RECEIVE], &[keys::RECEIVE + 1], STEP_RECEIVES) {
             let client: ClientId = decode_row(&value);
-            if !self.session_alive(client) {
+            if !sessions::session_alive(&self.sessions, client) {
                 self.receive_abort(client, LayerId(keys::number(&key, 1))).expect("an abort is never refused");
             }
         }
     }
+}
+
+pub(super) fn receiver<K: Kv>(tx: &Tx<K>, id: LayerId) -> Option<ClientId> {
+    tx.row(&keys::one(keys::RECEIVE, id.0))
 }

@@ -1,12 +1,15 @@
 //! Changes to the tree that copy no data: renaming and deleting snapshots, rollback, and layered volumes.
 
 use crate::command::Answer;
+use crate::handlers::LayerHandler;
+use crate::layers::{self, cut, files};
 use crate::safeguards;
-use crate::state::Meta;
 use crate::storage::keys;
 use crate::storage::kv::Kv;
 use crate::storage::record::Inode;
 use crate::storage::versioned::Layer;
+use crate::tx::Tx;
+use crate::volume::locks;
 use cairn_stdx::planted;
 use cairn_types::{ClientId, InodeId, LayerId, VolumeId};
 use cairn_wire::mds::layers::{CHAIN_DEPTH_MAX, LAYERED_SIZE_MAX, LayerState};
@@ -15,52 +18,11 @@ use cairn_wire::mds::{MdsError, MdsReply, Severity};
 /// Longest name of a snapshot, in bytes.
 const SNAPSHOT_NAME_MAX: usize = 200;
 
-impl<K: Kv> Meta<K> {
-    /// Refuses a name that is malformed or taken.
-    pub(super) fn check_snapshot_name(&self, volume: VolumeId, name: &str) -> Result<(), MdsError> {
-        let is_forbidden = |c: char| c.is_control() || matches!(c, '/' | '@');
-        if name.is_empty() || name.len() > SNAPSHOT_NAME_MAX || name.contains(is_forbidden) || name.trim() != name {
-            return Err(MdsError::Invalid(format!(
-                "a snapshot name has 1 to {SNAPSHOT_NAME_MAX} bytes, no `/` or `@`, no control characters and no space \
-                 at either end"
-            )));
-        }
-        let is_reserved = self.cut_member(volume).is_some_and(|(_, member)| member.name.as_deref() == Some(name));
-        if is_reserved || self.kv.get(&keys::snapshot(volume, name)).is_some() {
-            return Err(MdsError::Exists(format!("snapshot `{}`", self.full_name(volume, name))));
-        }
-        Ok(())
-    }
-
-    /// Refuses another layer over `parent` when the chain is too long.
-    pub(crate) fn check_depth(&self, parent: Option<LayerId>) -> Result<(), MdsError> {
-        match parent.map_or(0, |parent| self.ancestry(parent).count()) {
-            CHAIN_DEPTH_MAX.. => Err(MdsError::Refused(format!(
-                "a chain has at most {CHAIN_DEPTH_MAX} layers; delete snapshots or flatten the volume first"
-            ))),
-            _ => Ok(()),
-        }
-    }
-
-    fn snapshot(&self, id: LayerId) -> Result<Layer, MdsError> {
-        let layer = self.layer(id).ok().filter(|layer| layer.snapshot.is_some());
-        layer.ok_or_else(|| MdsError::NotFound("the snapshot".into()))
-    }
-
-    /// A snapshot that new layers may be built on.
-    pub(crate) fn frozen_snapshot(&self, id: LayerId) -> Result<Layer, MdsError> {
-        let layer = self.snapshot(id)?;
-        if layer.state != LayerState::Frozen {
-            return Err(MdsError::Refused(format!("{} is still being created; try again", self.layer_name(&layer))));
-        }
-        self.check_depth(Some(id))?;
-        Ok(layer)
-    }
-
+impl<K: Kv> LayerHandler<'_, K> {
     pub(super) fn snapshot_rename(&mut self, id: LayerId, name: String) -> Answer {
-        let mut layer = self.snapshot(id)?;
+        let mut layer = snapshot(self.tx, id)?;
         if let Some(label) = layer.snapshot.as_mut().filter(|label| label.name != name) {
-            self.check_snapshot_name(layer.volume, &name)?;
+            check_snapshot_name(self.tx, layer.volume, &name)?;
             label.name = name;
             self.set_layer(id, Some(&layer));
         }
@@ -68,36 +30,40 @@ impl<K: Kv> Meta<K> {
     }
 
     pub(super) fn snapshot_delete(&mut self, id: LayerId) -> Answer {
-        let layer = self.snapshot(id)?;
-        if safeguards::is_protected(self, layer.volume, id) {
-            return Err(MdsError::Refused(safeguards::protected_text(&self.layer_name(&layer))));
+        let layer = snapshot(self.tx, id)?;
+        if safeguards::is_protected(self.tx, &self.sessions, layer.volume, id) {
+            return Err(MdsError::Refused(safeguards::protected_text(&layers::layer_name(self.tx, &layer))));
         }
-        self.event(Severity::Info, "MDS-6002", format!("snapshot {} was deleted", self.layer_name(&layer)));
+        self.tx.event(
+            Severity::Info,
+            "MDS-6002",
+            format!("snapshot {} was deleted", layers::layer_name(self.tx, &layer)),
+        );
         self.set_layer(id, Some(&Layer { snapshot: None, ..layer }));
         self.reconsider(Some(id), true);
         Ok(MdsReply::Done)
     }
 
     pub(super) fn rollback(&mut self, id: LayerId) -> Answer {
-        let snapshot = self.frozen_snapshot(id)?;
+        let snapshot = frozen_snapshot(self.tx, id)?;
         self.check_head_may_go(snapshot.volume)?;
         self.replace_head(snapshot.volume, id);
-        self.event(Severity::Info, "MDS-6003", format!("rolled back to {}", self.layer_name(&snapshot)));
+        self.tx.event(Severity::Info, "MDS-6003", format!("rolled back to {}", layers::layer_name(self.tx, &snapshot)));
         Ok(MdsReply::Done)
     }
 
     pub(super) fn check_head_may_go(&mut self, volume: VolumeId) -> Result<(), MdsError> {
-        safeguards::refuse_if_trashed(self, volume)?;
-        if self.is_mirrored(volume) {
-            let volume = safeguards::label(self, volume);
+        safeguards::refuse_if_trashed(self.tx, volume)?;
+        if locks::is_mirrored(self.tx, &self.sessions, volume) {
+            let volume = safeguards::label(self.tx, volume);
             return Err(MdsError::Refused(format!("{volume} is mirrored; clone the snapshot, or end the mirror")));
         }
         self.refuse_if_in_use(volume)?;
-        match self.closing_layer(volume) {
+        match cut::closing_layer(self.tx, volume) {
             // Only a holder of the head can finish it.
             Some(_) => Err(MdsError::Refused(format!(
                 "a snapshot of {} is still being created; try again",
-                safeguards::label(self, volume)
+                safeguards::label(self.tx, volume)
             ))),
             None => Ok(()),
         }
@@ -105,9 +71,9 @@ impl<K: Kv> Meta<K> {
 
     /// Drops the head of a volume and gives it an empty one over `parent`.
     pub(super) fn replace_head(&mut self, volume: VolumeId, parent: LayerId) {
-        let old = self.extras(volume).head;
+        let old = layers::extras(self.tx, volume).head;
         self.new_head(volume, parent);
-        crate::volume::continuity::raise(self, volume);
+        crate::volume::continuity::raise(self.tx, volume);
         if let Some(old) = old {
             let below = self.drop_layer(old);
             self.reconsider(below, true);
@@ -116,21 +82,21 @@ impl<K: Kv> Meta<K> {
 
     /// Removes a layer without children and returns its parent.
     pub(crate) fn drop_layer(&mut self, id: LayerId) -> Option<LayerId> {
-        let layer = self.layer(id).expect("found by the caller");
+        let layer = layers::layer(self.tx, id).expect("found by the caller");
         self.set_layer(id, None);
-        self.free_replaced(layer.data);
+        self.stripes().free_replaced(layer.data);
         layer.parent
     }
 
     /// Looks at a layer that may have lost its last use: without a name it is dropped when it has no child, and merged
     /// when it has one. `may_freeze` allows the job to freeze the head of a volume in use.
     pub(crate) fn reconsider(&mut self, mut next: Option<LayerId>, may_freeze: bool) {
-        while let Some((id, layer)) = next.and_then(|id| Some((id, self.layer(id).ok()?))) {
-            let is_kept = layer.snapshot.is_some() || self.pinned_size(id).is_some();
+        while let Some((id, layer)) = next.and_then(|id| Some((id, layers::layer(self.tx, id).ok()?))) {
+            let is_kept = layer.snapshot.is_some() || files::pinned_size(self.tx, id).is_some();
             if is_kept || matches!(layer.state, LayerState::Head | LayerState::Receiving) {
                 return;
             }
-            match self.children(id, 2)[..] {
+            match layers::children(self.tx, id, 2)[..] {
                 [] => next = self.drop_layer(id),
                 [child] => return self.queue_merge(id, child, may_freeze),
                 [child, ..] if planted!("merge_ignores_second_child") => {
@@ -143,20 +109,20 @@ impl<K: Kv> Meta<K> {
 
     /// Deletes a volume that has layers. Those that clones still need stay, without a name.
     pub(crate) fn delete_layered(&mut self, volume: VolumeId, mut inode: Inode, head: LayerId) -> Answer {
-        let count = self.layers_of(volume).filter(|(_, layer)| layer.snapshot.is_some()).count();
+        let count = layers::layers_of(self.tx, volume).filter(|(_, layer)| layer.snapshot.is_some()).count();
         if count > 0 {
             let name = String::from_utf8_lossy(&inode.text);
             return Err(MdsError::Refused(format!(
                 "volume `{name}` has {count} snapshot(s); delete them first, or give --snapshots"
             )));
         }
-        self.delete(&keys::bytes(keys::NAME, &inode.text));
+        self.tx.delete(&keys::bytes(keys::NAME, &inode.text));
         self.change_extras(volume, |extras| *extras = Default::default());
-        crate::volume::continuity::forget(self, volume);
-        self.globals.volumes -= 1;
+        crate::volume::continuity::forget(self.tx, volume);
+        self.tx.globals.volumes -= 1;
         inode.text.clear();
-        self.put_inode(InodeId(volume.0), &inode);
-        if self.role(volume).is_none() {
+        self.tx.put_inode(InodeId(volume.0), &inode);
+        if layers::role(self.tx, volume).is_none() {
             self.free_data(volume);
         }
         let below = self.drop_layer(head);
@@ -166,12 +132,12 @@ impl<K: Kv> Meta<K> {
 
     /// Resizes the head of a volume. To shrink it the caller holds it and has discarded what lies past the new end.
     pub(crate) fn resize_head(&mut self, client: ClientId, volume: VolumeId, size: u64) -> Result<(), MdsError> {
-        let (id, mut head) = self.head(volume).expect("found by the caller");
+        let (id, mut head) = layers::head(self.tx, volume).expect("found by the caller");
         if size > LAYERED_SIZE_MAX {
             return Err(MdsError::Refused("a volume with snapshots, or a clone, has at most 1 PiB".into()));
         }
-        if size < head.size && self.data_inode(head.data).lease.exclusive != Some(client) {
-            let volume = safeguards::label(self, volume);
+        if size < head.size && layers::data_inode(self.tx, &self.sessions, head.data).lease.exclusive != Some(client) {
+            let volume = safeguards::label(self.tx, volume);
             return Err(MdsError::Refused(format!("{volume} has layers: shrink it with `cairn volume resize`")));
         }
         (head.size, head.span) = (size, head.span.max(size));
@@ -179,4 +145,50 @@ impl<K: Kv> Meta<K> {
         self.notify_holders(volume);
         Ok(())
     }
+}
+
+pub(crate) fn check_name_syntax(name: &str) -> Result<(), MdsError> {
+    let is_forbidden = |c: char| c.is_control() || matches!(c, '/' | '@');
+    if name.is_empty() || name.len() > SNAPSHOT_NAME_MAX || name.contains(is_forbidden) || name.trim() != name {
+        return Err(MdsError::Invalid(format!(
+            "a snapshot name has 1 to {SNAPSHOT_NAME_MAX} bytes, no `/` or `@`, no control characters and no space \
+             at either end"
+        )));
+    }
+    Ok(())
+}
+
+/// Refuses a name that is malformed or taken.
+pub(super) fn check_snapshot_name<K: Kv>(tx: &Tx<K>, volume: VolumeId, name: &str) -> Result<(), MdsError> {
+    check_name_syntax(name)?;
+    let is_reserved = cut::cut_member(tx, volume).is_some_and(|(_, member)| member.name.as_deref() == Some(name));
+    if is_reserved || tx.kv().get(&keys::snapshot(volume, name)).is_some() {
+        return Err(MdsError::Exists(format!("snapshot `{}`", super::query::full_name(tx, volume, name))));
+    }
+    Ok(())
+}
+
+/// Refuses another layer over `parent` when the chain is too long.
+pub(crate) fn check_depth<K: Kv>(tx: &Tx<K>, parent: Option<LayerId>) -> Result<(), MdsError> {
+    match parent.map_or(0, |parent| layers::ancestry(tx, parent).count()) {
+        CHAIN_DEPTH_MAX.. => Err(MdsError::Refused(format!(
+            "a chain has at most {CHAIN_DEPTH_MAX} layers; delete snapshots or flatten the volume first"
+        ))),
+        _ => Ok(()),
+    }
+}
+
+fn snapshot<K: Kv>(tx: &Tx<K>, id: LayerId) -> Result<Layer, MdsError> {
+    let layer = layers::layer(tx, id).ok().filter(|layer| layer.snapshot.is_some());
+    layer.ok_or_else(|| MdsError::NotFound("the snapshot".into()))
+}
+
+/// A snapshot that new layers may be built on.
+pub(crate) fn frozen_snapshot<K: Kv>(tx: &Tx<K>, id: LayerId) -> Result<Layer, MdsError> {
+    let layer = snapshot(tx, id)?;
+    if layer.state != LayerState::Frozen {
+        return Err(MdsError::Refused(format!("{} is still being created; try again", layers::layer_name(tx, &layer))));
+    }
+    check_depth(tx, Some(id))?;
+    Ok(layer)
 }

@@ -5,13 +5,17 @@
 //! opened a large state. The census is not replicated, so only `stat` may use it.
 
 use crate::damage::witness;
-use crate::redundancy::repair::state_of;
+use crate::nodes::fleet::Fleet;
+use crate::redundancy::repair::{self, state_of};
+use crate::redundancy::upkeep::Upkeep;
 use crate::state::{Meta, decode_record};
 use crate::storage::keys;
 use crate::storage::kv::Kv;
 use crate::storage::record::{Chunk, ChunkState, Standing};
 use crate::stripes::GroupId;
 use crate::stripes::census::{self as groups, Correction, GroupCensus};
+use crate::tx::Tx;
+use crate::volume::chunks;
 use cairn_stdx::limit;
 use cairn_types::{ChunkId, CsId, VolumeId};
 use cairn_wire::mds::ChunkCounts;
@@ -168,48 +172,50 @@ impl Census {
 impl<K: Kv> Meta<K> {
     /// Reads the next records into the census. True while there are more.
     pub fn collect_census(&mut self) -> bool {
-        let (volume, index) = match self.census.progress {
-            Progress::NotBegun if self.globals.counts.total > step_records() as u64 => (VolumeId(0), 0),
+        let (volume, index) = match self.upkeep.census.progress {
+            Progress::NotBegun if self.tx.globals.counts.total > step_records() as u64 => (VolumeId(0), 0),
             Progress::Before(volume, index) => (volume, index),
             Progress::BeforeGroup(from) => {
-                self.census.progress = groups::list_from(self, from).map_or(Progress::Complete, Progress::BeforeGroup);
-                return groups::read_changed(self) || self.census.progress != Progress::Complete;
+                self.upkeep.census.progress = groups::list_from(&mut self.tx, &mut self.upkeep, from)
+                    .map_or(Progress::Complete, Progress::BeforeGroup);
+                return groups::read_changed(&mut self.tx, &self.fleet, &mut self.upkeep)
+                    || self.upkeep.census.progress != Progress::Complete;
             }
-            Progress::Complete => return groups::read_changed(self),
+            Progress::Complete => return groups::read_changed(&mut self.tx, &self.fleet, &mut self.upkeep),
             _ => return false,
         };
-        let mut page = self.kv.scan(&keys::chunk(volume, index), &[keys::CHUNK + 1], step_records() + 1);
-        self.census.progress = match (page.len() > step_records()).then(|| page.pop()).flatten() {
+        let mut page = self.tx.kv().scan(&keys::chunk(volume, index), &[keys::CHUNK + 1], step_records() + 1);
+        self.upkeep.census.progress = match (page.len() > step_records()).then(|| page.pop()).flatten() {
             Some((next, _)) => Progress::Before(VolumeId(keys::number(&next, 1)), keys::number(&next, 9)),
             None if self.stripe_counts().groups > 0 => Progress::BeforeGroup((VolumeId(0), 0)),
             None => Progress::Complete,
         };
-        page.iter().for_each(|(_, value)| self.census.tally(&decode_record(value), 1));
-        self.census.progress != Progress::Complete
+        page.iter().for_each(|(_, value)| self.upkeep.census.tally(&decode_record(value), 1));
+        self.upkeep.census.progress != Progress::Complete
     }
 }
 
 /// The chunks by state, and whether that is exact. It is not while a sweep is needed to tell.
-pub(crate) fn counts<K: Kv>(meta: &Meta<K>) -> (ChunkCounts, bool) {
-    let (census, recorded) = (&meta.census, meta.globals.counts);
-    let swept = swept(meta);
-    if swept.is_empty() || !can_tell(meta) {
+pub(crate) fn counts<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep) -> (ChunkCounts, bool) {
+    let (census, recorded) = (&upkeep.census, tx.globals.counts);
+    let swept = swept(tx);
+    if swept.is_empty() || !can_tell(tx, upkeep) {
         return (recorded, swept.is_empty());
     }
-    let weights = weights(meta);
-    let (correction, shards) = groups::correction(meta, &weights, &swept).unzip();
+    let weights = weights(fleet);
+    let (correction, shards) = groups::correction(tx, fleet, upkeep, &weights, &swept).unzip();
     let mut singles = census.singles;
     correction.unwrap_or_default().apply(&mut singles);
     let mut tally = census.count(&weights);
     let mut last = ChunkId(0);
-    for (id, cs) in meta.damaged.iter().copied().filter(|(id, _)| std::mem::replace(&mut last, *id) != *id) {
-        let chunk = meta.place(cs, id).and_then(|(volume, index)| meta.chunk(volume, index));
+    for (id, cs) in upkeep.damaged.iter().copied().filter(|(id, _)| std::mem::replace(&mut last, *id) != *id) {
+        let chunk = chunks::place(tx, cs, id).and_then(|(volume, index)| chunks::chunk(tx, volume, index));
         if let Some((chunk, (class, rest))) =
             chunk.as_ref().filter(|chunk| chunk.replicas_normal > 1).and_then(|chunk| Some((chunk, Class::of(chunk)?)))
         {
             let counted = &mut tally[class.state(&rest, &weights) as usize];
             *counted = counted.saturating_sub(1);
-            tally[meta.evaluate(chunk).0 as usize] += 1;
+            tally[repair::evaluate(tx, fleet, upkeep, chunk).0 as usize] += 1;
         }
     }
     let of = |state: ChunkState| tally[state as usize] + singles[state as usize];
@@ -229,25 +235,28 @@ pub(crate) fn counts<K: Kv>(meta: &Meta<K>) -> (ChunkCounts, bool) {
 }
 
 /// What the sweeps will change in the records of stripe groups, as far as that is known.
-pub(crate) fn group_correction<K: Kv>(meta: &Meta<K>) -> Correction {
-    let swept = swept(meta);
-    let known = (!swept.is_empty() && can_tell(meta)).then(|| groups::correction(meta, &weights(meta), &swept));
+pub(crate) fn group_correction<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep) -> Correction {
+    let swept = swept(tx);
+    let known = (!swept.is_empty() && can_tell(tx, upkeep))
+        .then(|| groups::correction(tx, fleet, upkeep, &weights(fleet), &swept));
     known.flatten().map(|(correction, _)| correction).unwrap_or_default()
 }
 
-fn can_tell<K: Kv>(meta: &Meta<K>) -> bool {
-    meta.census.progress == Progress::Complete && meta.damaged.len() <= DAMAGED_MAX && !witness::is_any_unsure(meta)
+fn can_tell<K: Kv>(tx: &Tx<K>, upkeep: &Upkeep) -> bool {
+    upkeep.census.progress == Progress::Complete
+        && upkeep.damaged.len() <= DAMAGED_MAX
+        && !witness::is_any_unsure(tx, upkeep)
 }
 
 /// The servers whose chunks are being swept.
-fn swept<K: Kv>(meta: &Meta<K>) -> Vec<CsId> {
-    let sweeps = meta.kv.scan(&[keys::SWEEP], &[keys::SWEEP + 1], usize::MAX);
+fn swept<K: Kv>(tx: &Tx<K>) -> Vec<CsId> {
+    let sweeps = tx.kv().scan(&[keys::SWEEP], &[keys::SWEEP + 1], usize::MAX);
     sweeps.iter().map(|(key, _)| CsId(u32::from_be_bytes(key[1..5].try_into().expect("four bytes")))).collect()
 }
 
-fn weights<K: Kv>(meta: &Meta<K>) -> Vec<u32> {
+fn weights(fleet: &Fleet) -> Vec<u32> {
     let mut weights = Vec::new();
-    for (cs, server) in meta.servers.range(..=CsId(u16::MAX.into())) {
+    for (cs, server) in fleet.servers.range(..=CsId(u16::MAX.into())) {
         weights.resize(cs.0 as usize, 0);
         weights.push(match server.standing() {
             Standing::Good | Standing::Leaving => ONLINE,

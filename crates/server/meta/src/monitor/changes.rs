@@ -1,10 +1,12 @@
 //! Notes what each command changes, for the change feed. The notes are not part of the state.
 
+use crate::layers;
 use crate::state::Meta;
 use crate::storage::keys;
 use crate::storage::kv::Kv;
 use crate::storage::record::Inode;
 use crate::storage::versioned::DataRole;
+use crate::tx::Tx;
 use cairn_types::{InodeId, VolumeId};
 use cairn_wire::mds::InodeKind;
 use cairn_wire::mds::file_layers::SEALED_FILE_SIZE_MIN;
@@ -14,13 +16,16 @@ use std::collections::BTreeSet;
 impl<K: Kv> Meta<K> {
     /// What the last command changed.
     pub fn take_changes(&mut self) -> BTreeSet<Change> {
-        let mut changes = std::mem::take(&mut self.changes);
+        let mut changes = std::mem::take(&mut self.tx.changes);
         // Only now is it known which of them have an encoding.
-        changes
-            .retain(|it| if let Change::Encoded(volume) = it { self.extras(*volume).encoding.is_some() } else { true });
+        changes.retain(|it| {
+            if let Change::Encoded(volume) = it { layers::extras(&self.tx, *volume).encoding.is_some() } else { true }
+        });
         changes
     }
+}
 
+impl<K: Kv> Tx<K> {
     pub(crate) fn note(&mut self, change: Change) {
         if let Change::Volume(volume) | Change::Snapshots(volume) = change {
             self.changes.insert(Change::Encoded(volume));
@@ -56,8 +61,8 @@ impl<K: Kv> Meta<K> {
         }
         if !inode.is_hidden() {
             self.note(Change::Volume(VolumeId(id.0)));
-        } else if let Some(DataRole::Layer(layer)) = self.role(VolumeId(id.0))
-            && let Ok(layer) = self.layer(layer)
+        } else if let Some(DataRole::Layer(layer)) = layers::role(self, VolumeId(id.0))
+            && let Ok(layer) = layers::layer(self, layer)
         {
             self.note(Change::Volume(layer.volume));
         }

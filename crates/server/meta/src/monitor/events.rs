@@ -1,10 +1,11 @@
 //! The event log. Events are numbered without gaps. The log is bounded and drops the oldest events first.
 
 use crate::command::MetaEffect;
-use crate::state::{Meta, decode_record};
+use crate::state::decode_record;
 use crate::storage::keys;
 use crate::storage::kv::Kv;
 use crate::storage::versioned::decode_row;
+use crate::tx::Tx;
 use cairn_types::Level;
 use cairn_wire::mds::facts::EventFact;
 use cairn_wire::mds::services::{Change, ServiceReply};
@@ -13,23 +14,23 @@ use cairn_wire::mds::{ClusterEvent, LIST_MAX, MdsReply, Severity};
 /// Most facts in one reply. That of an audit event may have 8 KiB.
 const FACTS_MAX: usize = 256;
 
-impl<K: Kv> Meta<K> {
+impl<K: Kv> Tx<K> {
     /// Adds an event. Events may come with a refusal, so they do not count as a change.
     pub(crate) fn event(&mut self, severity: Severity, code: &str, text: String) {
         let number = self.globals.last_event + 1;
         let event = ClusterEvent { number, wall_ns: self.globals.wall_ns, severity, code: code.to_owned(), text };
         self.globals.last_event = number;
-        self.in_steps(|meta| {
-            meta.put_record(&keys::one(keys::EVENT, number), &event);
+        self.in_steps(|tx| {
+            tx.put_record(&keys::one(keys::EVENT, number), &event);
             // Two at a time, so that a lowered limit is reached in the end.
             for _ in 0..2 {
-                if number - meta.globals.first_event >= meta.config("mds.events.kept") {
-                    meta.delete(&keys::one(keys::EVENT, meta.globals.first_event));
-                    let fact = keys::one(keys::EVENT_FACT, meta.globals.first_event);
-                    if meta.row::<EventFact>(&fact).is_some() {
-                        meta.delete(&fact);
+                if number - tx.globals.first_event >= tx.config("mds.events.kept") {
+                    tx.delete(&keys::one(keys::EVENT, tx.globals.first_event));
+                    let fact = keys::one(keys::EVENT_FACT, tx.globals.first_event);
+                    if tx.row::<EventFact>(&fact).is_some() {
+                        tx.delete(&fact);
                     }
-                    meta.globals.first_event += 1;
+                    tx.globals.first_event += 1;
                 }
             }
         });
@@ -42,20 +43,20 @@ impl<K: Kv> Meta<K> {
         self.event(severity, code, text);
         if self.level() >= Level::FACTS {
             let key = keys::one(keys::EVENT_FACT, self.globals.last_event);
-            self.in_steps(|meta| meta.put_row(&key, &fact));
+            self.in_steps(|tx| tx.put_row(&key, &fact));
         }
     }
+}
 
-    pub(crate) fn event_facts(&self, after: u64) -> ServiceReply {
-        let from = keys::one(keys::EVENT_FACT, after.saturating_add(1));
-        let rows = self.kv.scan(&from, &[keys::EVENT_FACT + 1], FACTS_MAX);
-        let facts = rows.iter().map(|(key, value)| (keys::number(key, 1), decode_row(value))).collect();
-        ServiceReply::EventFacts { facts, end: rows.len() < FACTS_MAX }
-    }
+pub(crate) fn event_facts<K: Kv>(tx: &Tx<K>, after: u64) -> ServiceReply {
+    let from = keys::one(keys::EVENT_FACT, after.saturating_add(1));
+    let rows = tx.kv().scan(&from, &[keys::EVENT_FACT + 1], FACTS_MAX);
+    let facts = rows.iter().map(|(key, value)| (keys::number(key, 1), decode_row(value))).collect();
+    ServiceReply::EventFacts { facts, end: rows.len() < FACTS_MAX }
+}
 
-    pub(crate) fn events(&self, after: u64, limit: u32) -> MdsReply {
-        let limit = (limit as usize).clamp(1, LIST_MAX);
-        let events = self.kv.scan(&keys::one(keys::EVENT, after.saturating_add(1)), &[keys::EVENT + 1], limit);
-        MdsReply::Events(events.iter().map(|(_, value)| decode_record(value)).collect())
-    }
+pub(crate) fn events<K: Kv>(tx: &Tx<K>, after: u64, limit: u32) -> MdsReply {
+    let limit = (limit as usize).clamp(1, LIST_MAX);
+    let events = tx.kv().scan(&keys::one(keys::EVENT, after.saturating_add(1)), &[keys::EVENT + 1], limit);
+    MdsReply::Events(events.iter().map(|(_, value)| decode_record(value)).collect())
 }

@@ -5,10 +5,16 @@
 //! counted.
 
 use crate::command::Answer;
-use crate::state::Meta;
+use crate::layers;
+use crate::monitor::stat;
+use crate::nodes::fleet::Fleet;
+use crate::nodes::mds_health::Ailing;
+use crate::nodes::sessions::Sessions;
+use crate::redundancy::upkeep::Upkeep;
 use crate::storage::keys;
 use crate::storage::kv::Kv;
 use crate::storage::record::Chunk;
+use crate::tx::Tx;
 use cairn_types::{ClientId, CsId, HostId, InodeId, VolumeId};
 use cairn_wire::mds::{ClusterHealth, CsFlags, CsState, MdsError, MdsReply, Severity};
 use serde::{Deserialize, Serialize};
@@ -68,227 +74,225 @@ fn names(servers: &[CsId]) -> String {
     }
 }
 
-impl<K: Kv> Meta<K> {
-    /// Says how the cluster is when that changed, with the servers that are active. While the leader has not
-    /// heard many of them (`is_in_doubt`), it does not call the cluster healthy.
-    pub(crate) fn tell_health(&mut self, is_in_doubt: bool) {
-        let key = keys::server(keys::HEALTH, CsId(0));
-        let told: Option<Told> = self.record(&key);
-        let count = |state: CsState| self.servers.values().filter(|server| server.state() == state).count() as u32;
-        let active = count(CsState::Active) + count(CsState::Draining);
-        let (inactive, offline) = (count(CsState::Inactive), count(CsState::Offline) + count(CsState::Failed));
-        let health = self.health();
-        if is_in_doubt && health == ClusterHealth::Healthy {
-            return;
+/// Says how the cluster is when that changed, with the servers that are active. While the leader has not
+/// heard many of them (`is_in_doubt`), it does not call the cluster healthy.
+pub(crate) fn tell_health<K: Kv>(tx: &mut Tx<K>, fleet: &Fleet, upkeep: &Upkeep, ailing: &Ailing, is_in_doubt: bool) {
+    let key = keys::server(keys::HEALTH, CsId(0));
+    let told: Option<Told> = tx.record(&key);
+    let count = |state: CsState| fleet.servers.values().filter(|server| server.state() == state).count() as u32;
+    let active = count(CsState::Active) + count(CsState::Draining);
+    let (inactive, offline) = (count(CsState::Inactive), count(CsState::Offline) + count(CsState::Failed));
+    let health = stat::health(tx, fleet, upkeep, ailing);
+    if is_in_doubt && health == ClusterHealth::Healthy {
+        return;
+    }
+    // A cluster that has no server yet is not worth a word, and of a failed one MDS-5020 says why.
+    let same =
+        |told: Told| (told.health, told.active, told.inactive, told.offline) == (health, active, inactive, offline);
+    if active + inactive + offline == 0 || health == ClusterHealth::Failed || told.is_some_and(same) {
+        return;
+    }
+    let now = tx.globals.clock_ns;
+    let pause_ns = match told {
+        Some(told) if now < told.at_ns.saturating_add(told.pause_ns) => return,
+        Some(told) if now < told.at_ns.saturating_add(2 * PAUSE_NS[1]) => (told.pause_ns * 2).min(PAUSE_NS[1]),
+        _ => PAUSE_NS[0],
+    };
+    tx.put_record(&key, &Told { health, active, inactive, offline, at_ns: now, pause_ns });
+    let of = |wanted: &[CsState]| -> Vec<CsId> {
+        fleet.servers.iter().filter(|(_, server)| wanted.contains(&server.state())).map(|(cs, _)| *cs).collect()
+    };
+    let working = names(&of(&[CsState::Active, CsState::Draining]));
+    if health == ClusterHealth::Healthy {
+        let text = format!("the cluster is healthy with {active} active chunk servers: {working}");
+        return tx.event(Severity::Info, "MDS-1050", text);
+    }
+    let counts = tx.globals.counts;
+    let lacking = counts.offline + counts.blocked + counts.urgent + counts.degraded + counts.standby;
+    let away = names(&of(&[CsState::Inactive, CsState::Offline, CsState::Failed]));
+    let mut text = format!(
+        "the cluster is degraded with {active} active, {inactive} inactive and {offline} offline chunk servers; \
+         {lacking} chunks lack replicas"
+    );
+    if !away.is_empty() {
+        text.push_str(&format!("; not active: {away}"));
+    }
+    tx.event(Severity::Warning, "MDS-1051", text);
+}
+
+/// A chunk went offline: the first one is remembered, to be told with those that follow.
+pub(crate) fn note_offline<K: Kv>(tx: &mut Tx<K>, volume: VolumeId, chunk: &Chunk) {
+    let key = [keys::OFFLINE];
+    if tx.kv().get(&key).is_some() {
+        return;
+    }
+    let cs = chunk.currents().next().expect("rule 13: each chunk has a current replica");
+    let due_ns = tx.globals.clock_ns + OFFLINE_WAIT_NS;
+    tx.put_record(&key, &OutOfReach { volume, cs, due_ns, told: false });
+}
+
+/// Says once that chunks are offline, and once that none is any more.
+pub(crate) fn tell_offline<K: Kv>(tx: &mut Tx<K>) {
+    let key = [keys::OFFLINE];
+    let Some(first) = tx.record::<OutOfReach>(&key) else { return };
+    let (count, now) = (tx.globals.counts.offline, tx.globals.clock_ns);
+    if count == 0 {
+        tx.delete(&key);
+        if first.told {
+            tx.event(Severity::Info, "MDS-5051", "no chunk is offline any more".to_owned());
         }
-        // A cluster that has no server yet is not worth a word, and of a failed one MDS-5020 says why.
-        let same =
-            |told: Told| (told.health, told.active, told.inactive, told.offline) == (health, active, inactive, offline);
-        if active + inactive + offline == 0 || health == ClusterHealth::Failed || told.is_some_and(same) {
-            return;
-        }
-        let now = self.globals.clock_ns;
-        let pause_ns = match told {
-            Some(told) if now < told.at_ns.saturating_add(told.pause_ns) => return,
-            Some(told) if now < told.at_ns.saturating_add(2 * PAUSE_NS[1]) => (told.pause_ns * 2).min(PAUSE_NS[1]),
-            _ => PAUSE_NS[0],
-        };
-        self.put_record(&key, &Told { health, active, inactive, offline, at_ns: now, pause_ns });
-        let of = |wanted: &[CsState]| -> Vec<CsId> {
-            self.servers.iter().filter(|(_, server)| wanted.contains(&server.state())).map(|(cs, _)| *cs).collect()
-        };
-        let working = names(&of(&[CsState::Active, CsState::Draining]));
-        if health == ClusterHealth::Healthy {
-            let text = format!("the cluster is healthy with {active} active chunk servers: {working}");
-            return self.event(Severity::Info, "MDS-1050", text);
-        }
-        let counts = self.globals.counts;
-        let lacking = counts.offline + counts.blocked + counts.urgent + counts.degraded + counts.standby;
-        let away = names(&of(&[CsState::Inactive, CsState::Offline, CsState::Failed]));
-        let mut text = format!(
-            "the cluster is degraded with {active} active, {inactive} inactive and {offline} offline chunk servers; \
-             {lacking} chunks lack replicas"
+        return;
+    }
+    if first.told || now < first.due_ns {
+        return;
+    }
+    let (nth, _) = count_sway(tx, &keys::server(keys::HEALTH, OUT_OF_REACH_OFTEN));
+    if nth > SWAYS_MAX {
+        // They come and go: again when that may be over.
+        tx.put_record(&key, &OutOfReach { due_ns: now + SWAY_NS, ..first });
+        return;
+    }
+    tx.put_record(&key, &OutOfReach { told: true, ..first });
+    let (what, cs) = (what_is(tx, first.volume), first.cs);
+    let text = format!(
+        "chunks offline: {count}; no server with a replica is reachable, and I/O to them waits. The first \
+         belongs to {what}; `cairn cs delete {} -f --dry-run` lists all that need {cs}, and removes nothing",
+        cs.0
+    );
+    tx.event(Severity::Error, "MDS-5050", crate::nodes::legacy_wording::stored_text(&text, tx.level()));
+}
+
+/// A new leader says how the cluster is, even if nothing changed.
+pub(crate) fn tell_health_again<K: Kv>(tx: &mut Tx<K>) {
+    let key = keys::server(keys::HEALTH, CsId(0));
+    if let Some(told) = tx.record::<Told>(&key) {
+        tx.put_record(&key, &Told { health: ClusterHealth::Unknown, ..told });
+    }
+}
+
+/// Counts that a server is unreachable or back. If that is worth an event, completes its text and returns whether
+/// the server is flapping.
+pub(crate) fn may_tell_presence<K: Kv>(tx: &mut Tx<K>, cs: CsId, text: &mut String) -> Option<bool> {
+    let (nth, unsaid) = count_sway(tx, &keys::server(keys::HEALTH, cs));
+    if unsaid > 0 {
+        text.push_str(&format!("; {unsaid} earlier state changes were not logged"));
+    }
+    if nth == SWAYS_MAX {
+        text.push_str(
+            "; it is flapping: check its network and its log; its state changes are not logged for ten minutes",
         );
-        if !away.is_empty() {
-            text.push_str(&format!("; not active: {away}"));
-        }
-        self.event(Severity::Warning, "MDS-1051", text);
     }
+    (nth <= SWAYS_MAX).then_some(nth == SWAYS_MAX)
+}
 
-    /// A chunk went offline: the first one is remembered, to be told with those that follow.
-    pub(crate) fn note_offline(&mut self, volume: VolumeId, chunk: &Chunk) {
-        let key = [keys::OFFLINE];
-        if self.kv.get(&key).is_some() {
-            return;
-        }
-        let cs = chunk.currents().next().expect("rule 13: each chunk has a current replica");
-        let due_ns = self.globals.clock_ns + OFFLINE_WAIT_NS;
-        self.put_record(&key, &OutOfReach { volume, cs, due_ns, told: false });
+/// Says what is wrong with one copy on a server. All its copies may fail for one reason, and then a few stand for
+/// the others.
+pub(crate) fn tell_of_copy<K: Kv>(tx: &mut Tx<K>, severity: Severity, code: &str, cs: CsId, mut text: String) {
+    let (nth, unsaid) = count_sway(tx, &keys::server(keys::HEALTH, CsId(cs.0 | COPIES_OF)));
+    if unsaid > 0 {
+        text.push_str(&format!("; {unsaid} more replica failures on {cs} were not logged"));
     }
-
-    /// Says once that chunks are offline, and once that none is any more.
-    pub(crate) fn tell_offline(&mut self) {
-        let key = [keys::OFFLINE];
-        let Some(first) = self.record::<OutOfReach>(&key) else { return };
-        let (count, now) = (self.globals.counts.offline, self.globals.clock_ns);
-        if count == 0 {
-            self.delete(&key);
-            if first.told {
-                self.event(Severity::Info, "MDS-5051", "no chunk is offline any more".to_owned());
-            }
-            return;
-        }
-        if first.told || now < first.due_ns {
-            return;
-        }
-        let (nth, _) = self.count_sway(&keys::server(keys::HEALTH, OUT_OF_REACH_OFTEN));
-        if nth > SWAYS_MAX {
-            // They come and go: again when that may be over.
-            self.put_record(&key, &OutOfReach { due_ns: now + SWAY_NS, ..first });
-            return;
-        }
-        self.put_record(&key, &OutOfReach { told: true, ..first });
-        let (what, cs) = (self.what_is(first.volume), first.cs);
-        let text = format!(
-            "chunks offline: {count}; no server with a replica is reachable, and I/O to them waits. The first \
-             belongs to {what}; `cairn cs delete {} -f --dry-run` lists all that need {cs}, and removes nothing",
-            cs.0
-        );
-        self.event(Severity::Error, "MDS-5050", crate::nodes::legacy_wording::stored_text(&text, self.level()));
+    if nth == SWAYS_MAX {
+        text.push_str(&format!("; further replica failures on {cs} are not logged for ten minutes"));
     }
-
-    /// A new leader says how the cluster is, even if nothing changed.
-    pub(crate) fn tell_health_again(&mut self) {
-        let key = keys::server(keys::HEALTH, CsId(0));
-        if let Some(told) = self.record::<Told>(&key) {
-            self.put_record(&key, &Told { health: ClusterHealth::Unknown, ..told });
-        }
+    if nth <= SWAYS_MAX {
+        tx.event(severity, code, text);
     }
+}
 
-    /// Counts that a server is unreachable or back. If that is worth an event, completes its text and returns whether
-    /// the server is flapping.
-    pub(crate) fn may_tell_presence(&mut self, cs: CsId, text: &mut String) -> Option<bool> {
-        let (nth, unsaid) = self.count_sway(&keys::server(keys::HEALTH, cs));
-        if unsaid > 0 {
-            text.push_str(&format!("; {unsaid} earlier state changes were not logged"));
-        }
-        if nth == SWAYS_MAX {
-            text.push_str(
-                "; it is flapping: check its network and its log; its state changes are not logged for ten minutes",
-            );
-        }
-        (nth <= SWAYS_MAX).then_some(nth == SWAYS_MAX)
+/// A refused call had changed something, which is a mistake of this program. Every server makes it alike, and again
+/// whenever it reads its log: to stop for it would end the cluster for good and protect nothing. So it is told, and
+/// [`crate::Meta::check`] does not let it pass.
+pub(crate) fn tell_half_done<K: Kv>(tx: &mut Tx<K>, refusal: &MdsError) {
+    let (nth, _) = count_sway(tx, &keys::server(keys::HEALTH, HALF_DONE));
+    if nth <= SWAYS_MAX {
+        let text = format!("a call was refused after it had changed something; please report this: {refusal}");
+        tx.event(Severity::Error, "MDS-1060", text);
     }
+}
 
-    /// Says what is wrong with one copy on a server. All its copies may fail for one reason, and then a few stand for
-    /// the others.
-    pub(crate) fn tell_of_copy(&mut self, severity: Severity, code: &str, cs: CsId, mut text: String) {
-        let (nth, unsaid) = self.count_sway(&keys::server(keys::HEALTH, CsId(cs.0 | COPIES_OF)));
-        if unsaid > 0 {
-            text.push_str(&format!("; {unsaid} more replica failures on {cs} were not logged"));
-        }
-        if nth == SWAYS_MAX {
-            text.push_str(&format!("; further replica failures on {cs} are not logged for ten minutes"));
-        }
-        if nth <= SWAYS_MAX {
-            self.event(severity, code, text);
+/// True when a refused call has ever changed something.
+pub(crate) fn is_half_done<K: Kv>(tx: &Tx<K>) -> bool {
+    tx.kv().get(&keys::server(keys::HEALTH, HALF_DONE)).is_some()
+}
+
+/// Counts something that may happen over and over. Returns how often it did lately, and how many times before that
+/// were too many to be told.
+fn count_sway<K: Kv>(tx: &mut Tx<K>, key: &[u8]) -> (u32, u32) {
+    let now = tx.globals.clock_ns;
+    let old: FlapCounter = tx.record(key).unwrap_or_default();
+    let is_over = now >= old.since_ns.saturating_add(SWAY_NS);
+    let new = match is_over {
+        true => FlapCounter { since_ns: now, changes: 1 },
+        false => FlapCounter { changes: old.changes.saturating_add(1), ..old },
+    };
+    tx.put_record(key, &new);
+    (new.changes, if is_over { old.changes.saturating_sub(SWAYS_MAX) } else { 0 })
+}
+
+/// Says what a disk did wrong for the first time since its server started. Of damaged blocks there are events of
+/// their own.
+pub(crate) fn tell_flags<K: Kv>(tx: &mut Tx<K>, fleet: &Fleet, cs: CsId, new: CsFlags) {
+    for (flag, letter, what) in CsFlags::ALL {
+        if new.has(flag) && flag != CsFlags::DAMAGED {
+            let text = hard_error(fleet, cs, &format!("{what} (flag {letter})"));
+            tx.event(Severity::Warning, "MDS-4005", text);
         }
     }
+}
 
-    /// A refused call had changed something, which is a mistake of this program. Every server makes it alike, and again
-    /// whenever it reads its log: to stop for it would end the cluster for good and protect nothing. So it is told, and
-    /// [`Meta::check`] does not let it pass.
-    pub(crate) fn tell_half_done(&mut self, refusal: &MdsError) {
-        let (nth, _) = self.count_sway(&keys::server(keys::HEALTH, HALF_DONE));
-        if nth <= SWAYS_MAX {
-            let text = format!("a call was refused after it had changed something; please report this: {refusal}");
-            self.event(Severity::Error, "MDS-1060", text);
+/// `CS#1025 has reported hard error on /srv/disk1/cs: …`.
+pub(crate) fn hard_error(fleet: &Fleet, cs: CsId, what: &str) -> String {
+    let place = fleet.servers.get(&cs).map_or("", |server| &server.repository);
+    format!("{cs} has reported hard error on {place}: {what}")
+}
+
+/// The directory of a chunk server was not there when it was to start: its disk is not mounted, most likely.
+pub(crate) fn cs_missing<K: Kv>(tx: &mut Tx<K>, fleet: &mut Fleet, host: HostId, repository: &str) -> Answer {
+    // From level 3 on, the path may also be that of the journal in a server's directory.
+    let is_server = fleet.servers.values().any(|it| it.location.host == host && it.repository == repository);
+    let (repository, flag) = match repository.strip_suffix("/journal") {
+        Some(dir) if !is_server && tx.level() >= cairn_types::Level::SERVICES => (dir, CsFlags::JOURNAL),
+        _ => (repository, CsFlags::MISSING),
+    };
+    let is_it = |server: &crate::storage::record::Server| {
+        server.location.host == host && server.repository == repository && !server.dropped
+    };
+    let away = |state| !matches!(state, CsState::Active | CsState::Draining);
+    let found = fleet.servers.iter().find(|(_, server)| is_it(server) && away(server.state())).map(|(cs, _)| *cs);
+    let Some(cs) = found else { return Ok(MdsReply::Done) };
+    let flags = &mut fleet.servers.get_mut(&cs).expect("found above").stats.flags;
+    if flags.has(flag) {
+        return Ok(MdsReply::Done);
+    }
+    *flags = flags.with(flag);
+    tx.changed();
+    tx.digest(&cairn_wire::encode(&(cs, flag)));
+    if flag == CsFlags::JOURNAL {
+        let text = format!("{cs} cannot start: the journal of {repository} is missing or damaged (flag S)");
+        tx.event(Severity::Error, "MON-4007", text);
+        return Ok(MdsReply::Done);
+    }
+    let text = format!("{cs} cannot start: {repository} is missing (flag R); is the disk attached and mounted?");
+    tx.event(Severity::Warning, "MON-4006", text);
+    Ok(MdsReply::Done)
+}
+
+/// Who calls, for people: `CL#2049 (mount /mnt/stor1 on host7)`.
+pub(crate) fn requester(sessions: &Sessions, client: ClientId) -> String {
+    match sessions.get(&client) {
+        Some(session) => format!("{client} ({} on {})", session.purpose, session.host_name),
+        None => client.to_string(),
+    }
+}
+
+/// A volume by its name; a file has only its number here.
+pub(crate) fn what_is<K: Kv>(tx: &Tx<K>, volume: VolumeId) -> String {
+    match tx.inode(InodeId(volume.0)) {
+        Ok(inode) if !inode.text.is_empty() || inode.is_hidden() => {
+            format!("volume {}", layers::shown_name(tx, volume, &inode))
         }
-    }
-
-    /// True when a refused call has ever changed something.
-    pub(crate) fn is_half_done(&self) -> bool {
-        self.kv.get(&keys::server(keys::HEALTH, HALF_DONE)).is_some()
-    }
-
-    /// Counts something that may happen over and over. Returns how often it did lately, and how many times before that
-    /// were too many to be told.
-    fn count_sway(&mut self, key: &[u8]) -> (u32, u32) {
-        let now = self.globals.clock_ns;
-        let old: FlapCounter = self.record(key).unwrap_or_default();
-        let is_over = now >= old.since_ns.saturating_add(SWAY_NS);
-        let new = match is_over {
-            true => FlapCounter { since_ns: now, changes: 1 },
-            false => FlapCounter { changes: old.changes.saturating_add(1), ..old },
-        };
-        self.put_record(key, &new);
-        (new.changes, if is_over { old.changes.saturating_sub(SWAYS_MAX) } else { 0 })
-    }
-
-    /// Says what a disk did wrong for the first time since its server started. Of damaged blocks there are events of
-    /// their own.
-    pub(crate) fn tell_flags(&mut self, cs: CsId, new: CsFlags) {
-        for (flag, letter, what) in CsFlags::ALL {
-            if new.has(flag) && flag != CsFlags::DAMAGED {
-                let text = self.hard_error(cs, &format!("{what} (flag {letter})"));
-                self.event(Severity::Warning, "MDS-4005", text);
-            }
-        }
-    }
-
-    /// `CS#1025 has reported hard error on /srv/disk1/cs: …`.
-    pub(crate) fn hard_error(&self, cs: CsId, what: &str) -> String {
-        let place = self.servers.get(&cs).map_or("", |server| &server.repository);
-        format!("{cs} has reported hard error on {place}: {what}")
-    }
-
-    /// The directory of a chunk server was not there when it was to start: its disk is not mounted, most likely.
-    pub(crate) fn cs_missing(&mut self, host: HostId, repository: &str) -> Answer {
-        // From level 3 on, the path may also be that of the journal in a server's directory.
-        let is_server = self.servers.values().any(|it| it.location.host == host && it.repository == repository);
-        let (repository, flag) = match repository.strip_suffix("/journal") {
-            Some(dir) if !is_server && self.level() >= cairn_types::Level::SERVICES => (dir, CsFlags::JOURNAL),
-            _ => (repository, CsFlags::MISSING),
-        };
-        let is_it = |server: &crate::storage::record::Server| {
-            server.location.host == host && server.repository == repository && !server.dropped
-        };
-        let away = |state| !matches!(state, CsState::Active | CsState::Draining);
-        let found = self.servers.iter().find(|(_, server)| is_it(server) && away(server.state())).map(|(cs, _)| *cs);
-        let Some(cs) = found else { return Ok(MdsReply::Done) };
-        let flags = &mut self.servers.get_mut(&cs).expect("found above").stats.flags;
-        if flags.has(flag) {
-            return Ok(MdsReply::Done);
-        }
-        *flags = flags.with(flag);
-        self.changed();
-        self.digest(&cairn_wire::encode(&(cs, flag)));
-        if flag == CsFlags::JOURNAL {
-            let text = format!("{cs} cannot start: the journal of {repository} is missing or damaged (flag S)");
-            self.event(Severity::Error, "MON-4007", text);
-            return Ok(MdsReply::Done);
-        }
-        let text = format!("{cs} cannot start: {repository} is missing (flag R); is the disk attached and mounted?");
-        self.event(Severity::Warning, "MON-4006", text);
-        Ok(MdsReply::Done)
-    }
-
-    /// Who calls, for people: `CL#2049 (mount /mnt/stor1 on host7)`.
-    pub(crate) fn requester(&self, client: ClientId) -> String {
-        match self.sessions.get(&client) {
-            Some(session) => format!("{client} ({} on {})", session.purpose, session.host_name),
-            None => client.to_string(),
-        }
-    }
-
-    /// A volume by its name; a file has only its number here.
-    pub(crate) fn what_is(&self, volume: VolumeId) -> String {
-        match self.inode(InodeId(volume.0)) {
-            Ok(inode) if !inode.text.is_empty() || inode.is_hidden() => {
-                format!("volume {}", self.shown_name(volume, &inode))
-            }
-            _ if cairn_wire::mds::small_files::is_pack(volume) => crate::packs::name(volume),
-            _ => format!("the file with inode {}", volume.0),
-        }
+        _ if cairn_wire::mds::small_files::is_pack(volume) => crate::packs::name(volume),
+        _ => format!("the file with inode {}", volume.0),
     }
 }

@@ -1,25 +1,27 @@
 //! Rename, following POSIX rename(2) and Linux's `RENAME_NOREPLACE` and `RENAME_EXCHANGE`.
 
 use crate::command::Answer;
-use crate::namespace::tree::check_name;
-use crate::state::{Meta, errno, posix};
+use crate::handlers::NamespaceHandler;
+use crate::namespace::tree::{self, check_name};
+use crate::state::{errno, posix};
 use crate::storage::keys;
 use crate::storage::kv::Kv;
 use crate::storage::record::{Dentry, Inode};
+use crate::tx::Tx;
 use cairn_types::InodeId;
 use cairn_wire::mds::{InodeKind, MdsError, MdsReply, RenameMode};
 
 type Place<'a> = (InodeId, &'a [u8]);
 
-impl<K: Kv> Meta<K> {
+impl<K: Kv> NamespaceHandler<'_, K> {
     pub(crate) fn rename(&mut self, old: Place<'_>, new: Place<'_>, mode: RenameMode, now_ns: u64) -> Answer {
         check_name(old.1)?;
         check_name(new.1)?;
-        let old_directory = self.directory(old.0)?;
-        let new_directory = self.named_directory(new.0)?;
-        let source = self.entry_or_enoent(old.0, old.1)?;
-        let target = self.entry(new.0, new.1);
-        if source.kind == InodeKind::Directory && self.is_within(new.0, source.inode)? {
+        let old_directory = tree::directory(self.tx, old.0)?;
+        let new_directory = tree::named_directory(self.tx, new.0)?;
+        let source = tree::entry_or_enoent(self.tx, old.0, old.1)?;
+        let target = tree::entry(self.tx, new.0, new.1);
+        if source.kind == InodeKind::Directory && is_within(self.tx, new.0, source.inode)? {
             return Err(posix(errno::EINVAL));
         }
         match (mode, target) {
@@ -28,39 +30,17 @@ impl<K: Kv> Meta<K> {
             // Two names of one inode: POSIX says that nothing happens.
             (_, Some(target)) if target.inode == source.inode => Ok(MdsReply::Done),
             (RenameMode::Exchange, Some(target)) => {
-                if target.kind == InodeKind::Directory && self.is_within(old.0, target.inode)? {
+                if target.kind == InodeKind::Directory && is_within(self.tx, old.0, target.inode)? {
                     return Err(posix(errno::EINVAL));
                 }
                 self.exchange((old, source), (new, target), now_ns)
             }
             (_, target) => {
                 if let Some(target) = target {
-                    self.check_replace(source, target)?;
+                    check_replace(self.tx, source, target)?;
                 }
                 self.replace((old, source, old_directory), (new, target, new_directory), now_ns)
             }
-        }
-    }
-
-    /// True when `inode` is `ancestor` or lies below it.
-    fn is_within(&self, mut inode: InodeId, ancestor: InodeId) -> Result<bool, MdsError> {
-        loop {
-            if inode == ancestor {
-                return Ok(true);
-            }
-            if inode == InodeId::ROOT {
-                return Ok(false);
-            }
-            inode = self.directory(inode)?.parent;
-        }
-    }
-
-    fn check_replace(&self, source: Dentry, target: Dentry) -> Result<(), MdsError> {
-        match (source.kind == InodeKind::Directory, target.kind == InodeKind::Directory) {
-            (true, false) => Err(posix(errno::ENOTDIR)),
-            (false, true) => Err(posix(errno::EISDIR)),
-            (true, true) if self.directory(target.inode)?.size > 0 => Err(posix(errno::ENOTEMPTY)),
-            _ => Ok(()),
         }
     }
 
@@ -74,7 +54,7 @@ impl<K: Kv> Meta<K> {
         match target {
             Some(target) => {
                 let entry = Dentry { slot: target.slot, ..source };
-                self.put_record(&keys::dentry(new.0, new.1), &entry);
+                self.tx.put_record(&keys::dentry(new.0, new.1), &entry);
                 new_directory.size -= 1;
                 if target.kind == InodeKind::Directory {
                     new_directory.nlink -= 1;
@@ -97,9 +77,9 @@ impl<K: Kv> Meta<K> {
         }
         new_directory.touch(now_ns);
         if !same {
-            self.put_inode(old.0, &old_directory);
+            self.tx.put_inode(old.0, &old_directory);
         }
-        self.put_inode(new.0, &new_directory);
+        self.tx.put_inode(new.0, &new_directory);
         self.moved(source.inode, new.0, now_ns);
         if let Some(target) = target {
             self.lose_name(target.inode, now_ns);
@@ -115,8 +95,8 @@ impl<K: Kv> Meta<K> {
     ) -> Answer {
         // Keys and slots stay, only what the names lead to changes.
         let (old_slot, new_slot) = (source.slot, target.slot);
-        self.put_record(&keys::dentry(old.0, old.1), &Dentry { slot: old_slot, ..target });
-        self.put_record(&keys::dentry(new.0, new.1), &Dentry { slot: new_slot, ..source });
+        self.tx.put_record(&keys::dentry(old.0, old.1), &Dentry { slot: old_slot, ..target });
+        self.tx.put_record(&keys::dentry(new.0, new.1), &Dentry { slot: new_slot, ..source });
         let mut subdirectories = [0i32; 2];
         for (kind, delta) in [(source.kind, 1), (target.kind, -1)] {
             if kind == InodeKind::Directory && old.0 != new.0 {
@@ -126,10 +106,10 @@ impl<K: Kv> Meta<K> {
         }
         let sides = [(old.0, subdirectories[0]), (new.0, subdirectories[1])];
         for (directory, delta) in sides.into_iter().take(if old.0 == new.0 { 1 } else { 2 }) {
-            let mut record = self.directory(directory)?;
+            let mut record = tree::directory(self.tx, directory)?;
             record.nlink = record.nlink.checked_add_signed(delta).expect("a directory counts its subdirectories");
             record.touch(now_ns);
-            self.put_inode(directory, &record);
+            self.tx.put_inode(directory, &record);
         }
         self.moved(source.inode, new.0, now_ns);
         self.moved(target.inode, old.0, now_ns);
@@ -138,11 +118,33 @@ impl<K: Kv> Meta<K> {
 
     /// An inode has a new place.
     fn moved(&mut self, inode: InodeId, parent: InodeId, now_ns: u64) {
-        let mut record = self.inode(inode).expect("an entry names an inode");
+        let mut record = self.tx.inode(inode).expect("an entry names an inode");
         record.set_ctime(now_ns);
         if record.kind == InodeKind::Directory {
             record.parent = parent;
         }
-        self.put_inode(inode, &record);
+        self.tx.put_inode(inode, &record);
+    }
+}
+
+/// True when `inode` is `ancestor` or lies below it.
+fn is_within<K: Kv>(tx: &Tx<K>, mut inode: InodeId, ancestor: InodeId) -> Result<bool, MdsError> {
+    loop {
+        if inode == ancestor {
+            return Ok(true);
+        }
+        if inode == InodeId::ROOT {
+            return Ok(false);
+        }
+        inode = tree::directory(tx, inode)?.parent;
+    }
+}
+
+fn check_replace<K: Kv>(tx: &Tx<K>, source: Dentry, target: Dentry) -> Result<(), MdsError> {
+    match (source.kind == InodeKind::Directory, target.kind == InodeKind::Directory) {
+        (true, false) => Err(posix(errno::ENOTDIR)),
+        (false, true) => Err(posix(errno::EISDIR)),
+        (true, true) if tree::directory(tx, target.inode)?.size > 0 => Err(posix(errno::ENOTEMPTY)),
+        _ => Ok(()),
     }
 }

@@ -4,51 +4,41 @@
 //! file with layers is in their marker.
 
 use crate::command::Answer;
+use crate::handlers::NamespaceHandler;
+use crate::layers;
+use crate::namespace::tree;
 use crate::packs;
-use crate::state::{Meta, errno, posix, short};
+use crate::state::{errno, posix, short};
 use crate::storage::kv::Kv;
 use crate::storage::record::{Inode, Policy};
+use crate::tx::Tx;
+use crate::volume::details;
 use cairn_types::{InodeId, VolumeId};
 use cairn_wire::mds::encryption::{Encryption, KEY_TAG, KeyId};
 use cairn_wire::mds::stripes::Encoding;
 use cairn_wire::mds::{InodeKind, MdsError, MdsReply, MdsRequest, RenameMode};
 
-impl<K: Kv> Meta<K> {
-    /// The master key of an encrypted file or directory.
-    pub(crate) fn key_of(&self, id: InodeId) -> Option<KeyId> {
-        let extras = self.extras(VolumeId::of_inode(id));
-        match extras.head {
-            Some(head) => Some(Encryption::of_marker(&self.layer(head).ok()?.marker)?.key),
-            None => KeyId::parse(extras.tags.get(KEY_TAG)?),
-        }
-    }
-
-    /// The salt needs only to be unique, and no inode number is used twice.
-    pub(crate) fn encryption_for(&self, file: VolumeId, key: KeyId) -> Encryption {
-        let mut salt = self.global_id(file.0).cluster.0;
-        salt[8..].copy_from_slice(&file.0.to_le_bytes());
-        Encryption { key, salt }
-    }
-
+impl<K: Kv> NamespaceHandler<'_, K> {
     pub(crate) fn encrypt_new_file(&mut self, file: VolumeId, policy: Policy, key: KeyId) {
-        self.new_file_root(file, policy, self.encryption_for(file, key).marker());
+        let marker = encryption_for(self.tx, file, key).marker();
+        self.layers().new_file_root(file, policy, marker);
     }
 
     /// Gives a new inode the encoding and the key of its directory. Returns true for an encrypted file.
     pub(super) fn inherit_storage(&mut self, parent: InodeId, id: InodeId, inode: &Inode) -> bool {
-        let (extras, volume) = (self.extras(VolumeId::of_inode(parent)), VolumeId::of_inode(id));
+        let (extras, volume) = (layers::extras(self.tx, VolumeId::of_inode(parent)), VolumeId::of_inode(id));
         let key = extras.tags.get(KEY_TAG).and_then(|key| KeyId::parse(key));
         if key.is_none() && extras.encoding.is_none() {
             return false;
         }
         // The change feed looks at its kind.
-        self.put_inode(id, inode);
+        self.tx.put_inode(id, inode);
         match inode.kind {
-            InodeKind::Directory => self.change_extras(volume, |own| *own = extras),
+            InodeKind::Directory => self.layers().change_extras(volume, |own| *own = extras),
             InodeKind::File => {
-                self.change_extras(volume, |own| own.encoding = extras.encoding);
+                self.layers().change_extras(volume, |own| own.encoding = extras.encoding);
                 match key {
-                    Some(key) if packs::may_be_bare(self) => packs::make_bare(self, id, key),
+                    Some(key) if packs::may_be_bare(self.tx) => self.packs().make_bare(id, key),
                     Some(key) => self.encrypt_new_file(volume, inode.policy, key),
                     None => {}
                 }
@@ -59,61 +49,10 @@ impl<K: Kv> Meta<K> {
         false
     }
 
-    /// False when an inode would bring plaintext, or another key, into an encrypted directory.
-    pub(super) fn may_enter(&self, id: InodeId, directory: InodeId) -> bool {
-        let has_key = || self.inode(id).is_ok_and(|it| matches!(it.kind, InodeKind::File | InodeKind::Directory));
-        self.key_of(directory).is_none_or(|key| self.key_of(id) == Some(key) || !has_key())
-    }
-
-    /// Refuses to link or move such an inode there. On `EXDEV`, mv(1) copies it.
-    pub(crate) fn refuse_if_unencrypted(&self, request: &MdsRequest) -> Result<(), MdsError> {
-        let may_move = |from: InodeId, name: &[u8], to: InodeId| {
-            from == to
-                || self.key_of(to).is_none()
-                || self.entry(from, name).is_none_or(|it| self.may_enter(it.inode, to))
-        };
-        let is_allowed = match request {
-            MdsRequest::Link { inode, parent, .. } => self.may_enter(*inode, *parent),
-            MdsRequest::Rename { parent, name, new_parent, new_name, mode } => {
-                may_move(*parent, name, *new_parent)
-                    && (*mode != RenameMode::Exchange || may_move(*new_parent, new_name, *parent))
-            }
-            _ => true,
-        };
-        if is_allowed { Ok(()) } else { Err(posix(errno::EXDEV)) }
-    }
-
-    /// The attributes that an inode has beside its policy.
-    pub(crate) fn storage_pairs(&self, id: InodeId, inode: &Inode) -> Vec<(String, String)> {
-        if inode.kind == InodeKind::Volume {
-            return Vec::new();
-        }
-        let encoding = self.extras(VolumeId::of_inode(id)).encoding.map(|it| ("encoding".to_owned(), it.to_string()));
-        encoding.into_iter().chain(self.key_of(id).map(|key| ("encryption".to_owned(), key.to_string()))).collect()
-    }
-
-    /// The key that `value` names, if the inode may have it.
-    fn wanted_key(&self, id: InodeId, inode: &Inode, value: &str) -> Result<Option<KeyId>, MdsError> {
-        let malformed = || MdsError::Invalid(format!("`{}` is neither the id of a key nor `none`", short(value)));
-        let key = (value != "none").then(|| KeyId::parse(value).ok_or_else(malformed)).transpose()?;
-        let refusal = match inode.kind {
-            _ if key == self.key_of(id) => return Ok(key),
-            InodeKind::Directory if inode.size > 0 => {
-                "encryption can be changed only on an empty directory; create one, and copy the files into it"
-            }
-            InodeKind::Directory if id != InodeId::ROOT && self.key_of(inode.parent).is_some() => {
-                "a directory keeps the key of the encrypted directory that it is in"
-            }
-            InodeKind::Directory => return Ok(key),
-            _ => "a file gets its encryption from the directory in which it is created",
-        };
-        Err(MdsError::Refused(refusal.into()))
-    }
-
     /// Sets the attributes of a file or directory in a cluster that has layers.
     pub(crate) fn storage_set(&mut self, id: InodeId, inode: Inode, pairs: &[(String, String)], now_ns: u64) -> Answer {
         let volume = VolumeId::of_inode(id);
-        let (mut policy, mut extras) = (inode.policy, self.extras(volume));
+        let (mut policy, mut extras) = (inode.policy, layers::extras(self.tx, volume));
         let pairs = pairs.iter().map(|(key, value)| (key.strip_prefix('/').unwrap_or(key), value));
         if ["replicas", "encoding"].iter().all(|name| pairs.clone().any(|(key, _)| key == *name)) {
             return Err(MdsError::Invalid("give either replicas or encoding, not both".into()));
@@ -125,7 +64,7 @@ impl<K: Kv> Meta<K> {
                     policy.set_redundancy(encoding.redundancy());
                     extras.encoding = Some(encoding);
                 }
-                "encryption" => match self.wanted_key(id, &inode, value)? {
+                "encryption" => match wanted_key(self.tx, id, &inode, value)? {
                     Some(key) if inode.kind == InodeKind::Directory => {
                         extras.tags.insert(KEY_TAG.to_owned(), key.to_string());
                     }
@@ -138,7 +77,75 @@ impl<K: Kv> Meta<K> {
                 }
             }
         }
-        self.change_volume(volume, inode, (policy, extras), now_ns)?;
+        self.stripes().change_volume(volume, inode, (policy, extras), now_ns)?;
         Ok(MdsReply::Done)
     }
+}
+
+/// The master key of an encrypted file or directory.
+pub(crate) fn key_of<K: Kv>(tx: &Tx<K>, id: InodeId) -> Option<KeyId> {
+    let extras = layers::extras(tx, VolumeId::of_inode(id));
+    match extras.head {
+        Some(head) => Some(Encryption::of_marker(&layers::layer(tx, head).ok()?.marker)?.key),
+        None => KeyId::parse(extras.tags.get(KEY_TAG)?),
+    }
+}
+
+/// The salt needs only to be unique, and no inode number is used twice.
+pub(crate) fn encryption_for<K: Kv>(tx: &Tx<K>, file: VolumeId, key: KeyId) -> Encryption {
+    let mut salt = details::global_id(tx, file.0).cluster.0;
+    salt[8..].copy_from_slice(&file.0.to_le_bytes());
+    Encryption { key, salt }
+}
+
+/// False when an inode would bring plaintext, or another key, into an encrypted directory.
+pub(super) fn may_enter<K: Kv>(tx: &Tx<K>, id: InodeId, directory: InodeId) -> bool {
+    let has_key = || tx.inode(id).is_ok_and(|it| matches!(it.kind, InodeKind::File | InodeKind::Directory));
+    key_of(tx, directory).is_none_or(|key| key_of(tx, id) == Some(key) || !has_key())
+}
+
+/// Refuses to link or move such an inode there. On `EXDEV`, mv(1) copies it.
+pub(crate) fn refuse_if_unencrypted<K: Kv>(tx: &Tx<K>, request: &MdsRequest) -> Result<(), MdsError> {
+    let may_move = |from: InodeId, name: &[u8], to: InodeId| {
+        from == to
+            || key_of(tx, to).is_none()
+            || tree::entry(tx, from, name).is_none_or(|it| may_enter(tx, it.inode, to))
+    };
+    let is_allowed = match request {
+        MdsRequest::Link { inode, parent, .. } => may_enter(tx, *inode, *parent),
+        MdsRequest::Rename { parent, name, new_parent, new_name, mode } => {
+            may_move(*parent, name, *new_parent)
+                && (*mode != RenameMode::Exchange || may_move(*new_parent, new_name, *parent))
+        }
+        _ => true,
+    };
+    if is_allowed { Ok(()) } else { Err(posix(errno::EXDEV)) }
+}
+
+/// The attributes that an inode has beside its policy.
+pub(crate) fn storage_pairs<K: Kv>(tx: &Tx<K>, id: InodeId, inode: &Inode) -> Vec<(String, String)> {
+    if inode.kind == InodeKind::Volume {
+        return Vec::new();
+    }
+    let encoding =
+        layers::extras(tx, VolumeId::of_inode(id)).encoding.map(|it| ("encoding".to_owned(), it.to_string()));
+    encoding.into_iter().chain(key_of(tx, id).map(|key| ("encryption".to_owned(), key.to_string()))).collect()
+}
+
+/// The key that `value` names, if the inode may have it.
+fn wanted_key<K: Kv>(tx: &Tx<K>, id: InodeId, inode: &Inode, value: &str) -> Result<Option<KeyId>, MdsError> {
+    let malformed = || MdsError::Invalid(format!("`{}` is neither the id of a key nor `none`", short(value)));
+    let key = (value != "none").then(|| KeyId::parse(value).ok_or_else(malformed)).transpose()?;
+    let refusal = match inode.kind {
+        _ if key == key_of(tx, id) => return Ok(key),
+        InodeKind::Directory if inode.size > 0 => {
+            "encryption can be changed only on an empty directory; create one, and copy the files into it"
+        }
+        InodeKind::Directory if id != InodeId::ROOT && key_of(tx, inode.parent).is_some() => {
+            "a directory keeps the key of the encrypted directory that it is in"
+        }
+        InodeKind::Directory => return Ok(key),
+        _ => "a file gets its encryption from the directory in which it is created",
+    };
+    Err(MdsError::Refused(refusal.into()))
 }

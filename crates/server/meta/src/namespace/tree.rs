@@ -4,10 +4,12 @@
 //! cookie. Front ends check permissions. This module enforces only the rules that also apply to root.
 
 use crate::command::Answer;
+use crate::handlers::NamespaceHandler;
 use crate::state::{Meta, decode_record, errno, posix};
 use crate::storage::keys;
 use crate::storage::kv::Kv;
 use crate::storage::record::{Dentry, Inode, Policy};
+use crate::tx::Tx;
 use cairn_types::{ClientId, ClusterId, InodeId, VolumeId};
 use cairn_wire::mds::{
     DirEntry, InodeKind, LIST_MAX, LeaseMode, MdsError, MdsInfo, MdsReply, NAME_MAX, SYMLINK_MAX, SessionKind, Severity,
@@ -46,67 +48,25 @@ pub(crate) fn check_name(name: &[u8]) -> Result<(), MdsError> {
 
 impl<K: Kv> Meta<K> {
     pub(crate) fn bootstrap(&mut self, cluster: ClusterId, name: String, first: MdsInfo) -> Answer {
-        if let Some(identity) = &self.globals.identity {
+        if let Some(identity) = &self.tx.globals.identity {
             return Err(MdsError::Exists(format!("cluster {}", identity.name)));
         }
-        self.digest(&cluster.0);
-        self.globals.next_mds = first.mds.0.saturating_add(1);
-        self.mds_bootstrap(first);
+        self.tx.digest(&cluster.0);
+        self.tx.globals.next_mds = first.mds.0.saturating_add(1);
+        self.membership().mds_bootstrap(first);
         let text = format!("cluster {name} ({cluster}) was created");
-        self.globals.identity = Some(crate::storage::record::Identity { cluster, name });
-        self.globals.tick_wall_ns = self.globals.wall_ns;
-        let mut root = Inode::new(InodeKind::Directory, 0o755, 0, 0, Policy::default(), self.globals.wall_ns);
+        self.tx.globals.identity = Some(crate::storage::record::Identity { cluster, name });
+        self.tx.globals.tick_wall_ns = self.tx.globals.wall_ns;
+        let mut root = Inode::new(InodeKind::Directory, 0o755, 0, 0, Policy::default(), self.tx.globals.wall_ns);
         root.parent = InodeId::ROOT;
-        self.put_inode(InodeId::ROOT, &root);
-        self.globals.inodes = 1;
-        self.event(Severity::Info, "MDS-1001", text);
+        self.tx.put_inode(InodeId::ROOT, &root);
+        self.tx.globals.inodes = 1;
+        self.tx.event(Severity::Info, "MDS-1001", text);
         Ok(MdsReply::Done)
     }
+}
 
-    /// A directory; also one that was removed and is still open somewhere.
-    pub(crate) fn directory(&self, inode: InodeId) -> Result<Inode, MdsError> {
-        let record = self.inode(inode)?;
-        if record.kind != InodeKind::Directory {
-            return Err(posix(errno::ENOTDIR));
-        }
-        Ok(record)
-    }
-
-    /// A directory that still has its name: only there new entries are made.
-    pub(crate) fn named_directory(&self, inode: InodeId) -> Result<Inode, MdsError> {
-        let record = self.directory(inode)?;
-        if record.nlink == 0 {
-            return Err(posix(errno::ENOENT));
-        }
-        Ok(record)
-    }
-
-    /// The entry of a name.
-    pub(crate) fn entry(&self, parent: InodeId, name: &[u8]) -> Option<Dentry> {
-        self.record(&keys::dentry(parent, name))
-    }
-
-    /// The entry of a name that must exist.
-    pub(crate) fn entry_or_enoent(&self, parent: InodeId, name: &[u8]) -> Result<Dentry, MdsError> {
-        self.entry(parent, name).ok_or(posix(errno::ENOENT))
-    }
-
-    /// Where a new entry goes: the key, and the slot among names of the same hash.
-    fn free_slot(&self, parent: InodeId, name: &[u8]) -> Result<(Vec<u8>, u8), MdsError> {
-        let key = keys::dentry(parent, name);
-        let prefix = &key[..keys::DENTRY_PREFIX];
-        let same = self.kv.scan(prefix, &keys::after(prefix), SLOTS_MAX);
-        if same.is_empty() {
-            return Ok((key, 0));
-        }
-        if same.iter().any(|(other, _)| *other == key) {
-            return Err(posix(errno::EEXIST));
-        }
-        let taken: Vec<u8> = same.iter().map(|(_, value)| decode_record::<Dentry>(value).slot).collect();
-        let slot = (0..=u8::MAX).find(|slot| !taken.contains(slot)).ok_or(posix(errno::ENOSPC))?;
-        Ok((key, slot))
-    }
-
+impl<K: Kv> NamespaceHandler<'_, K> {
     /// Adds an entry that does not exist; the caller has checked that, and updates the directory.
     pub(crate) fn add_entry(
         &mut self,
@@ -115,79 +75,13 @@ impl<K: Kv> Meta<K> {
         inode: InodeId,
         kind: InodeKind,
     ) -> Result<(), MdsError> {
-        let (key, slot) = self.free_slot(parent, name)?;
-        self.put_record(&key, &Dentry { inode, kind, slot });
+        let (key, slot) = free_slot(self.tx, parent, name)?;
+        self.tx.put_record(&key, &Dentry { inode, kind, slot });
         Ok(())
     }
 
     pub(crate) fn remove_entry(&mut self, parent: InodeId, name: &[u8]) {
-        self.delete(&keys::dentry(parent, name));
-    }
-
-    pub(crate) fn lookup(&self, parent: InodeId, name: &[u8]) -> Answer {
-        let inode = self.step(parent, name)?;
-        Ok(MdsReply::Attr(self.inode(inode)?.attr(inode)))
-    }
-
-    /// One step of a walk; `.` and `..` are understood.
-    fn step(&self, parent: InodeId, name: &[u8]) -> Result<InodeId, MdsError> {
-        if name.len() > NAME_MAX {
-            return Err(posix(errno::ENAMETOOLONG));
-        }
-        // An entry shows that the directory exists; only without one it is to be found out why.
-        if let Some(entry) = self.entry(parent, name) {
-            return Ok(entry.inode);
-        }
-        let directory = self.directory(parent)?;
-        match name {
-            b"." => Ok(parent),
-            b".." => Ok(directory.parent),
-            _ => Err(posix(errno::ENOENT)),
-        }
-    }
-
-    /// Walks a path. Symbolic links on the way are followed, a final one is not.
-    pub(crate) fn resolve(&self, path: &[u8]) -> Answer {
-        if path.len() > PATH_MAX {
-            return Err(posix(errno::ENAMETOOLONG));
-        }
-        let split = |path: &[u8]| -> Vec<Vec<u8>> {
-            path.split(|byte| *byte == b'/').filter(|name| !name.is_empty()).rev().map(<[u8]>::to_vec).collect()
-        };
-        // The names still to walk, next one last.
-        let mut names = split(path);
-        let mut at = InodeId::ROOT;
-        let mut hops = 0;
-        while let Some(name) = names.pop() {
-            let next = self.step(at, &name)?;
-            let record = self.inode(next)?;
-            if record.kind == InodeKind::Symlink && !names.is_empty() {
-                hops += 1;
-                if hops > SYMLINK_HOPS_MAX {
-                    return Err(posix(errno::ELOOP));
-                }
-                if record.text.first() == Some(&b'/') {
-                    at = InodeId::ROOT;
-                }
-                names.extend(split(&record.text));
-            } else {
-                at = next;
-            }
-        }
-        Ok(MdsReply::Attr(self.inode(at)?.attr(at)))
-    }
-
-    pub(crate) fn parent(&self, inode: InodeId) -> Answer {
-        let parent = self.directory(inode)?.parent;
-        Ok(MdsReply::Attr(self.inode(parent)?.attr(parent)))
-    }
-
-    pub(crate) fn readlink(&self, inode: InodeId) -> Answer {
-        let record = self.inode(inode)?;
-        if record.kind != InodeKind::Symlink {
-            return Err(posix(errno::EINVAL));
-        }
-        Ok(MdsReply::Bytes(record.text))
+        self.tx.delete(&keys::dentry(parent, name));
     }
 
     pub(crate) fn create(
@@ -202,7 +96,7 @@ impl<K: Kv> Meta<K> {
         self.create_as(client, (parent, name), (None, new), lease, now_ns)
     }
 
-    /// As [`Meta::create`], under a number that was set aside if there is one.
+    /// As [`NamespaceHandler::create`], under a number that was set aside if there is one.
     pub(crate) fn create_as(
         &mut self,
         client: ClientId,
@@ -212,8 +106,8 @@ impl<K: Kv> Meta<K> {
         now_ns: u64,
     ) -> Answer {
         check_name(name)?;
-        let mut directory = self.named_directory(parent)?;
-        let (key, slot) = self.free_slot(parent, name)?;
+        let mut directory = named_directory(self.tx, parent)?;
+        let (key, slot) = free_slot(self.tx, parent, name)?;
         let kind = new.kind;
         let is_directory = kind == InodeKind::Directory;
         if kind == InodeKind::Volume || (kind == InodeKind::Symlink) == new.text.is_empty() {
@@ -227,7 +121,7 @@ impl<K: Kv> Meta<K> {
         {
             return Err(MdsError::Invalid("a lease is granted on files, to client sessions".into()));
         }
-        let inode = reserved.unwrap_or_else(|| InodeId(self.fresh_id()));
+        let inode = reserved.unwrap_or_else(|| InodeId(self.layers().fresh_id()));
         let mut record = Inode::new(kind, new.mode, new.uid, new.gid, directory.policy, now_ns);
         record.rdev = new.rdev;
         record.size = new.text.len() as u64;
@@ -244,14 +138,14 @@ impl<K: Kv> Meta<K> {
         }
         // An encrypted file is opened only by a host that has its key.
         let lease = !self.inherit_storage(parent, inode, &record) && lease;
-        let grant =
-            lease.then(|| self.lease_grant(client, VolumeId::of_inode(inode), &mut record, LeaseMode::Exclusive));
+        let grant = lease
+            .then(|| self.leases().lease_grant(client, VolumeId::of_inode(inode), &mut record, LeaseMode::Exclusive));
         directory.size += 1;
         directory.touch(now_ns);
-        self.put_record(&key, &Dentry { inode, kind, slot });
-        self.put_inode(inode, &record);
-        self.put_inode(parent, &directory);
-        self.globals.inodes += 1;
+        self.tx.put_record(&key, &Dentry { inode, kind, slot });
+        self.tx.put_inode(inode, &record);
+        self.tx.put_inode(parent, &directory);
+        self.tx.globals.inodes += 1;
         Ok(MdsReply::CreatedIn { attr: record.attr(inode), lease: grant, parent: directory.attr(parent) })
     }
 
@@ -281,12 +175,12 @@ impl<K: Kv> Meta<K> {
 
     pub(crate) fn link(&mut self, inode: InodeId, parent: InodeId, name: &[u8], now_ns: u64) -> Answer {
         check_name(name)?;
-        let mut record = self.inode(inode)?;
-        let mut directory = self.named_directory(parent)?;
+        let mut record = self.tx.inode(inode)?;
+        let mut directory = named_directory(self.tx, parent)?;
         if matches!(record.kind, InodeKind::Directory | InodeKind::Volume) {
             return Err(posix(errno::EPERM));
         }
-        if record.nlink == 0 && !super::unnamed::is_linkable(self, inode) {
+        if record.nlink == 0 && !super::unnamed::is_linkable(self.tx, inode) {
             return Err(posix(errno::ENOENT));
         }
         if record.nlink >= NLINK_MAX {
@@ -294,107 +188,221 @@ impl<K: Kv> Meta<K> {
         }
         self.add_entry(parent, name, inode, record.kind)?;
         if record.nlink == 0 {
-            super::unnamed::clear_mark(self, inode);
+            super::unnamed::clear_mark(self.tx, inode);
         }
         record.nlink += 1;
         record.set_ctime(now_ns);
         directory.size += 1;
         directory.touch(now_ns);
-        self.put_inode(inode, &record);
-        self.put_inode(parent, &directory);
+        self.tx.put_inode(inode, &record);
+        self.tx.put_inode(parent, &directory);
         Ok(MdsReply::Attr(record.attr(inode)))
     }
 
     pub(crate) fn unlink(&mut self, parent: InodeId, name: &[u8], now_ns: u64) -> Answer {
         check_name(name)?;
-        let mut directory = self.directory(parent)?;
-        let entry = self.entry_or_enoent(parent, name)?;
+        let mut directory = self::directory(self.tx, parent)?;
+        let entry = entry_or_enoent(self.tx, parent, name)?;
         if entry.kind == InodeKind::Directory {
             return Err(posix(errno::EISDIR));
         }
         self.remove_entry(parent, name);
         directory.size -= 1;
         directory.touch(now_ns);
-        self.put_inode(parent, &directory);
+        self.tx.put_inode(parent, &directory);
         self.lose_name(entry.inode, now_ns);
         Ok(MdsReply::Done)
     }
 
     /// An inode loses one of its names; a directory loses its only one.
     pub(crate) fn lose_name(&mut self, inode: InodeId, now_ns: u64) {
-        let mut record = self.inode(inode).expect("an entry names an inode");
+        let mut record = self.tx.inode(inode).expect("an entry names an inode");
         record.nlink = if record.kind == InodeKind::Directory { 0 } else { record.nlink - 1 };
         record.set_ctime(now_ns);
-        self.put_inode(inode, &record);
+        self.tx.put_inode(inode, &record);
         self.free_if_orphan(inode, record);
     }
 
     pub(crate) fn rmdir(&mut self, parent: InodeId, name: &[u8], now_ns: u64) -> Answer {
         check_name(name)?;
-        let mut directory = self.directory(parent)?;
-        let entry = self.entry_or_enoent(parent, name)?;
+        let mut directory = self::directory(self.tx, parent)?;
+        let entry = entry_or_enoent(self.tx, parent, name)?;
         if entry.kind != InodeKind::Directory {
             return Err(posix(errno::ENOTDIR));
         }
-        if self.directory(entry.inode)?.size > 0 {
+        if self::directory(self.tx, entry.inode)?.size > 0 {
             return Err(posix(errno::ENOTEMPTY));
         }
         self.remove_entry(parent, name);
         directory.size -= 1;
         directory.nlink -= 1;
         directory.touch(now_ns);
-        self.put_inode(parent, &directory);
-        let mut removed = self.inode(entry.inode)?.attr(entry.inode);
+        self.tx.put_inode(parent, &directory);
+        let mut removed = self.tx.inode(entry.inode)?.attr(entry.inode);
         self.lose_name(entry.inode, now_ns);
         removed.nlink = 0;
         removed.ctime_ns = now_ns;
         Ok(MdsReply::Attr(removed))
     }
+}
 
-    /// Entries after a cookie: `hash << 8 | slot`, ascending. An entry that exists during the whole listing is listed
-    /// exactly once, whatever else happens in the directory.
-    pub(crate) fn read_dir(&self, inode: InodeId, cookie: u64, limit: u32, attributes: bool) -> Answer {
-        self.directory(inode)?;
-        let limit = (limit as usize).clamp(1, LIST_MAX);
-        let end = keys::after(&keys::one(keys::DENTRY, inode.0));
-        let mut from = keys::dentry_prefix(inode, cookie >> 8).to_vec();
-        let mut entries: Vec<DirEntry> = Vec::new();
-        let mut more = true;
-        while more && entries.len() < limit {
-            let mut page = self.kv.scan(&from, &end, limit + 1);
-            more = page.len() > limit;
-            if let Some((last, _)) = page.last() {
-                // Entries of one hash are sorted by slot below, so the last hash of a page must be there completely.
-                let hash_end = keys::after(&last[..keys::DENTRY_PREFIX]);
-                let next = [last.as_slice(), &[0]].concat();
-                page.extend(self.kv.scan(&next, &hash_end, SLOTS_MAX));
-                from = hash_end;
-            }
-            let mut found: Vec<DirEntry> = page
-                .iter()
-                .map(|(key, value)| {
-                    let entry: Dentry = decode_record(value);
-                    let hash = keys::number(key, keys::DENTRY_PREFIX - 8) & ((1 << 56) - 1);
-                    DirEntry {
-                        name: key[keys::DENTRY_PREFIX..].to_vec(),
-                        inode: entry.inode,
-                        kind: entry.kind,
-                        cookie: hash << 8 | u64::from(entry.slot),
-                        attr: None,
-                    }
-                })
-                .filter(|entry| entry.cookie > cookie)
-                .collect();
-            found.sort_by_key(|entry| entry.cookie);
-            entries.extend(found);
-        }
-        let end = !more && entries.len() <= limit;
-        entries.truncate(limit);
-        if attributes {
-            for entry in &mut entries {
-                entry.attr = Some(self.inode(entry.inode)?.attr(entry.inode));
-            }
-        }
-        Ok(MdsReply::Entries { entries, end })
+/// A directory; also one that was removed and is still open somewhere.
+pub(crate) fn directory<K: Kv>(tx: &Tx<K>, inode: InodeId) -> Result<Inode, MdsError> {
+    let record = tx.inode(inode)?;
+    if record.kind != InodeKind::Directory {
+        return Err(posix(errno::ENOTDIR));
     }
+    Ok(record)
+}
+
+/// A directory that still has its name: only there new entries are made.
+pub(crate) fn named_directory<K: Kv>(tx: &Tx<K>, inode: InodeId) -> Result<Inode, MdsError> {
+    let record = directory(tx, inode)?;
+    if record.nlink == 0 {
+        return Err(posix(errno::ENOENT));
+    }
+    // A saved directory has the link count of its original.
+    if crate::directory_snapshots::original_of(tx, inode).is_some() {
+        return Err(posix(errno::EROFS));
+    }
+    Ok(record)
+}
+
+/// The entry of a name.
+pub(crate) fn entry<K: Kv>(tx: &Tx<K>, parent: InodeId, name: &[u8]) -> Option<Dentry> {
+    tx.record(&keys::dentry(parent, name))
+}
+
+/// The entry of a name that must exist.
+pub(crate) fn entry_or_enoent<K: Kv>(tx: &Tx<K>, parent: InodeId, name: &[u8]) -> Result<Dentry, MdsError> {
+    entry(tx, parent, name).ok_or(posix(errno::ENOENT))
+}
+
+/// Where a new entry goes: the key, and the slot among names of the same hash.
+fn free_slot<K: Kv>(tx: &Tx<K>, parent: InodeId, name: &[u8]) -> Result<(Vec<u8>, u8), MdsError> {
+    let key = keys::dentry(parent, name);
+    let prefix = &key[..keys::DENTRY_PREFIX];
+    let same = tx.kv().scan(prefix, &keys::after(prefix), SLOTS_MAX);
+    if same.is_empty() {
+        return Ok((key, 0));
+    }
+    if same.iter().any(|(other, _)| *other == key) {
+        return Err(posix(errno::EEXIST));
+    }
+    let taken: Vec<u8> = same.iter().map(|(_, value)| decode_record::<Dentry>(value).slot).collect();
+    let slot = (0..=u8::MAX).find(|slot| !taken.contains(slot)).ok_or(posix(errno::ENOSPC))?;
+    Ok((key, slot))
+}
+
+pub(crate) fn lookup<K: Kv>(tx: &Tx<K>, parent: InodeId, name: &[u8]) -> Answer {
+    let inode = step(tx, parent, name)?;
+    Ok(MdsReply::Attr(tx.inode(inode)?.attr(inode)))
+}
+
+/// One step of a walk; `.` and `..` are understood.
+fn step<K: Kv>(tx: &Tx<K>, parent: InodeId, name: &[u8]) -> Result<InodeId, MdsError> {
+    if name.len() > NAME_MAX {
+        return Err(posix(errno::ENAMETOOLONG));
+    }
+    // An entry shows that the directory exists; only without one it is to be found out why.
+    if let Some(entry) = self::entry(tx, parent, name) {
+        return Ok(entry.inode);
+    }
+    let directory = self::directory(tx, parent)?;
+    match name {
+        b"." => Ok(parent),
+        b".." => Ok(directory.parent),
+        _ => Err(posix(errno::ENOENT)),
+    }
+}
+
+/// Walks a path. Symbolic links on the way are followed, a final one is not.
+pub(crate) fn resolve<K: Kv>(tx: &Tx<K>, path: &[u8]) -> Answer {
+    if path.len() > PATH_MAX {
+        return Err(posix(errno::ENAMETOOLONG));
+    }
+    let split = |path: &[u8]| -> Vec<Vec<u8>> {
+        path.split(|byte| *byte == b'/').filter(|name| !name.is_empty()).rev().map(<[u8]>::to_vec).collect()
+    };
+    // The names still to walk, next one last.
+    let mut names = split(path);
+    let mut at = InodeId::ROOT;
+    let mut hops = 0;
+    while let Some(name) = names.pop() {
+        let next = step(tx, at, &name)?;
+        let record = tx.inode(next)?;
+        if record.kind == InodeKind::Symlink && !names.is_empty() {
+            hops += 1;
+            if hops > SYMLINK_HOPS_MAX {
+                return Err(posix(errno::ELOOP));
+            }
+            if record.text.first() == Some(&b'/') {
+                at = InodeId::ROOT;
+            }
+            names.extend(split(&record.text));
+        } else {
+            at = next;
+        }
+    }
+    Ok(MdsReply::Attr(tx.inode(at)?.attr(at)))
+}
+
+pub(crate) fn parent<K: Kv>(tx: &Tx<K>, inode: InodeId) -> Answer {
+    let parent = directory(tx, inode)?.parent;
+    Ok(MdsReply::Attr(tx.inode(parent)?.attr(parent)))
+}
+
+pub(crate) fn readlink<K: Kv>(tx: &Tx<K>, inode: InodeId) -> Answer {
+    let record = tx.inode(inode)?;
+    if record.kind != InodeKind::Symlink {
+        return Err(posix(errno::EINVAL));
+    }
+    Ok(MdsReply::Bytes(record.text))
+}
+
+/// Entries after a cookie: `hash << 8 | slot`, ascending. An entry that exists during the whole listing is listed
+/// exactly once, whatever else happens in the directory.
+pub(crate) fn read_dir<K: Kv>(tx: &Tx<K>, inode: InodeId, cookie: u64, limit: u32, attributes: bool) -> Answer {
+    directory(tx, inode)?;
+    let limit = (limit as usize).clamp(1, LIST_MAX);
+    let end = keys::after(&keys::one(keys::DENTRY, inode.0));
+    let mut from = keys::dentry_prefix(inode, cookie >> 8).to_vec();
+    let mut entries: Vec<DirEntry> = Vec::new();
+    let mut more = true;
+    while more && entries.len() < limit {
+        let mut page = tx.kv().scan(&from, &end, limit + 1);
+        more = page.len() > limit;
+        if let Some((last, _)) = page.last() {
+            // Entries of one hash are sorted by slot below, so the last hash of a page must be there completely.
+            let hash_end = keys::after(&last[..keys::DENTRY_PREFIX]);
+            let next = [last.as_slice(), &[0]].concat();
+            page.extend(tx.kv().scan(&next, &hash_end, SLOTS_MAX));
+            from = hash_end;
+        }
+        let mut found: Vec<DirEntry> = page
+            .iter()
+            .map(|(key, value)| {
+                let entry: Dentry = decode_record(value);
+                let hash = keys::number(key, keys::DENTRY_PREFIX - 8) & ((1 << 56) - 1);
+                DirEntry {
+                    name: key[keys::DENTRY_PREFIX..].to_vec(),
+                    inode: entry.inode,
+                    kind: entry.kind,
+                    cookie: hash << 8 | u64::from(entry.slot),
+                    attr: None,
+                }
+            })
+            .filter(|entry| entry.cookie > cookie)
+            .collect();
+        found.sort_by_key(|entry| entry.cookie);
+        entries.extend(found);
+    }
+    let end = !more && entries.len() <= limit;
+    entries.truncate(limit);
+    if attributes {
+        for entry in &mut entries {
+            entry.attr = Some(tx.inode(entry.inode)?.attr(entry.inode));
+        }
+    }
+    Ok(MdsReply::Entries { entries, end })
 }

@@ -4,11 +4,12 @@
 //! mark on that handle, which allows one link. Format: `docs/formats/metadata.md`.
 
 use crate::command::Answer;
-use crate::namespace::tree::S_ISGID;
-use crate::state::Meta;
+use crate::handlers::NamespaceHandler;
+use crate::namespace::tree::{self, S_ISGID};
 use crate::storage::keys;
 use crate::storage::kv::Kv;
 use crate::storage::record::Inode;
+use crate::tx::Tx;
 use cairn_types::{ClientId, InodeId};
 use cairn_wire::mds::{InodeKind, MdsReply, UnnamedFile};
 
@@ -16,39 +17,44 @@ use cairn_wire::mds::{InodeKind, MdsReply, UnnamedFile};
 const LINKABLE: &[u8] = &[1];
 
 /// Creates a file with the policy and the key of its directory, and opens a handle of `client` on it.
-pub(crate) fn create<K: Kv>(meta: &mut Meta<K>, client: ClientId, new: &UnnamedFile, now_ns: u64) -> Answer {
-    let directory = meta.named_directory(new.parent)?;
+pub(crate) fn create<K: Kv>(
+    namespace: &mut NamespaceHandler<'_, K>,
+    client: ClientId,
+    new: &UnnamedFile,
+    now_ns: u64,
+) -> Answer {
+    let directory = tree::named_directory(namespace.tx, new.parent)?;
     let gid = if directory.mode & S_ISGID == 0 { new.gid } else { directory.gid };
-    let inode = InodeId(meta.globals.next_inode);
-    meta.globals.next_inode += 1;
+    let inode = InodeId(namespace.tx.globals.next_inode);
+    namespace.tx.globals.next_inode += 1;
     let mut record = Inode::new(InodeKind::File, new.mode, new.uid, gid, directory.policy, now_ns);
     (record.nlink, record.handles) = (0, 1);
-    meta.inherit_storage(new.parent, inode, &record);
-    meta.put_inode(inode, &record);
-    crate::directory_quotas::add_unnamed(meta, new.parent, inode);
-    meta.put_record(&keys::two(keys::HANDLE, inode.0, client.0), &record.handles);
+    namespace.inherit_storage(new.parent, inode, &record);
+    namespace.tx.put_inode(inode, &record);
+    crate::directory_quotas::add_unnamed(namespace.tx, new.parent, inode);
+    namespace.tx.put_record(&keys::two(keys::HANDLE, inode.0, client.0), &record.handles);
     let mark = if new.is_linkable { LINKABLE } else { &[] };
-    meta.put(&keys::two(keys::HANDLE_OF, client.0, inode.0), mark.to_vec());
-    meta.globals.inodes += 1;
+    namespace.tx.put(&keys::two(keys::HANDLE_OF, client.0, inode.0), mark.to_vec());
+    namespace.tx.globals.inodes += 1;
     Ok(MdsReply::Attr(record.attr(inode)))
 }
 
 /// The key of the mark of a file that may get its first name.
-fn mark_of<K: Kv>(meta: &Meta<K>, inode: InodeId) -> Option<Vec<u8>> {
+fn mark_of<K: Kv>(tx: &Tx<K>, inode: InodeId) -> Option<Vec<u8>> {
     let prefix = keys::one(keys::HANDLE, inode.0);
-    let handles = meta.kv.scan(&prefix, &keys::after(&prefix), usize::MAX);
+    let handles = tx.kv().scan(&prefix, &keys::after(&prefix), usize::MAX);
     let mut keys = handles.iter().map(|(key, _)| keys::two(keys::HANDLE_OF, keys::number(key, 9), inode.0).to_vec());
-    keys.find(|key| meta.kv.view(key, |value| value == Some(LINKABLE)))
+    keys.find(|key| tx.kv().view(key, |value| value == Some(LINKABLE)))
 }
 
 /// True when a file without names has never had one, and may be linked.
-pub(super) fn is_linkable<K: Kv>(meta: &Meta<K>, inode: InodeId) -> bool {
-    mark_of(meta, inode).is_some()
+pub(super) fn is_linkable<K: Kv>(tx: &Tx<K>, inode: InodeId) -> bool {
+    mark_of(tx, inode).is_some()
 }
 
 /// The file got its first name. If it loses that, it cannot get another.
-pub(super) fn clear_mark<K: Kv>(meta: &mut Meta<K>, inode: InodeId) {
-    if let Some(key) = mark_of(meta, inode) {
-        meta.put(&key, Vec::new());
+pub(super) fn clear_mark<K: Kv>(tx: &mut Tx<K>, inode: InodeId) {
+    if let Some(key) = mark_of(tx, inode) {
+        tx.put(&key, Vec::new());
     }
 }

@@ -2,12 +2,19 @@
 //! finds, and that is applied by a command of its own. See `docs/design/replica-reports.md`.
 
 use crate::command::Answer;
+use crate::config;
+use crate::handlers::NodeHandler;
+use crate::nodes::fleet::Fleet;
+use crate::redundancy::damaged;
 use crate::state::{Meta, decode_record};
 use crate::storage::keys;
 use crate::storage::kv::{Kv, Pairs};
 use crate::storage::record::{Chunk, Order, OrderKindRecord};
+use crate::stripes;
+use crate::tx::Tx;
+use crate::volume::chunks;
 use cairn_stdx::{limit, planted};
-use cairn_types::{ChunkId, CsId};
+use cairn_types::{ChunkId, CsId, VolumeId};
 use cairn_wire::mds::replicas::{Digest, RANGE_REPLICAS_MAX, ReplicaReply};
 use cairn_wire::mds::{ChunkReport, MdsError, MdsReply, ReplicaRole};
 
@@ -32,7 +39,7 @@ fn id_of(key: &[u8]) -> ChunkId {
 impl<K: Kv> Expected<'_, K> {
     fn range(&self, after: ChunkId, upto: ChunkId, limit: usize) -> Pairs {
         let from = keys::copy(self.cs, ChunkId(after.0.saturating_add(1)));
-        self.meta.kv.scan(&from, &[&keys::copy(self.cs, upto)[..], &[0]].concat(), limit)
+        self.meta.tx.kv().scan(&from, &[&keys::copy(self.cs, upto)[..], &[0]].concat(), limit)
     }
 
     /// True when the ids in a range have this digest. It reads only the index by server.
@@ -65,10 +72,11 @@ impl<K: Kv> Expected<'_, K> {
                 suspects.extend(self.is_new_orphan(orphan).then_some(orphan.chunk));
             }
             let (volume, index) = decode_record(place);
-            let chunk = self.meta.chunk(volume, index).expect("the index by server names chunks that exist");
+            let chunk =
+                chunks::chunk(&self.meta.tx, volume, index).expect("the index by server names chunks that exist");
             let differs = match listed.next_if(|report| report.chunk == id) {
                 Some(report) => self.is_news(report, &chunk),
-                None => self.is_loss(&chunk, self.meta.group_of(volume, &chunk).is_some()),
+                None => self.is_loss(&chunk, stripes::health::group_of(&self.meta.tx, volume, &chunk).is_some()),
             };
             suspects.extend(differs.then_some(id));
         }
@@ -81,10 +89,10 @@ impl<K: Kv> Expected<'_, K> {
     }
 
     fn is_new_orphan(&self, report: &ChunkReport) -> bool {
-        let order: Option<Order> = self.meta.record(&keys::order(self.cs, report.chunk));
+        let order: Option<Order> = self.meta.tx.record(&keys::order(self.cs, report.chunk));
         let is_going = order.is_some_and(|it| it.kind == OrderKindRecord::Delete && it.version >= report.version);
-        let is_unallocated = report.chunk.0 >= self.meta.globals.next_chunk;
-        (is_unallocated || !(is_going || self.meta.on_hold())) && !planted!("comparison_overlooks_orphans")
+        let is_unallocated = report.chunk.0 >= self.meta.tx.globals.next_chunk;
+        (is_unallocated || !(is_going || config::on_hold(&self.meta.tx))) && !planted!("comparison_overlooks_orphans")
     }
 
     fn is_news(&self, report: &ChunkReport, chunk: &Chunk) -> bool {
@@ -96,7 +104,8 @@ impl<K: Kv> Expected<'_, K> {
     fn is_loss(&self, chunk: &Chunk, is_shard: bool) -> bool {
         let Some(replica) = chunk.replica(self.cs) else { return true };
         let was_there = replica.role == ReplicaRole::Current && chunk.holders.contains(&self.cs);
-        let is_replaceable = !chunk.is_last_current(self.cs) || (is_shard && !self.meta.is_marked(chunk, self.cs));
+        let is_replaceable =
+            !chunk.is_last_current(self.cs) || (is_shard && !damaged::is_marked(&self.meta.upkeep, chunk, self.cs));
         was_there && is_replaceable && !planted!("comparison_overlooks_losses")
     }
 }
@@ -107,13 +116,12 @@ impl<K: Kv> Meta<K> {
     /// # Errors
     /// When the server is unknown or was removed.
     pub fn expected(&self, cs: CsId) -> Result<Expected<'_, K>, MdsError> {
-        match self.servers.get(&cs) {
-            None => Err(MdsError::NotFound(cs.to_string())),
-            Some(server) if server.dropped => Err(MdsError::Refused(format!("{cs} was removed from the cluster"))),
-            Some(_) => Ok(Expected { meta: self, cs }),
-        }
+        check_known(&self.fleet, cs)?;
+        Ok(Expected { meta: self, cs })
     }
+}
 
+impl<K: Kv> NodeHandler<'_, K> {
     pub(crate) fn cs_differences(
         &mut self,
         cs: CsId,
@@ -122,25 +130,36 @@ impl<K: Kv> Meta<K> {
         present: &[ChunkReport],
         missing: &[ChunkId],
     ) -> Answer {
-        self.expected(cs)?;
+        check_known(self.fleet, cs)?;
         if present.len() + missing.len() > DIFFERENCES_MAX {
             return Err(MdsError::Invalid(format!("a report has at most {DIFFERENCES_MAX} differences")));
         }
         if let Some(turned_away) = self.judge_start(cs, boot) {
             return Ok(turned_away);
         }
-        let find = |meta: &Self, id| meta.place(cs, id).and_then(|at| Some((at, meta.chunk(at.0, at.1)?)));
         for report in present {
-            match find(self, report.chunk) {
+            match find_copy(self.tx, cs, report.chunk) {
                 Some((place, chunk)) => self.report_copy(cs, report, place, &chunk),
                 None => self.report_orphan(cs, report),
             }
         }
         for id in missing {
-            if let Some((place, chunk)) = find(self, *id) {
+            if let Some((place, chunk)) = find_copy(self.tx, cs, *id) {
                 self.report_missing(cs, place, &chunk);
             }
         }
         Ok(MdsReply::Replicas(ReplicaReply::Compared { upto }))
     }
+}
+
+fn check_known(fleet: &Fleet, cs: CsId) -> Result<(), MdsError> {
+    match fleet.servers.get(&cs) {
+        None => Err(MdsError::NotFound(cs.to_string())),
+        Some(server) if server.dropped => Err(MdsError::Refused(format!("{cs} was removed from the cluster"))),
+        Some(_) => Ok(()),
+    }
+}
+
+fn find_copy<K: Kv>(tx: &Tx<K>, cs: CsId, id: ChunkId) -> Option<((VolumeId, u64), Chunk)> {
+    chunks::place(tx, cs, id).and_then(|at| Some((at, chunks::chunk(tx, at.0, at.1)?)))
 }

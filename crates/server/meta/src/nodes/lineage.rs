@@ -5,9 +5,11 @@
 //! as durable. `docs/design/chunk-server.md` says which cases this detects.
 
 use crate::command::Answer;
+use crate::handlers::NodeHandler;
 use crate::state::Meta;
 use crate::storage::keys;
 use crate::storage::kv::Kv;
+use crate::tx::Tx;
 use cairn_stdx::planted;
 use cairn_types::CsId;
 use cairn_wire::mds::facts::EventFact;
@@ -163,13 +165,16 @@ impl Known {
 }
 
 impl<K: Kv> Meta<K> {
-    fn lineage(&self, cs: CsId) -> Option<Known> {
-        self.record(&keys::server(keys::LINEAGE, cs))
+    /// True when a process is of the start of its server that was let in last.
+    pub fn is_of_last_start(&self, cs: CsId, boot: u64) -> bool {
+        is_of_last_start(&self.tx, cs, boot)
     }
+}
 
+impl<K: Kv> NodeHandler<'_, K> {
     /// Judges a registration: none when it is let in, else the answer that turns it away.
     pub(crate) fn judge_lineage(&mut self, cs: CsId, told: &Lineage) -> Option<MdsReply> {
-        let known = self.lineage(cs);
+        let known = lineage(self.tx, cs);
         let first = Known {
             generation: told.generation,
             nonce: told.nonce,
@@ -181,10 +186,10 @@ impl<K: Kv> Meta<K> {
         match known.map_or(Ok(first), |known| known.next(told)) {
             Ok(next) => {
                 if told.follows_dropped_log() && known.is_none_or(|known| known.nonce != told.nonce) {
-                    crate::damage::witness::note_dropped_log(self, cs);
+                    self.damage().note_dropped_log(cs);
                 }
                 if known != Some(next) {
-                    self.put_record(&keys::server(keys::LINEAGE, cs), &next);
+                    self.tx.put_record(&keys::server(keys::LINEAGE, cs), &next);
                 }
                 None
             }
@@ -192,13 +197,8 @@ impl<K: Kv> Meta<K> {
         }
     }
 
-    /// True when this very registration has been let in and confirmed.
-    pub(crate) fn is_admitted(&self, cs: CsId, told: &Lineage) -> bool {
-        self.lineage(cs).is_some_and(|known| known.confirmed && known.next(told) == Ok(known))
-    }
-
     fn turn_away(&mut self, cs: CsId, why: &str) -> MdsReply {
-        let (why, advice) = match self.lineage(cs).is_some_and(|known| known.forked) {
+        let (why, advice) = match lineage(self.tx, cs).is_some_and(|known| known.forked) {
             true => (FORKED, "Remove"),
             false => (why, "Start the directory that ran last; if that one is lost, remove"),
         };
@@ -207,34 +207,18 @@ impl<K: Kv> Meta<K> {
              with `cairn cs delete -f {}` and create an empty one: its replicas are rebuilt from the others",
             cs.0
         );
-        if let Some(known) = self.lineage(cs).filter(|known| !known.reported) {
+        if let Some(known) = lineage(self.tx, cs).filter(|known| !known.reported) {
             let known = Known { reported: true, ..known };
-            self.put_record(&keys::server(keys::LINEAGE, cs), &known);
-            let text = super::legacy_wording::stored_text(&reason, self.level());
-            self.event_with_fact(Severity::Error, "MDS-4004", text, EventFact::CsRejected { cs });
+            self.tx.put_record(&keys::server(keys::LINEAGE, cs), &known);
+            let text = super::legacy_wording::stored_text(&reason, self.tx.level());
+            self.tx.event_with_fact(Severity::Error, "MDS-4004", text, EventFact::CsRejected { cs });
         }
         MdsReply::CsTurnedAway { reason }
     }
 
-    /// A server begins anew with an empty store: a process that still runs with the old one is turned away, in silence.
-    pub(crate) fn forget_starts(&mut self, cs: CsId) {
-        let none = Known { reported: true, ..Known::of_nobody() };
-        self.put_record(&keys::server(keys::LINEAGE, cs), &none);
-    }
-
-    /// True when a process is of the start of its server that was let in last.
-    pub fn is_of_last_start(&self, cs: CsId, boot: u64) -> bool {
-        self.lineage(cs).is_none_or(|known| known.boot == boot)
-    }
-
-    /// The process of a server that was let in last; zero when none is known.
-    pub(crate) fn last_boot(&self, cs: CsId) -> u64 {
-        self.lineage(cs).map_or(0, |known| known.boot)
-    }
-
     /// The answer to a process whose server was started from another copy of its directory meanwhile.
     pub(crate) fn judge_start(&mut self, cs: CsId, boot: u64) -> Option<MdsReply> {
-        let overtaken = !self.is_of_last_start(cs, boot);
+        let overtaken = !is_of_last_start(self.tx, cs, boot);
         overtaken
             .then(|| self.turn_away(cs, "another process was admitted, with a copy of this store or with a new disk"))
     }
@@ -244,13 +228,13 @@ impl<K: Kv> Meta<K> {
         if let Some(answer) = self.judge_start(cs, boot) {
             return Ok(answer);
         }
-        if let Some(known) = self.lineage(cs).filter(|known| known.durable < durable) {
-            self.put_record(&keys::server(keys::LINEAGE, cs), &Known { durable, ..known });
+        if let Some(known) = lineage(self.tx, cs).filter(|known| known.durable < durable) {
+            self.tx.put_record(&keys::server(keys::LINEAGE, cs), &Known { durable, ..known });
         }
-        if let Some(server) = self.servers.get_mut(&cs).filter(|server| stopping && !server.stopped) {
+        if let Some(server) = self.fleet.servers.get_mut(&cs).filter(|server| stopping && !server.stopped) {
             server.stopped = true;
-            self.changed();
-            self.digest(&cairn_wire::encode(&(cs, stopping)));
+            self.tx.changed();
+            self.tx.digest(&cairn_wire::encode(&(cs, stopping)));
         }
         Ok(MdsReply::Done)
     }
@@ -260,12 +244,12 @@ impl<K: Kv> Meta<K> {
     /// second), and what they have settled since rests on it.
     pub(crate) fn cs_heard(&mut self, logs: &[HeardLog]) -> Answer {
         for log in logs {
-            let Some(known) = self.lineage(log.cs) else { continue };
+            let Some(known) = lineage(self.tx, log.cs) else { continue };
             let next = known.heard(log);
             if next == known || planted!("heard_logs_ignored") {
                 continue;
             }
-            self.put_record(&keys::server(keys::LINEAGE, log.cs), &next);
+            self.tx.put_record(&keys::server(keys::LINEAGE, log.cs), &next);
             if next.boot != known.boot {
                 let why = format!(
                     "it reported {} durable log groups to clients and came back with fewer: it was started from an \
@@ -274,14 +258,38 @@ impl<K: Kv> Meta<K> {
                 );
                 self.turn_away(log.cs, &why);
                 // The answer to its heartbeat ends the process.
-                self.push_orders(log.cs);
+                self.tx.push_orders(log.cs);
             }
         }
-        let refused = logs.iter().find(|log| log.now != 0 && !self.is_of_last_start(log.cs, log.now));
+        let refused = logs.iter().find(|log| log.now != 0 && !is_of_last_start(self.tx, log.cs, log.now));
         Ok(refused.map_or(MdsReply::Done, |log| MdsReply::CsTurnedAway {
             reason: format!("the process that responds as {} is not the one that the cluster admitted", log.cs),
         }))
     }
+}
+
+fn lineage<K: Kv>(tx: &Tx<K>, cs: CsId) -> Option<Known> {
+    tx.record(&keys::server(keys::LINEAGE, cs))
+}
+
+/// True when this very registration has been let in and confirmed.
+pub(crate) fn is_admitted<K: Kv>(tx: &Tx<K>, cs: CsId, told: &Lineage) -> bool {
+    lineage(tx, cs).is_some_and(|known| known.confirmed && known.next(told) == Ok(known))
+}
+
+/// A server begins anew with an empty store: a process that still runs with the old one is turned away, in silence.
+pub(crate) fn forget_starts<K: Kv>(tx: &mut Tx<K>, cs: CsId) {
+    let none = Known { reported: true, ..Known::of_nobody() };
+    tx.put_record(&keys::server(keys::LINEAGE, cs), &none);
+}
+
+pub(crate) fn is_of_last_start<K: Kv>(tx: &Tx<K>, cs: CsId, boot: u64) -> bool {
+    lineage(tx, cs).is_none_or(|known| known.boot == boot)
+}
+
+/// The process of a server that was let in last; zero when none is known.
+pub(crate) fn last_boot<K: Kv>(tx: &Tx<K>, cs: CsId) -> u64 {
+    lineage(tx, cs).map_or(0, |known| known.boot)
 }
 
 #[cfg(test)]

@@ -5,18 +5,27 @@
 //! the full servers would stop following once their image cannot grow and their log fills up. Without a quorum nothing
 //! would work: no leases, no heartbeats, and none of the deletions that free space.
 
+use crate::handlers::MembershipHandler;
+use crate::monitor::health_events;
+use crate::namespace::tree;
+use crate::nodes::sessions::Sessions;
 use crate::state::Meta;
 use crate::storage::keys;
 use crate::storage::kv::Kv;
+use crate::tx::Tx;
+use crate::userkv;
+use crate::volume::{catalog, chunks};
 use cairn_stdx::planted;
 use cairn_types::{MdsId, format_size};
 use cairn_wire::mds::catalog::CatalogRequest;
+use cairn_wire::mds::directory_snapshots::DirectorySnapshotRequest;
 use cairn_wire::mds::facts::EventFact;
 use cairn_wire::mds::file_layers::FileLayerRequest;
 use cairn_wire::mds::layers::LayerRequest;
 use cairn_wire::mds::quotas::QuotaRequest;
 use cairn_wire::mds::stripes::StripeRequest;
 use cairn_wire::mds::{MdsCondition, MdsError, MdsLag, MdsReply, MdsRequest, Severity};
+use std::collections::BTreeMap;
 
 /// Figures for the event about a change.
 pub(crate) struct Figures {
@@ -25,80 +34,34 @@ pub(crate) struct Figures {
     pub silent_s: u64,
 }
 
+/// Metadata servers that something ails.
+pub(crate) type Ailing = BTreeMap<MdsId, MdsCondition>;
+
 impl<K: Kv> Meta<K> {
     /// What ails a metadata server, as the cluster knows.
     pub fn mds_condition(&self, mds: MdsId) -> MdsCondition {
-        self.ailing.get(&mds).copied().unwrap_or_default()
+        mds_condition(&self.ailing, mds)
     }
 
     /// Who leads, and from which term, as the log of events says.
     pub fn leader_told(&self) -> Option<(MdsId, u64)> {
-        self.record(&keys::one(keys::AILING, 0))
-    }
-
-    /// Those that vote, how many of them have room, and how many must.
-    fn voters_with_room(&self) -> (usize, usize, usize) {
-        let voters = || self.globals.members.values().filter(|member| member.info.voter);
-        let all = voters().count();
-        let with_room = voters().filter(|member| !self.mds_condition(member.info.mds).no_room).count();
-        (all, with_room, all / 2 + 1)
+        leader_told(&self.tx)
     }
 
     /// True while too few metadata servers have room for what would add to the metadata.
     pub fn lacks_room(&self) -> bool {
-        // With all in order, as nearly always, nothing is counted.
-        !self.ailing.is_empty() && {
-            let (_, with_room, needed) = self.voters_with_room();
-            with_room < needed
-        }
+        lacks_room(&self.tx, &self.ailing)
     }
+}
 
-    /// True when carrying the request out makes the metadata larger, lastingly and without bound. What exists already
-    /// is answered as ever.
-    fn grows(&self, request: &MdsRequest) -> bool {
-        use MdsRequest::*;
-        match request {
-            Create { parent, name, .. } | Symlink { parent, name, .. } | Link { parent, name, .. } => {
-                self.lookup(*parent, name).is_err()
-            }
-            VolumeCreate { name, .. } => self.volume_get(name).is_err(),
-            ChunkAllocate { volume, indexes, .. } => indexes.iter().any(|index| self.chunk(*volume, *index).is_none()),
-            Layer(LayerRequest::AllocateReserved { data, index, .. }) => self.chunk(*data, *index).is_none(),
-            KvPut { key, .. } => self.user_get(key) == MdsReply::Kv { value: None },
-            CreateUnnamed(_) => true,
-            Quota(QuotaRequest::Set { directory, bytes, files, .. }) => {
-                *bytes.max(files) > Some(0) && self.kv.get(&keys::one(keys::QUOTA, directory.0)).is_none()
-            }
-            SetXattr { .. } | Layer(LayerRequest::File(FileLayerRequest::Clone { .. })) => true,
-            Catalog(CatalogRequest::Create { .. } | CatalogRequest::TemplateSet { .. }) => true,
-            Layer(LayerRequest::CutBegin { .. } | LayerRequest::ReceiveBegin { .. }) => true,
-            Stripe(StripeRequest::DraftBegin { .. } | StripeRequest::DraftGroup { .. }) => true,
-            _ => false,
-        }
-    }
-
-    /// The refusal of a request that needs room there is not.
-    pub(crate) fn refuse_without_room(&self, request: &MdsRequest) -> Option<MdsError> {
-        if !self.lacks_room() || !self.grows(request) || planted!("metadata_grow_without_room") {
-            return None;
-        }
-        let full: Vec<String> = self.ailing.iter().filter(|(_, c)| c.no_room).map(|(mds, _)| mds.to_string()).collect();
-        // Deleting data frees nothing there.
-        let is_free = self.level() >= cairn_types::Level::FREE_WORDING;
-        let or = if is_free { "add metadata servers elsewhere" } else { "delete files or volumes" };
-        Some(MdsError::NoSpace(format!(
-            "the disks of {} have no free space for more metadata; free some space on them, or {or}",
-            full.join(", ")
-        )))
-    }
-
+impl<K: Kv> MembershipHandler<'_, K> {
     pub(crate) fn mds_condition_changed(&mut self, mds: MdsId, new: MdsCondition, figures: &Figures) {
-        let Some(info) = self.globals.members.get(&mds).map(|member| member.info.clone()) else { return };
-        let old = self.mds_condition(mds);
+        let Some(info) = self.tx.globals.members.get(&mds).map(|member| member.info.clone()) else { return };
+        let old = mds_condition(self.ailing, mds);
         if new == old {
             return;
         }
-        let lacked = self.lacks_room();
+        let lacked = lacks_room(self.tx, self.ailing);
         self.set_condition(mds, new);
         let who = format!("{mds} at {}", info.addr);
         if new.no_room != old.no_room {
@@ -114,7 +77,7 @@ impl<K: Kv> Meta<K> {
                 ),
                 false => (Severity::Info, "MDS-1031", format!("{who} has free disk space again: {free} free")),
             };
-            self.event(severity, code, text);
+            self.tx.event(severity, code, text);
         }
         if new.lag != old.lag {
             let (lacks, silent) = (figures.lacks, figures.silent_s);
@@ -141,14 +104,14 @@ impl<K: Kv> Meta<K> {
                 }
                 MdsLag::None => (Severity::Info, "JRN-1035", format!("{who} has caught up")),
             };
-            self.event_with_fact(severity, code, text, EventFact::MdsLag { mds });
+            self.tx.event_with_fact(severity, code, text, EventFact::MdsLag { mds });
         }
         self.tell_of_room(lacked);
     }
 
     /// The record of a server that has left goes with it.
     pub(crate) fn forget_condition(&mut self, mds: MdsId) {
-        let lacked = self.lacks_room();
+        let lacked = lacks_room(self.tx, self.ailing);
         self.set_condition(mds, MdsCondition::default());
         self.tell_of_room(lacked);
     }
@@ -157,17 +120,17 @@ impl<K: Kv> Meta<K> {
         let key = keys::one(keys::AILING, mds.0);
         if new != MdsCondition::default() {
             self.ailing.insert(mds, new);
-            self.put_record(&key, &new);
+            self.tx.put_record(&key, &new);
         } else if self.ailing.remove(&mds).is_some() {
-            self.delete(&key);
+            self.tx.delete(&key);
         }
     }
 
     fn tell_of_room(&mut self, lacked: bool) {
-        if self.lacks_room() == lacked {
+        if lacks_room(self.tx, self.ailing) == lacked {
             return;
         }
-        let (all, with_room, needed) = self.voters_with_room();
+        let (all, with_room, needed) = voters_with_room(self.tx, self.ailing);
         let figures = format!("{with_room} of {all} metadata servers have free disk space, {needed} are required");
         let (severity, code, text) = match lacked {
             false => {
@@ -176,17 +139,87 @@ impl<K: Kv> Meta<K> {
             }
             true => (Severity::Info, "MDS-1038", format!("{figures}: operations that add metadata are accepted again")),
         };
-        self.event(severity, code, text);
+        self.tx.event(severity, code, text);
     }
 
     pub(crate) fn mds_leads(&mut self, mds: MdsId, term: u64) {
-        let Some(addr) = self.globals.members.get(&mds).map(|member| member.info.addr) else { return };
-        if self.leader_told().is_some_and(|(_, told)| told >= term) {
+        let Some(addr) = self.tx.globals.members.get(&mds).map(|member| member.info.addr) else { return };
+        if leader_told(self.tx).is_some_and(|(_, told)| told >= term) {
             return;
         }
-        self.put_record(&keys::one(keys::AILING, 0), &(mds, term));
-        self.tell_health_again();
+        self.tx.put_record(&keys::one(keys::AILING, 0), &(mds, term));
+        health_events::tell_health_again(self.tx);
         let text = format!("{mds} at {addr} is the leader of the metadata servers in term {term}");
-        self.event(Severity::Info, "JRN-1036", text);
+        self.tx.event(Severity::Info, "JRN-1036", text);
     }
+}
+
+pub(crate) fn mds_condition(ailing: &Ailing, mds: MdsId) -> MdsCondition {
+    ailing.get(&mds).copied().unwrap_or_default()
+}
+
+pub(crate) fn leader_told<K: Kv>(tx: &Tx<K>) -> Option<(MdsId, u64)> {
+    tx.record(&keys::one(keys::AILING, 0))
+}
+
+/// Those that vote, how many of them have room, and how many must.
+fn voters_with_room<K: Kv>(tx: &Tx<K>, ailing: &Ailing) -> (usize, usize, usize) {
+    let voters = || tx.globals.members.values().filter(|member| member.info.voter);
+    let all = voters().count();
+    let with_room = voters().filter(|member| !mds_condition(ailing, member.info.mds).no_room).count();
+    (all, with_room, all / 2 + 1)
+}
+
+pub(crate) fn lacks_room<K: Kv>(tx: &Tx<K>, ailing: &Ailing) -> bool {
+    // With all in order, as nearly always, nothing is counted.
+    !ailing.is_empty() && {
+        let (_, with_room, needed) = voters_with_room(tx, ailing);
+        with_room < needed
+    }
+}
+
+/// True when carrying the request out makes the metadata larger, lastingly and without bound. What exists already
+/// is answered as ever.
+fn grows<K: Kv>(tx: &Tx<K>, sessions: &Sessions, request: &MdsRequest) -> bool {
+    use MdsRequest::*;
+    match request {
+        Create { parent, name, .. } | Symlink { parent, name, .. } | Link { parent, name, .. } => {
+            tree::lookup(tx, *parent, name).is_err()
+        }
+        VolumeCreate { name, .. } => catalog::volume_get(tx, sessions, name).is_err(),
+        ChunkAllocate { volume, indexes, .. } => {
+            indexes.iter().any(|index| chunks::chunk(tx, *volume, *index).is_none())
+        }
+        Layer(LayerRequest::AllocateReserved { data, index, .. }) => chunks::chunk(tx, *data, *index).is_none(),
+        KvPut { key, .. } => userkv::user_get(tx, key) == MdsReply::Kv { value: None },
+        CreateUnnamed(_) | DirectorySnapshot(DirectorySnapshotRequest::Begin { .. }) => true,
+        Quota(QuotaRequest::Set { directory, bytes, files, .. }) => {
+            *bytes.max(files) > Some(0) && tx.kv().get(&keys::one(keys::QUOTA, directory.0)).is_none()
+        }
+        SetXattr { .. } | Layer(LayerRequest::File(FileLayerRequest::Clone { .. })) => true,
+        Catalog(CatalogRequest::Create { .. } | CatalogRequest::TemplateSet { .. }) => true,
+        Layer(LayerRequest::CutBegin { .. } | LayerRequest::ReceiveBegin { .. }) => true,
+        Stripe(StripeRequest::DraftBegin { .. } | StripeRequest::DraftGroup { .. }) => true,
+        _ => false,
+    }
+}
+
+/// The refusal of a request that needs room there is not.
+pub(crate) fn refuse_without_room<K: Kv>(
+    tx: &Tx<K>,
+    sessions: &Sessions,
+    ailing: &Ailing,
+    request: &MdsRequest,
+) -> Option<MdsError> {
+    if !lacks_room(tx, ailing) || !grows(tx, sessions, request) || planted!("metadata_grow_without_room") {
+        return None;
+    }
+    let full: Vec<String> = ailing.iter().filter(|(_, c)| c.no_room).map(|(mds, _)| mds.to_string()).collect();
+    // Deleting data frees nothing there.
+    let is_free = tx.level() >= cairn_types::Level::FREE_WORDING;
+    let or = if is_free { "add metadata servers elsewhere" } else { "delete files or volumes" };
+    Some(MdsError::NoSpace(format!(
+        "the disks of {} have no free space for more metadata; free some space on them, or {or}",
+        full.join(", ")
+    )))
 }

@@ -1,6 +1,7 @@
 //! Cluster membership: metadata servers, chunk servers and client sessions.
 
 pub(crate) mod comparison;
+pub(crate) mod fleet;
 pub(crate) mod legacy_wording;
 pub(crate) mod lineage;
 pub(crate) mod mds_health;

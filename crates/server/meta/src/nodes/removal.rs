@@ -2,12 +2,21 @@
 //! removed server.
 
 use crate::command::Answer;
+use crate::handlers::NodeHandler;
+use crate::layers;
+use crate::nodes::fleet::{self, Fleet};
+use crate::nodes::{lineage, servers};
 use crate::redundancy::placement::{self, PlacementRequest};
-use crate::state::{Meta, decode_record};
+use crate::redundancy::upkeep::Upkeep;
+use crate::redundancy::{background, damaged, repair};
+use crate::state::decode_record;
 use crate::storage::keys;
 use crate::storage::kv::Kv;
 use crate::storage::record::{Chunk, Inode, Presence, Standing};
 use crate::storage::versioned::DataRole;
+use crate::stripes;
+use crate::tx::Tx;
+use crate::volume::chunks;
 use cairn_stdx::{limit, planted};
 use cairn_types::{CsId, InodeId, VolumeId, format_size};
 use cairn_wire::mds::small_files::is_pack;
@@ -84,15 +93,15 @@ impl Survey {
     }
 }
 
-impl<K: Kv> Meta<K> {
+impl<K: Kv> NodeHandler<'_, K> {
     pub(crate) fn cs_remove(&mut self, cs: CsId, force: bool, cancel: bool) -> Answer {
-        let server = self.known_server(cs)?;
+        let server = servers::known_server(self.fleet, cs)?;
         if cancel {
             if !server.draining {
                 return Err(MdsError::Refused(format!("{cs} is not being removed")));
             }
         } else if force {
-            self.check_drop(cs)?;
+            check_drop(self.fleet, cs)?;
             let lost = self.all_lost(cs)?;
             if lost.chunks > 0 {
                 return Err(MdsError::Refused(format!(
@@ -104,15 +113,15 @@ impl<K: Kv> Meta<K> {
                 )));
             }
         } else {
-            self.check_drain(cs)?;
+            check_drain(self.tx, self.fleet, cs)?;
         }
         self.begin_removal(cs, force, cancel)
     }
 
     /// Drops a server whatever is lost with it.
     pub(crate) fn cs_abandon(&mut self, cs: CsId) -> Answer {
-        self.known_server(cs)?;
-        self.check_drop(cs)?;
+        servers::known_server(self.fleet, cs)?;
+        check_drop(self.fleet, cs)?;
         let lost = self.all_lost(cs)?;
         let answer = self.begin_removal(cs, true, false);
         if answer.is_ok() && lost.chunks > 0 {
@@ -122,32 +131,32 @@ impl<K: Kv> Meta<K> {
                 lost.count(),
                 lost.names()
             );
-            self.event(Severity::Error, "MDS-4014", text);
+            self.tx.event(Severity::Error, "MDS-4014", text);
         }
         answer
     }
 
     /// Does what was checked.
     fn begin_removal(&mut self, cs: CsId, force: bool, cancel: bool) -> Answer {
-        let server = self.known_server(cs)?;
+        let server = servers::known_server(self.fleet, cs)?;
         let was = server.state();
         match (cancel, force) {
             (true, _) => server.draining = false,
             (false, true) => server.dropped = true,
             (false, false) => server.draining = true,
         }
-        self.changed();
-        self.digest(&cairn_wire::encode(&(cs, force, cancel)));
-        self.topology_changed();
+        self.tx.changed();
+        self.tx.digest(&cairn_wire::encode(&(cs, force, cancel)));
+        fleet::topology_changed(self.tx, self.fleet);
         self.server_state_changed(cs, was);
         // A silent server that is drained stays inactive in name, yet its chunks count differently.
-        self.sweep_start(cs);
+        background::sweep_start(self.tx, cs);
         Ok(MdsReply::Done)
     }
 
     /// Gives a removed server a new, empty store.
     pub(crate) fn cs_replace(&mut self, cs: CsId, store: [u8; 16]) -> Answer {
-        let server = self.servers.get(&cs).ok_or_else(|| MdsError::NotFound(cs.to_string()))?;
+        let server = self.fleet.servers.get(&cs).ok_or_else(|| MdsError::NotFound(cs.to_string()))?;
         if !server.dropped {
             return match server.store == store {
                 // The answer was lost.
@@ -159,13 +168,15 @@ impl<K: Kv> Meta<K> {
                 ))),
             };
         }
-        if let Some(other) = self.servers.iter().find_map(|(other, server)| (server.store == store).then_some(other)) {
+        if let Some(other) =
+            self.fleet.servers.iter().find_map(|(other, server)| (server.store == store).then_some(other))
+        {
             return Err(MdsError::Refused(format!("this store belongs to {other}; create a new one")));
         }
         let prefix = keys::server(keys::COPY, cs);
-        let left = self.kv.scan(&prefix, &keys::after(&prefix), EXAMINE_MAX).len() as u64;
+        let left = self.tx.kv().scan(&prefix, &keys::after(&prefix), EXAMINE_MAX).len() as u64;
         if left > 0 && !planted!("replaced_store_keeps_copies") {
-            if self.kv.get(&keys::server(keys::SWEEP, cs)).is_some() {
+            if self.tx.kv().get(&keys::server(keys::SWEEP, cs)).is_some() {
                 return Ok(MdsReply::CsReplaced { left });
             }
             // What was given up with `--lose-data`: an empty store must not be taken for these copies.
@@ -177,262 +188,287 @@ impl<K: Kv> Meta<K> {
                 lost.names()
             )));
         }
-        self.drop_orders(cs);
-        self.forget_starts(cs);
-        let disk = self.next_disk(cs);
+        self.redundancy().drop_orders(cs);
+        lineage::forget_starts(self.tx, cs);
+        let disk = next_disk(self.tx, self.fleet, cs);
         self.set_disk(cs, disk);
-        let server = self.servers.get_mut(&cs).expect("looked up above");
+        let server = self.fleet.servers.get_mut(&cs).expect("looked up above");
         let was = server.state();
         (server.store, server.dropped, server.draining) = (store, false, false);
         (server.failed, server.presence, server.stats) = (None, Presence::Inactive, CsStats::default());
-        self.changed();
-        self.digest(&cairn_wire::encode(&(cs, store)));
-        self.event(Severity::Info, "MDS-4012", format!("{cs} gets a new, empty store in place of its old one"));
-        self.topology_changed();
+        self.tx.changed();
+        self.tx.digest(&cairn_wire::encode(&(cs, store)));
+        self.tx.event(Severity::Info, "MDS-4012", format!("{cs} gets a new, empty store in place of its old one"));
+        fleet::topology_changed(self.tx, self.fleet);
         self.server_state_changed(cs, was);
         Ok(MdsReply::CsReplaced { left: 0 })
     }
 
-    /// The number of the next disk of a server: higher than any it had, also before the metadata were recovered, if
-    /// they ever were.
-    pub(crate) fn next_disk(&self, cs: CsId) -> u32 {
-        let seconds = u32::try_from(self.globals.wall_ns / 1_000_000_000).unwrap_or(u32::MAX);
-        seconds.max(self.disk(cs).saturating_add(1))
-    }
-
     pub(crate) fn set_disk(&mut self, cs: CsId, disk: u32) {
-        self.disks.insert(cs, disk);
-        self.put_record(&keys::server(keys::DISK, cs), &disk);
-    }
-
-    /// A piece of what removing a server would mean.
-    pub(crate) fn cs_examine(&self, cs: CsId, volume: VolumeId, index: u64) -> Answer {
-        let server = self.servers.get(&cs).ok_or_else(|| MdsError::NotFound(cs.to_string()))?;
-        if server.dropped {
-            return Err(MdsError::Refused(format!("{cs} was removed from the cluster")));
-        }
-        let Examined { chunks, lost, next, homeless, needed } = self.examine(cs, (volume, index), EXAMINE_MAX, true);
-        let words = |checked: Result<(), MdsError>| match checked {
-            Ok(()) => None,
-            Err(MdsError::Refused(why)) => Some(why),
-            Err(other) => Some(other.to_string()),
-        };
-        let name = |volume: VolumeId| match self.volume_name(volume).as_str() {
-            "" => format!("the file with inode {}", volume.0),
-            name => format!("volume {name}"),
-        };
-        let no_place = |volume| {
-            if let Some(DataRole::Shard(..)) = self.role(volume) {
-                return format!(
-                    "no other chunk server can take the shards that {} has on {cs}: every other failure domain has a \
-                     shard of the same stripe group or is full; add servers first, or choose an encoding with fewer \
-                     shards",
-                    name(volume)
-                );
-            }
-            format!(
-                "no other chunk server can take the replicas that {} has on {cs}: it has as many replicas as there \
-                 are failure domains, or the other servers are full; add servers first, or lower its replicas or its \
-                 failure domain",
-                name(volume)
-            )
-        };
-        let not_yet = |volume| {
-            format!(
-                "a stale replica on {cs} may have blocks of {} that no reachable replica has: start {cs}, so that \
-                 they can be copied",
-                name(volume)
-            )
-        };
-        let drain = words(self.check_drain(cs)).or_else(|| homeless.map(no_place)).or_else(|| needed.map(not_yet));
-        let force = words(self.check_drop(cs));
-        Ok(MdsReply::CsExamined { chunks, lost, next, drain, force })
+        self.fleet.disks.insert(cs, disk);
+        self.tx.put_record(&keys::server(keys::DISK, cs), &disk);
     }
 
     /// What would be lost with a server. Of one with very many copies it takes several commands to know: until then who
     /// asks is told to come again.
     fn all_lost(&mut self, cs: CsId) -> Result<Lost, MdsError> {
         let key = keys::server(keys::SURVEY, cs);
-        let away: Vec<CsId> = self.servers.keys().copied().filter(|cs| !self.standing(*cs).answers()).collect();
-        let begun: Option<Survey> = self.record(&key);
+        let away: Vec<CsId> =
+            self.fleet.servers.keys().copied().filter(|cs| !repair::standing(self.fleet, *cs).answers()).collect();
+        let begun: Option<Survey> = self.tx.record(&key);
         let is_begun = begun.is_some();
         // Copies that were in reach may no longer be when another server has gone since.
-        let holds =
-            |survey: &Survey| !survey.is_old(self.globals.clock_ns) && away.iter().all(|cs| survey.away.contains(cs));
+        let holds = |survey: &Survey| {
+            !survey.is_old(self.tx.globals.clock_ns) && away.iter().all(|cs| survey.away.contains(cs))
+        };
         let begun = begun.filter(holds);
         let new = || Survey { lost: Lost::default(), next: Some((VolumeId(0), 0)), looked_ns: 0, away };
-        let survey = self.go_on(cs, begun.unwrap_or_else(new), call_copies());
+        let survey = go_on(self.tx, self.fleet, &self.upkeep, cs, begun.unwrap_or_else(new), call_copies());
         if survey.next.is_some() {
-            self.in_steps(|meta| meta.put_record(&key, &survey));
+            self.tx.in_steps(|tx| tx.put_record(&key, &survey));
             return Err(MdsError::Unavailable(format!("the replicas on {cs} are being checked")));
         }
         if is_begun {
-            self.in_steps(|meta| meta.delete(&key));
+            self.tx.in_steps(|tx| tx.delete(&key));
         }
         Ok(survey.lost)
     }
 
-    /// Looks at up to `limit` copies more.
-    fn go_on(&self, cs: CsId, mut survey: Survey, limit: usize) -> Survey {
-        if let Some(from) = survey.next {
-            // What is found beside a server that has returned holds no longer when it goes again.
-            survey.away.retain(|cs| !self.standing(*cs).answers());
-            let Examined { lost, next, .. } = self.examine(cs, from, limit, false);
-            lost.into_iter().for_each(|lost| survey.lost.add(lost));
-            (survey.next, survey.looked_ns) = (next, self.globals.clock_ns);
-        }
-        survey
-    }
-
-    /// A chunk has a current copy less, or one more that is damaged: what is known so far of a server that is needed
-    /// for it now no longer holds.
-    pub(crate) fn forget_surveys(&mut self, chunk: &Chunk) {
-        for cs in chunk.servers() {
-            let key = keys::server(keys::SURVEY, cs);
-            if !matches!(self.fate_without(chunk, cs), Fate::Kept) && self.kv.get(&key).is_some() {
-                self.delete(&key);
-            }
-        }
-    }
-
     /// Goes on for those who were told to come again.
     pub(crate) fn run_surveys(&mut self) {
-        let surveys = self.kv.scan(&[keys::SURVEY], &[keys::SURVEY + 1], usize::MAX);
+        let surveys = self.tx.kv().scan(&[keys::SURVEY], &[keys::SURVEY + 1], usize::MAX);
         let share = (tick_copies() / surveys.len().max(1)).max(1);
         for (key, value) in surveys {
             let survey: Survey = decode_record(&value);
-            if survey.is_old(self.globals.clock_ns) {
-                self.delete(&key);
+            if survey.is_old(self.tx.globals.clock_ns) {
+                self.tx.delete(&key);
             } else if survey.next.is_some() {
                 let cs = CsId(u32::from_be_bytes(key[1..5].try_into().expect("four bytes")));
-                let survey = self.go_on(cs, survey, share);
-                self.put_record(&key, &survey);
+                let survey = go_on(self.tx, self.fleet, &self.upkeep, cs, survey, share);
+                self.tx.put_record(&key, &survey);
             }
         }
     }
+}
 
-    /// Looks at copies of a server: what would be lost with it, and with `moving` whether they may go elsewhere.
-    fn examine(&self, cs: CsId, from: (VolumeId, u64), limit: usize, moving: bool) -> Examined {
-        let end = keys::after(&keys::server(keys::REPLICA, cs));
-        let replicas = self.kv.scan(&keys::replica(cs, from.0, from.1), &end, limit);
-        let place = |key: &[u8]| (VolumeId(keys::number(key, 5)), keys::number(key, 13));
-        let mut places: BTreeSet<(VolumeId, u64)> = replicas.iter().map(|(key, _)| place(key)).collect();
-        let last = places.last().copied().filter(|_| replicas.len() == limit);
-        // An old copy counts where the others are damaged.
-        let damaged = self.damaged.iter().filter_map(|(chunk, _)| self.place(cs, *chunk));
-        places.extend(damaged.filter(|place| *place >= from && last.is_none_or(|last| *place <= last)));
-        let mut examined = Examined { next: last.map(|(volume, index)| (volume, index + 1)), ..Examined::default() };
-        for (volume, index) in places {
-            let Some(chunk) = self.chunk(volume, index) else { continue };
-            let (fate, is_old) = (self.fate_without(&chunk, cs), chunk.replica(cs).is_none());
-            if is_old && matches!(fate, Fate::Kept) {
-                continue;
+/// The number of the next disk of a server: higher than any it had, also before the metadata were recovered, if
+/// they ever were.
+pub(crate) fn next_disk<K: Kv>(tx: &Tx<K>, fleet: &Fleet, cs: CsId) -> u32 {
+    let seconds = u32::try_from(tx.globals.wall_ns / 1_000_000_000).unwrap_or(u32::MAX);
+    seconds.max(chunks::disk(fleet, cs).saturating_add(1))
+}
+
+/// A piece of what removing a server would mean.
+pub(crate) fn cs_examine<K: Kv>(
+    tx: &Tx<K>,
+    fleet: &Fleet,
+    upkeep: &Upkeep,
+    cs: CsId,
+    volume: VolumeId,
+    index: u64,
+) -> Answer {
+    let server = fleet.servers.get(&cs).ok_or_else(|| MdsError::NotFound(cs.to_string()))?;
+    if server.dropped {
+        return Err(MdsError::Refused(format!("{cs} was removed from the cluster")));
+    }
+    let Examined { chunks, lost, next, homeless, needed } =
+        examine(tx, fleet, upkeep, cs, (volume, index), EXAMINE_MAX, true);
+    let words = |checked: Result<(), MdsError>| match checked {
+        Ok(()) => None,
+        Err(MdsError::Refused(why)) => Some(why),
+        Err(other) => Some(other.to_string()),
+    };
+    let name = |volume: VolumeId| match volume_name(tx, volume).as_str() {
+        "" => format!("the file with inode {}", volume.0),
+        name => format!("volume {name}"),
+    };
+    let no_place = |volume| {
+        if let Some(DataRole::Shard(..)) = layers::role(tx, volume) {
+            return format!(
+                "no other chunk server can take the shards that {} has on {cs}: every other failure domain has a \
+                 shard of the same stripe group or is full; add servers first, or choose an encoding with fewer \
+                 shards",
+                name(volume)
+            );
+        }
+        format!(
+            "no other chunk server can take the replicas that {} has on {cs}: it has as many replicas as there \
+             are failure domains, or the other servers are full; add servers first, or lower its replicas or its \
+             failure domain",
+            name(volume)
+        )
+    };
+    let not_yet = |volume| {
+        format!(
+            "a stale replica on {cs} may have blocks of {} that no reachable replica has: start {cs}, so that \
+             they can be copied",
+            name(volume)
+        )
+    };
+    let drain = words(check_drain(tx, fleet, cs)).or_else(|| homeless.map(no_place)).or_else(|| needed.map(not_yet));
+    let force = words(check_drop(fleet, cs));
+    Ok(MdsReply::CsExamined { chunks, lost, next, drain, force })
+}
+
+/// Looks at up to `limit` copies more.
+fn go_on<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, cs: CsId, mut survey: Survey, limit: usize) -> Survey {
+    if let Some(from) = survey.next {
+        // What is found beside a server that has returned holds no longer when it goes again.
+        survey.away.retain(|cs| !repair::standing(fleet, *cs).answers());
+        let Examined { lost, next, .. } = examine(tx, fleet, upkeep, cs, from, limit, false);
+        lost.into_iter().for_each(|lost| survey.lost.add(lost));
+        (survey.next, survey.looked_ns) = (next, tx.globals.clock_ns);
+    }
+    survey
+}
+
+/// A chunk has a current copy less, or one more that is damaged: what is known so far of a server that is needed
+/// for it now no longer holds.
+pub(crate) fn forget_surveys<K: Kv>(tx: &mut Tx<K>, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk) {
+    for cs in chunk.servers() {
+        let key = keys::server(keys::SURVEY, cs);
+        if !matches!(fate_without(tx, fleet, upkeep, chunk, cs), Fate::Kept) && tx.kv().get(&key).is_some() {
+            tx.delete(&key);
+        }
+    }
+}
+
+/// Looks at copies of a server: what would be lost with it, and with `moving` whether they may go elsewhere.
+fn examine<K: Kv>(
+    tx: &Tx<K>,
+    fleet: &Fleet,
+    upkeep: &Upkeep,
+    cs: CsId,
+    from: (VolumeId, u64),
+    limit: usize,
+    moving: bool,
+) -> Examined {
+    let end = keys::after(&keys::server(keys::REPLICA, cs));
+    let replicas = tx.kv().scan(&keys::replica(cs, from.0, from.1), &end, limit);
+    let place = |key: &[u8]| (VolumeId(keys::number(key, 5)), keys::number(key, 13));
+    let mut places: BTreeSet<(VolumeId, u64)> = replicas.iter().map(|(key, _)| place(key)).collect();
+    let last = places.last().copied().filter(|_| replicas.len() == limit);
+    // An old copy counts where the others are damaged.
+    let damaged = upkeep.damaged.iter().filter_map(|(chunk, _)| chunks::place(tx, cs, *chunk));
+    places.extend(damaged.filter(|place| *place >= from && last.is_none_or(|last| *place <= last)));
+    let mut examined = Examined { next: last.map(|(volume, index)| (volume, index + 1)), ..Examined::default() };
+    for (volume, index) in places {
+        let Some(chunk) = chunks::chunk(tx, volume, index) else { continue };
+        let (fate, is_old) = (fate_without(tx, fleet, upkeep, &chunk, cs), chunk.replica(cs).is_none());
+        if is_old && matches!(fate, Fate::Kept) {
+            continue;
+        }
+        examined.chunks += 1;
+        let is_away = !repair::standing(fleet, cs).answers();
+        examined.needed = examined.needed.or((is_old && is_away).then_some(volume));
+        if moving && examined.homeless.is_none() && !can_move(tx, fleet, upkeep, &chunk, volume, cs) {
+            examined.homeless = Some(volume);
+        }
+        let (only, unreachable) = match fate {
+            Fate::Kept => continue,
+            Fate::Lost => (1, 0),
+            Fate::Unreachable => (0, 1),
+        };
+        // Shards are listed under their layer.
+        let volume = stripes::health::group_of(tx, volume, &chunk).map_or(volume, |(data, _)| data);
+        let volume = crate::packs::pack_of_layer(tx, volume).unwrap_or(volume);
+        match examined.lost.last_mut().filter(|lost| lost.volume == volume) {
+            Some(lost) => {
+                lost.only += only;
+                lost.unreachable += unreachable;
             }
-            examined.chunks += 1;
-            let is_away = !self.standing(cs).answers();
-            examined.needed = examined.needed.or((is_old && is_away).then_some(volume));
-            if moving && examined.homeless.is_none() && !self.can_move(&chunk, volume, cs) {
-                examined.homeless = Some(volume);
-            }
-            let (only, unreachable) = match fate {
-                Fate::Kept => continue,
-                Fate::Lost => (1, 0),
-                Fate::Unreachable => (0, 1),
-            };
-            // Shards are listed under their layer.
-            let volume = self.group_of(volume, &chunk).map_or(volume, |(data, _)| data);
-            let volume = crate::packs::pack_of_layer(self, volume).unwrap_or(volume);
-            match examined.lost.last_mut().filter(|lost| lost.volume == volume) {
-                Some(lost) => {
-                    lost.only += only;
-                    lost.unreachable += unreachable;
-                }
-                None => examined.lost.push(LostChunks { volume, name: self.volume_name(volume), only, unreachable }),
-            }
+            None => examined.lost.push(LostChunks { volume, name: volume_name(tx, volume), only, unreachable }),
         }
-        examined
     }
+    examined
+}
 
-    /// True when the copy on this server could be made elsewhere, or is one more than wanted.
-    fn can_move(&self, chunk: &Chunk, volume: VolumeId, cs: CsId) -> bool {
-        let stays =
-            |other: &CsId| *other != cs && self.standing(*other) == Standing::Good && !self.is_damaged(chunk, *other);
-        let taken: Vec<CsId> = chunk.replicas.iter().map(|replica| replica.cs).collect();
-        let members: Vec<CsId> = taken.iter().copied().filter(stays).collect();
-        let Ok(Inode { policy, .. }) = self.inode(InodeId(volume.0)) else { return true };
-        let is_spare = members.len() >= policy.replicas as usize;
-        // What only this one may have is gathered in another copy first. One that is covered can make room for it.
-        let is_gathered = || self.may_go(chunk, cs) || self.next_covered(chunk, 0).is_some_and(|other| other != cs);
-        if chunk.replica(cs).is_none() || (is_spare && is_gathered()) {
-            return true;
-        }
-        let excluded = [taken, self.barred_for(chunk)].concat();
-        let wish = PlacementRequest { members: &members, excluded: &excluded, ..self.wish(chunk.id, &policy, true) };
-        !placement::choose(&wish, self.slots()).is_empty()
+/// True when the copy on this server could be made elsewhere, or is one more than wanted.
+fn can_move<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk, volume: VolumeId, cs: CsId) -> bool {
+    let stays = |other: &CsId| {
+        *other != cs
+            && repair::standing(fleet, *other) == Standing::Good
+            && !repair::is_damaged(fleet, upkeep, chunk, *other)
+    };
+    let taken: Vec<CsId> = chunk.replicas.iter().map(|replica| replica.cs).collect();
+    let members: Vec<CsId> = taken.iter().copied().filter(stays).collect();
+    let Ok(Inode { policy, .. }) = tx.inode(InodeId(volume.0)) else { return true };
+    let is_spare = members.len() >= policy.replicas as usize;
+    // What only this one may have is gathered in another copy first. One that is covered can make room for it.
+    let is_gathered = || {
+        damaged::may_go(tx, fleet, upkeep, chunk, cs)
+            || damaged::next_covered(tx, fleet, upkeep, chunk, 0).is_some_and(|other| other != cs)
+    };
+    if chunk.replica(cs).is_none() || (is_spare && is_gathered()) {
+        return true;
     }
+    let excluded = [taken, stripes::health::barred_for(tx, fleet, chunk)].concat();
+    let wish = PlacementRequest { members: &members, excluded: &excluded, ..chunks::wish(tx, chunk.id, &policy, true) };
+    !placement::choose(&wish, servers::slots(tx, fleet)).is_empty()
+}
 
-    fn fate_without(&self, chunk: &Chunk, cs: CsId) -> Fate {
-        let answers = |cs: CsId| self.standing(cs).answers();
-        let is_source = |cs: CsId| answers(cs) && !self.is_marked(chunk, cs);
-        if self.is_covered(chunk, cs) || self.is_decodable_without(chunk, cs) {
-            return Fate::Kept;
-        }
-        let mut others = chunk.currents().filter(|other| *other != cs).peekable();
-        if chunk.replica(cs).is_none_or(|replica| replica.role != ReplicaRole::Current) {
-            // It may have what is damaged in all that are there. One that is being made of them has nothing else; but
-            // one that left the set may have been complete, and the others were damaged since.
-            let is_old = chunk.has_stale(cs) || (chunk.replica(cs).is_some() && !chunk.anew.contains(&cs));
-            let is_needed = is_old && self.is_torn(chunk);
-            return if is_needed { Fate::Unreachable } else { Fate::Kept };
-        }
-        if others.peek().is_none() {
-            return Fate::Lost;
-        }
-        // Unsure replicas count only in pairs.
-        let worth = |cs: CsId| 2 - usize::from(crate::damage::witness::is_unsure(self, chunk, cs));
-        if others.filter(|cs| is_source(*cs)).map(worth).sum::<usize>() >= 2 { Fate::Kept } else { Fate::Unreachable }
+fn fate_without<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk, cs: CsId) -> Fate {
+    let answers = |cs: CsId| repair::standing(fleet, cs).answers();
+    let is_source = |cs: CsId| answers(cs) && !damaged::is_marked(upkeep, chunk, cs);
+    if damaged::is_covered(tx, fleet, chunk, cs) || stripes::health::is_decodable_without(tx, fleet, upkeep, chunk, cs)
+    {
+        return Fate::Kept;
     }
+    let mut others = chunk.currents().filter(|other| *other != cs).peekable();
+    if chunk.replica(cs).is_none_or(|replica| replica.role != ReplicaRole::Current) {
+        // It may have what is damaged in all that are there. One that is being made of them has nothing else; but
+        // one that left the set may have been complete, and the others were damaged since.
+        let is_old = chunk.has_stale(cs) || (chunk.replica(cs).is_some() && !chunk.anew.contains(&cs));
+        let is_needed = is_old && damaged::is_torn(fleet, upkeep, chunk);
+        return if is_needed { Fate::Unreachable } else { Fate::Kept };
+    }
+    if others.peek().is_none() {
+        return Fate::Lost;
+    }
+    // Unsure replicas count only in pairs.
+    let worth = |cs: CsId| 2 - usize::from(crate::damage::witness::is_unsure(tx, upkeep, chunk, cs));
+    if others.filter(|cs| is_source(*cs)).map(worth).sum::<usize>() >= 2 { Fate::Kept } else { Fate::Unreachable }
+}
 
-    fn volume_name(&self, volume: VolumeId) -> String {
-        let inode: Option<Inode> = self.record(&keys::inode(InodeId(volume.0)));
-        let is_volume = |inode: &Inode| inode.kind == cairn_wire::mds::InodeKind::Volume;
-        inode.filter(is_volume).map_or_else(String::new, |inode| self.shown_name(volume, &inode))
-    }
+fn volume_name<K: Kv>(tx: &Tx<K>, volume: VolumeId) -> String {
+    let inode: Option<Inode> = tx.record(&keys::inode(InodeId(volume.0)));
+    let is_volume = |inode: &Inode| inode.kind == cairn_wire::mds::InodeKind::Volume;
+    inode.filter(is_volume).map_or_else(String::new, |inode| layers::shown_name(tx, volume, &inode))
+}
 
-    /// Refuses to drop a server that works.
-    fn check_drop(&self, cs: CsId) -> Result<(), MdsError> {
-        match self.servers[&cs].state() {
-            CsState::Active | CsState::Draining => {
-                Err(MdsError::Refused(format!("{cs} is reachable; remove it without -f, which moves its data first")))
-            }
-            CsState::Inactive | CsState::Offline | CsState::Failed | CsState::Dropped => Ok(()),
+/// Refuses to drop a server that works.
+fn check_drop(fleet: &Fleet, cs: CsId) -> Result<(), MdsError> {
+    match fleet.servers[&cs].state() {
+        CsState::Active | CsState::Draining => {
+            Err(MdsError::Refused(format!("{cs} is reachable; remove it without -f, which moves its data first")))
         }
+        CsState::Inactive | CsState::Offline | CsState::Failed | CsState::Dropped => Ok(()),
     }
+}
 
-    /// Refuses a drain that cannot end.
-    fn check_drain(&self, cs: CsId) -> Result<(), MdsError> {
-        let leaving = &self.servers[&cs];
-        let others = self.servers.iter().filter(|(other, server)| **other != cs && server.state() == CsState::Active);
-        let (count, free) = others.fold((0u64, 0u64), |(count, free), (_, server)| {
-            (count + 1, free.saturating_add(server.stats.capacity.saturating_sub(server.stats.used)))
-        });
-        let root = self.inode(cairn_types::InodeId::ROOT)?.policy;
-        if leaving.stats.used > 0 && count < u64::from(root.replicas) {
-            return Err(MdsError::Refused(format!(
-                "{count} active chunk servers would remain, but {} replicas are configured; add servers first, or \
-                 lower replicas",
-                root.replicas
-            )));
-        }
-        if leaving.stats.used > free {
-            return Err(MdsError::Refused(format!(
-                "{cs} holds {} and the others have {} free; add space first",
-                format_size(leaving.stats.used),
-                format_size(free)
-            )));
-        }
-        Ok(())
+/// Refuses a drain that cannot end.
+fn check_drain<K: Kv>(tx: &Tx<K>, fleet: &Fleet, cs: CsId) -> Result<(), MdsError> {
+    let leaving = &fleet.servers[&cs];
+    let others = fleet.servers.iter().filter(|(other, server)| **other != cs && server.state() == CsState::Active);
+    let (count, free) = others.fold((0u64, 0u64), |(count, free), (_, server)| {
+        (count + 1, free.saturating_add(server.stats.capacity.saturating_sub(server.stats.used)))
+    });
+    let root = tx.inode(cairn_types::InodeId::ROOT)?.policy;
+    if leaving.stats.used > 0 && count < u64::from(root.replicas) {
+        return Err(MdsError::Refused(format!(
+            "{count} active chunk servers would remain, but {} replicas are configured; add servers first, or \
+             lower replicas",
+            root.replicas
+        )));
     }
+    if leaving.stats.used > free {
+        return Err(MdsError::Refused(format!(
+            "{cs} holds {} and the others have {} free; add space first",
+            format_size(leaving.stats.used),
+            format_size(free)
+        )));
+    }
+    Ok(())
 }
 
 impl Lost {

@@ -1,13 +1,22 @@
 //! Chunk server registration, heartbeats, replica reports and state changes.
 
 use crate::command::Answer;
+use crate::config;
 use crate::damage::losses;
-use crate::recover::NO_STORE;
+use crate::handlers::NodeHandler;
+use crate::monitor::health_events;
+use crate::nodes::fleet::{self, Fleet};
+use crate::nodes::{lineage, removal};
+use crate::recover::{NO_STORE, freed};
 use crate::redundancy::placement::{self, Domains, Slot, TIER_MAX};
+use crate::redundancy::{background, damaged, orders, repair};
 use crate::state::{Meta, short};
 use crate::storage::keys;
 use crate::storage::kv::Kv;
 use crate::storage::record::{Chunk, OrderKindRecord, Presence, Server, Standing};
+use crate::stripes;
+use crate::tx::Tx;
+use crate::volume::chunks;
 use cairn_stdx::planted;
 use cairn_types::{ChunkId, CsId, format_size};
 use cairn_wire::mds::facts::EventFact;
@@ -33,16 +42,32 @@ pub(crate) struct Heartbeat {
 }
 
 impl<K: Kv> Meta<K> {
-    /// What placement sees, from the cache.
-    pub(crate) fn slots(&self) -> &[Slot] {
-        self.slots.get_or_init(|| placement::slots(&self.servers, self.domains(), self.config("mds.alloc.fill_margin")))
+    /// The answer to a registration that would change nothing, as that of a server that has only reconnected.
+    pub fn repeated_join(&self, new: &CsProfile, lineage: &Lineage) -> Option<MdsReply> {
+        let (cs, cluster) = (new.cs?, self.tx.globals.identity.as_ref()?.cluster);
+        let server = self.fleet.servers.get(&cs).filter(|server| server.state().serves() && !server.stopped)?;
+        let is_same =
+            (server.store, server.addr, &server.location, server.tier, &server.repository, server.stats.capacity)
+                == (new.store, new.addr, &new.location, new.tier, &new.repository, new.capacity);
+        (is_same && lineage::is_admitted(&self.tx, cs, lineage)).then(|| MdsReply::CsRegistered {
+            cs,
+            cluster,
+            disk: chunks::disk(&self.fleet, cs),
+        })
     }
 
-    /// Where the servers stand, in their order.
-    pub(crate) fn domains(&self) -> &[Domains] {
-        self.domains.get_or_init(|| placement::domains(&self.servers))
+    /// The figures of the last logged heartbeat of a server, if this process sent it.
+    pub fn logged_stats(&self, cs: CsId, boot: u64) -> Option<CsStats> {
+        self.fleet.servers.get(&cs).filter(|server| server.boot == boot).map(|server| server.stats)
     }
 
+    /// The state of a chunk server.
+    pub fn cs_state(&self, cs: CsId) -> Option<CsState> {
+        self.fleet.servers.get(&cs).map(Server::state)
+    }
+}
+
+impl<K: Kv> NodeHandler<'_, K> {
     /// A chunk server joins or comes back.
     pub(crate) fn cs_join(&mut self, new: CsProfile, lineage: Lineage) -> Answer {
         if new.tier > TIER_MAX {
@@ -53,38 +78,38 @@ impl<K: Kv> Meta<K> {
         if texts.iter().any(|text| text.len() > TEXT_MAX) {
             return Err(MdsError::Invalid(format!("names and directories have at most {TEXT_MAX} bytes")));
         }
-        let by_store = self.servers.iter().find(|(_, server)| server.store == new.store).map(|(cs, _)| *cs);
+        let by_store = self.fleet.servers.iter().find(|(_, server)| server.store == new.store).map(|(cs, _)| *cs);
         // Without a backup a recovery knows no others than those it was given and those that their copies name.
-        let is_unknown = |cs: &CsId| match self.servers.get(cs) {
+        let is_unknown = |cs: &CsId| match self.fleet.servers.get(cs) {
             Some(server) => server.store == NO_STORE,
-            None => self.was_recovered(),
+            None => freed::was_recovered(self.tx),
         };
-        if let Some(cs) = new.cs.filter(|cs| by_store != Some(*cs) && (self.on_hold() || is_unknown(cs))) {
+        if let Some(cs) = new.cs.filter(|cs| by_store != Some(*cs) && (config::on_hold(self.tx) || is_unknown(cs))) {
             return Err(MdsError::Refused(format!(
                 "{cs} was missing when the metadata was recovered, and may have the only replica of some data: keep \
                  its directory, and recover again with it"
             )));
         }
         let cs = match (new.cs, by_store) {
-            (Some(cs), _) if !self.servers.contains_key(&cs) => {
+            (Some(cs), _) if !self.fleet.servers.contains_key(&cs) => {
                 return Err(MdsError::Refused(format!(
                     "{cs} does not belong to this cluster; recreate the store to join as a new server"
                 )));
             }
             (Some(cs), found) if found != Some(cs) => {
                 // Its process may have run since before the disk was replaced: it is to end.
-                return Ok(MdsReply::CsTurnedAway { reason: self.why_not_its_store(cs, &lineage) });
+                return Ok(MdsReply::CsTurnedAway { reason: why_not_its_store(self.fleet, cs, &lineage) });
             }
             (_, found) => found,
         };
-        let known = match cs.and_then(|cs| Some((cs, self.servers.get(&cs)?))) {
+        let known = match cs.and_then(|cs| Some((cs, self.fleet.servers.get(&cs)?))) {
             Some((cs, server)) if server.dropped => {
                 return Err(MdsError::Refused(format!("{cs} was removed from the cluster; recreate the store")));
             }
             known => known.map(|(cs, server)| (cs, server.clone())),
         };
         let is_new = known.is_none();
-        let cs = known.as_ref().map_or(CsId(self.globals.next_cs), |(cs, _)| *cs);
+        let cs = known.as_ref().map_or(CsId(self.tx.globals.next_cs), |(cs, _)| *cs);
         if let Some(turned_away) = self.judge_lineage(cs, &lineage) {
             return Ok(turned_away);
         }
@@ -104,71 +129,34 @@ impl<K: Kv> Meta<K> {
         server.failed = None;
         let state = server.state();
         if is_new {
-            self.globals.next_cs += 1;
+            self.tx.globals.next_cs += 1;
             let text = format!(
                 "{cs} joined from {} with {} in tier {}",
                 server.location.host_name,
                 format_size(new.capacity),
                 new.tier
             );
-            self.event(Severity::Info, "MDS-4001", text);
-            self.end_balance_rest();
+            self.tx.event(Severity::Info, "MDS-4001", text);
+            self.redundancy().end_balance_rest();
         }
-        self.digest(&cairn_wire::encode(&server));
-        self.changed();
-        self.servers.insert(cs, server);
-        self.topology_changed();
+        self.tx.digest(&cairn_wire::encode(&server));
+        self.tx.changed();
+        self.fleet.servers.insert(cs, server);
+        fleet::topology_changed(self.tx, self.fleet);
         if !is_new && state != was {
             self.server_state_changed(cs, was);
         }
-        if has_moved && self.stripe_counts().groups > 0 {
+        if has_moved && stripes::stripe_counts(self.tx).groups > 0 {
             // Its shards may now share a failure domain with others.
-            self.sweep_start(cs);
+            background::sweep_start(self.tx, cs);
         }
-        let cluster = self.globals.identity.as_ref().expect("checked before dispatch").cluster;
-        Ok(MdsReply::CsRegistered { cs, cluster, disk: self.disk(cs) })
-    }
-
-    /// The answer to a registration that would change nothing, as that of a server that has only reconnected.
-    pub fn repeated_join(&self, new: &CsProfile, lineage: &Lineage) -> Option<MdsReply> {
-        let (cs, cluster) = (new.cs?, self.globals.identity.as_ref()?.cluster);
-        let server = self.servers.get(&cs).filter(|server| server.state().serves() && !server.stopped)?;
-        let is_same =
-            (server.store, server.addr, &server.location, server.tier, &server.repository, server.stats.capacity)
-                == (new.store, new.addr, &new.location, new.tier, &new.repository, new.capacity);
-        (is_same && self.is_admitted(cs, lineage)).then(|| MdsReply::CsRegistered { cs, cluster, disk: self.disk(cs) })
-    }
-
-    /// The figures of the last logged heartbeat of a server, if this process sent it.
-    pub fn logged_stats(&self, cs: CsId, boot: u64) -> Option<CsStats> {
-        self.servers.get(&cs).filter(|server| server.boot == boot).map(|server| server.stats)
-    }
-
-    /// The state of a chunk server.
-    pub fn cs_state(&self, cs: CsId) -> Option<CsState> {
-        self.servers.get(&cs).map(Server::state)
-    }
-
-    /// What to do with a directory of a server that is known with another one.
-    fn why_not_its_store(&self, cs: CsId, lineage: &Lineage) -> String {
-        let which = match (lineage.previous, self.disk(cs)) {
-            // Made by `cs replace`, which did not come to its end.
-            (0, _) => {
-                return format!(
-                    "{cs} is registered with another store, and this one has never served: run the same `cairn \
-                     cs replace {}` again to finish the replacement",
-                    cs.0
-                );
-            }
-            (_, 0) => "keep this directory until you know which of the two is current",
-            _ => "its disk was replaced, and this directory may be deleted",
-        };
-        format!("{cs} is registered with another store: {which}; recreate the store to use this one")
+        let cluster = self.tx.globals.identity.as_ref().expect("checked before dispatch").cluster;
+        Ok(MdsReply::CsRegistered { cs, cluster, disk: chunks::disk(self.fleet, cs) })
     }
 
     /// Cloned machines share a host id; then copies that should be on different hosts are not placed at all.
     fn check_host_id(&mut self, cs: CsId, location: &Location) {
-        let twin = self.servers.iter().find(|(other, server)| {
+        let twin = self.fleet.servers.iter().find(|(other, server)| {
             **other != cs
                 && !server.dropped
                 && server.location.host == location.host
@@ -180,16 +168,16 @@ impl<K: Kv> Meta<K> {
                  its own host_id file",
                 location.host_name, server.location.host_name, location.host
             );
-            self.event(Severity::Warning, "MDS-4002", text);
+            self.tx.event(Severity::Warning, "MDS-4002", text);
         }
     }
 
     pub(crate) fn cs_heartbeat(&mut self, cs: CsId, beat: Heartbeat) -> Answer {
-        self.known_server(cs)?;
+        known_server(self.fleet, cs)?;
         if let Some(turned_away) = self.judge_start(cs, beat.boot) {
             return Ok(turned_away);
         }
-        let server = self.known_server(cs)?;
+        let server = known_server(self.fleet, cs)?;
         let was = server.state();
         let failed_before = server.failed.clone();
         let is_restarted = server.boot != beat.boot;
@@ -202,22 +190,23 @@ impl<K: Kv> Meta<K> {
         }
         let failed = server.failed.clone();
         let is = server.state();
-        self.slots.take();
-        self.changed();
-        self.digest(&cairn_wire::encode(&(cs, beat.stats)));
-        self.watch_fill(cs);
+        self.fleet.slots.take();
+        self.tx.changed();
+        self.tx.digest(&cairn_wire::encode(&(cs, beat.stats)));
+        self.redundancy().watch_fill(cs);
         if let Some(reason) = failed.filter(|_| failed_before.is_none()) {
-            let text = self.hard_error(cs, &format!("the disk failed and serves nothing: {reason}"));
-            self.event(Severity::Error, "MDS-4003", text);
+            let text =
+                health_events::hard_error(self.fleet, cs, &format!("the disk failed and serves nothing: {reason}"));
+            self.tx.event(Severity::Error, "MDS-4003", text);
         } else {
-            self.tell_flags(cs, new_flags);
+            health_events::tell_flags(self.tx, self.fleet, cs, new_flags);
         }
         if is != was {
-            self.topology_changed();
+            fleet::topology_changed(self.tx, self.fleet);
             self.server_state_changed(cs, was);
         }
         if is_restarted {
-            losses::recheck(self, cs);
+            self.damage().recheck(cs);
         }
         let mut damaged: BTreeMap<ChunkId, u32> = BTreeMap::new();
         for (chunk, block) in beat.damaged.into_iter().take(REPORT_MAX) {
@@ -229,11 +218,11 @@ impl<K: Kv> Meta<K> {
             // A replica that is being mended accounts for what is found meanwhile.
             let has_ended = |done: &OrderDone| (done.kind, done.chunk) == (OrderKind::Check, chunk);
             let mut done = beat.done.iter().take(REPORT_MAX);
-            let is_mended = self.place(cs, chunk).is_some_and(|place| {
-                self.chunk(place.0, place.1).is_some_and(|chunk| losses::is_mended(self, place, &chunk))
+            let is_mended = chunks::place(self.tx, cs, chunk).is_some_and(|place| {
+                chunks::chunk(self.tx, place.0, place.1).is_some_and(|chunk| losses::is_mended(self.tx, place, &chunk))
             });
             if if is_mended { done.any(has_ended) } else { !done.any(tells) } {
-                self.call_check_off(cs, chunk);
+                self.damage().call_check_off(cs, chunk);
             }
             self.copy_damaged(cs, chunk, block);
         }
@@ -241,36 +230,32 @@ impl<K: Kv> Meta<K> {
         for done in beat.done.into_iter().take(REPORT_MAX) {
             self.order_done(cs, &done);
         }
-        for place in damaged.keys().filter_map(|chunk| self.place(cs, *chunk)).collect::<Vec<_>>() {
-            losses::review(self, place, Some(cs));
+        for place in damaged.keys().filter_map(|chunk| chunks::place(self.tx, cs, *chunk)).collect::<Vec<_>>() {
+            self.damage().review(place, Some(cs));
         }
-        Ok(MdsReply::Orders(if self.is_answering { self.orders_for(cs, ORDERS_MAX) } else { Vec::new() }))
-    }
-
-    pub(crate) fn known_server(&mut self, cs: CsId) -> Result<&mut Server, MdsError> {
-        match self.servers.get_mut(&cs) {
-            None => Err(MdsError::NotFound(cs.to_string())),
-            Some(server) if server.dropped => Err(MdsError::Refused(format!("{cs} was removed from the cluster"))),
-            Some(server) => Ok(server),
-        }
+        Ok(MdsReply::Orders(if self.tx.is_answering {
+            orders::orders_for(self.tx, self.fleet, &self.upkeep, cs, ORDERS_MAX)
+        } else {
+            Vec::new()
+        }))
     }
 
     /// A block of a copy is bad. The copy is replaced, and stays in the set until another one is complete: another copy
     /// may have other bad blocks, and then each is the source of what the other lacks. One that is being made stays,
     /// too: what it was made of may be damaged since. Of one that has left the set it is remembered for its return.
     fn copy_damaged(&mut self, cs: CsId, id: ChunkId, block: u32) {
-        let Some((volume, index)) = self.place(cs, id) else { return };
-        let old = self.chunk(volume, index).expect("the index by server names chunks that exist");
+        let Some((volume, index)) = chunks::place(self.tx, cs, id) else { return };
+        let old = chunks::chunk(self.tx, volume, index).expect("the index by server names chunks that exist");
         let role = old.replica(cs).map(|replica| replica.role);
         let is_current = role == Some(ReplicaRole::Current);
         let is_going = role.is_none() && !old.has_stale(cs);
-        if is_going || self.is_marked(&old, cs) {
-            return self.more_damaged(cs, (volume, index), &old, block);
+        if is_going || damaged::is_marked(&self.upkeep, &old, cs) {
+            return self.damage().more_damaged(cs, (volume, index), &old, block);
         }
         // Another copy that cannot be reached is no source.
         let others = old.currents().filter(|other| *other != cs);
-        let last = is_current && !others.map(|other| self.standing(other)).any(Standing::answers);
-        let is_shard = self.is_decodable_without(&old, cs);
+        let last = is_current && !others.map(|other| repair::standing(self.fleet, other)).any(Standing::answers);
+        let is_shard = stripes::health::is_decodable_without(self.tx, self.fleet, &self.upkeep, &old, cs);
         let last = last && !is_shard;
         let fate = if is_shard {
             "the shard will be rebuilt from its stripe group"
@@ -280,40 +265,40 @@ impl<K: Kv> Meta<K> {
             "the replica will be rebuilt"
         };
         let what = format!("block {block} of {id} ({volume}, index {index}) is damaged; {fate}");
-        let text = self.hard_error(cs, &what);
-        self.event(if last { Severity::Error } else { Severity::Warning }, "MDS-5001", text);
+        let text = health_events::hard_error(self.fleet, cs, &what);
+        self.tx.event(if last { Severity::Error } else { Severity::Warning }, "MDS-5001", text);
         let mut new = old.clone();
         if planted!("damaged_copy_goes_first") && is_current && !last {
             new.bump();
-            new.take_out(cs, !self.on_hold());
+            new.take_out(cs, !config::on_hold(self.tx));
         }
         // What stays may come back into the set.
         if new.replica(cs).is_some() || new.has_stale(cs) {
-            self.mark(&old, cs, block, false);
-            self.forget_surveys(&old);
+            self.damage().mark(&old, cs, block, false);
+            removal::forget_surveys(self.tx, self.fleet, &self.upkeep, &old);
         }
-        self.change_chunk(volume, index, &old, &mut new);
+        self.chunks().change_chunk(volume, index, &old, &mut new);
     }
 
     pub(crate) fn cs_report(&mut self, cs: CsId, after: ChunkId, chunks: &[ChunkReport], last: bool) -> Answer {
-        let floor = self.known_server(cs)?.report_floor;
+        let floor = known_server(self.fleet, cs)?.report_floor;
         let ascending = chunks.windows(2).all(|pair| pair[0].chunk < pair[1].chunk);
         if chunks.len() > REPORT_MAX || !ascending || chunks.first().is_some_and(|first| first.chunk <= after) {
             return Err(MdsError::Invalid(format!(
                 "a piece of a report is ascending and has at most {REPORT_MAX} chunks"
             )));
         }
-        self.changed();
+        self.tx.changed();
         let end = if last { ChunkId(u64::MAX) } else { chunks.last().map_or(after, |chunk| chunk.chunk) };
         let mut reported = chunks.iter().peekable();
         let (from, to) = (keys::copy(cs, ChunkId(after.0.saturating_add(1))), keys::after(&keys::copy(cs, end)));
-        for (key, value) in self.kv.scan(&from, &to, usize::MAX) {
+        for (key, value) in self.tx.kv().scan(&from, &to, usize::MAX) {
             let id = ChunkId(keys::number(&key, 5));
             while let Some(orphan) = reported.next_if(|report| report.chunk < id) {
                 self.report_orphan(cs, orphan);
             }
             let (volume, index) = crate::state::decode_record(&value);
-            let old = self.chunk(volume, index).expect("the index by server names chunks that exist");
+            let old = chunks::chunk(self.tx, volume, index).expect("the index by server names chunks that exist");
             match reported.next_if(|report| report.chunk == id) {
                 Some(report) => self.report_copy(cs, report, (volume, index), &old),
                 None if id < floor => self.report_missing(cs, (volume, index), &old),
@@ -324,34 +309,34 @@ impl<K: Kv> Meta<K> {
             self.report_orphan(cs, orphan);
         }
         if last {
-            let next_chunk = ChunkId(self.globals.next_chunk);
-            self.known_server(cs)?.report_floor = next_chunk;
+            let next_chunk = ChunkId(self.tx.globals.next_chunk);
+            known_server(self.fleet, cs)?.report_floor = next_chunk;
         }
-        Ok(MdsReply::Orders(self.orders_for(cs, ORDERS_MAX)))
+        Ok(MdsReply::Orders(orders::orders_for(self.tx, self.fleet, &self.upkeep, cs, ORDERS_MAX)))
     }
 
     /// A copy we know nothing of: the chunk is gone, or the copy was replaced and forgotten.
     pub(crate) fn report_orphan(&mut self, cs: CsId, report: &ChunkReport) {
-        if report.chunk.0 >= self.globals.next_chunk {
+        if report.chunk.0 >= self.tx.globals.next_chunk {
             let text = format!(
                 "{cs} has {}, which this cluster has not allocated yet: the metadata is older than the chunk server; \
                  nothing is deleted",
                 report.chunk
             );
-            self.tell_of_copy(Severity::Error, "MDS-5002", cs, text);
+            health_events::tell_of_copy(self.tx, Severity::Error, "MDS-5002", cs, text);
             return;
         }
-        if self.on_hold() {
+        if config::on_hold(self.tx) {
             return;
         }
-        let standing = self.record(&keys::order(cs, report.chunk));
+        let standing = self.tx.record(&keys::order(cs, report.chunk));
         let order = crate::storage::record::Order {
             kind: OrderKindRecord::Delete,
             volume: cairn_types::VolumeId(0),
             index: 0,
             version: report.version,
         };
-        self.set_order(cs, report.chunk, standing, Some(order));
+        self.chunks().set_order(cs, report.chunk, standing, Some(order));
     }
 
     pub(crate) fn report_copy(
@@ -371,10 +356,10 @@ impl<K: Kv> Meta<K> {
             new.bump();
             new.take_out(cs, false);
             let text = format!("{cs} has {} at {} and should not be below {}", old.id, report.version, old.version);
-            self.tell_of_copy(Severity::Warning, "MDS-5003", cs, text);
+            health_events::tell_of_copy(self.tx, Severity::Warning, "MDS-5003", cs, text);
         }
         if new != *old {
-            self.change_chunk(place.0, place.1, old, &mut new);
+            self.chunks().change_chunk(place.0, place.1, old, &mut new);
         }
     }
 
@@ -388,39 +373,40 @@ impl<K: Kv> Meta<K> {
                 new.take_out(cs, false);
                 new.stale.retain(|stale| stale.cs != cs);
                 let text = format!("{cs} no longer has its replica of {}; it will be rebuilt", old.id);
-                self.tell_of_copy(Severity::Warning, "MDS-5004", cs, text);
+                health_events::tell_of_copy(self.tx, Severity::Warning, "MDS-5004", cs, text);
             }
             Some(cairn_wire::mds::ReplicaRole::Current)
-                if old.holders.contains(&cs) && self.group_of(place.0, old).is_some() =>
+                if old.holders.contains(&cs) && stripes::health::group_of(self.tx, place.0, old).is_some() =>
             {
                 // A shard has no other replica, but it can be decoded.
                 return self.copy_damaged(cs, old.id, 0);
             }
             Some(_) => return,
         }
-        self.change_chunk(place.0, place.1, old, &mut new);
+        self.chunks().change_chunk(place.0, place.1, old, &mut new);
     }
 
     pub(crate) fn cs_silent(&mut self, cs: CsId, offline: bool) {
         if !offline {
-            crate::redundancy::probation::note_failure(self, cs);
+            self.probation().note_failure(cs);
         }
         let presence = if offline { Presence::Offline } else { Presence::Inactive };
-        let Some(server) = self.servers.get_mut(&cs).filter(|server| !server.dropped && server.presence != presence)
+        let Some(server) =
+            self.fleet.servers.get_mut(&cs).filter(|server| !server.dropped && server.presence != presence)
         else {
             return;
         };
         let was = server.state();
         server.presence = presence;
-        self.changed();
-        self.digest(&cairn_wire::encode(&(cs, presence)));
-        self.topology_changed();
+        self.tx.changed();
+        self.tx.digest(&cairn_wire::encode(&(cs, presence)));
+        fleet::topology_changed(self.tx, self.fleet);
         self.server_state_changed(cs, was);
     }
 
     /// Reports a change of state and looks at the chunks of the server again.
     pub(crate) fn server_state_changed(&mut self, cs: CsId, was: CsState) {
-        let server = &self.servers[&cs];
+        let server = &self.fleet.servers[&cs];
         let (is, host, stopped) = (server.state(), server.location.host_name.clone(), server.stopped);
         if is == was {
             return;
@@ -430,7 +416,7 @@ impl<K: Kv> Meta<K> {
             CsState::Inactive if stopped => (Severity::Warning, format!("{cs} on {host} was stopped")),
             CsState::Inactive => (Severity::Warning, format!("{cs} on {host} is unreachable and inactive")),
             CsState::Offline => {
-                let timeout = self.config("mds.wd.offline_tout");
+                let timeout = self.tx.config("mds.wd.offline_tout");
                 let text = format!(
                     "{cs} on {host} has been unreachable for {timeout} s and is offline; its replicas will be \
                          rebuilt"
@@ -443,25 +429,60 @@ impl<K: Kv> Meta<K> {
         };
         // Only these two can follow each other without end.
         let can_flap = matches!((was, is), (CsState::Active, CsState::Inactive) | (CsState::Inactive, CsState::Active));
-        let flapping = if can_flap { self.may_tell_presence(cs, &mut text) } else { Some(false) };
+        let flapping = if can_flap { health_events::may_tell_presence(self.tx, cs, &mut text) } else { Some(false) };
         if let Some(is_flapping) = flapping {
             let code = if is == CsState::Inactive && stopped { "MON-4013" } else { "MDS-4010" };
-            self.event_with_fact(severity, code, text, EventFact::CsState { cs, state: is, is_flapping });
+            self.tx.event_with_fact(severity, code, text, EventFact::CsState { cs, state: is, is_flapping });
         }
-        self.sweep_start(cs);
+        background::sweep_start(self.tx, cs);
     }
 
     pub(crate) fn order_done(&mut self, cs: CsId, done: &OrderDone) {
-        let standing: Option<crate::storage::record::Order> = self.record(&keys::order(cs, done.chunk));
+        let standing: Option<crate::storage::record::Order> = self.tx.record(&keys::order(cs, done.chunk));
         let Some(order) = standing else { return };
         match (order.kind, done.kind) {
-            (OrderKindRecord::Delete, OrderKind::Delete) => self.delete_done(cs, done, order),
-            (OrderKindRecord::Raise, OrderKind::Raise) => self.raise_done(cs, done, order),
-            (OrderKindRecord::Rebuild, OrderKind::Rebuild) => self.rebuild_done(cs, done),
-            (OrderKindRecord::Check, OrderKind::Check) => self.check_done(cs, done, order),
+            (OrderKindRecord::Delete, OrderKind::Delete) => self.redundancy().delete_done(cs, done, order),
+            (OrderKindRecord::Raise, OrderKind::Raise) => self.redundancy().raise_done(cs, done, order),
+            (OrderKindRecord::Rebuild, OrderKind::Rebuild) => self.redundancy().rebuild_done(cs, done),
+            (OrderKindRecord::Check, OrderKind::Check) => self.damage().check_done(cs, done, order),
             // The answer to an order that was replaced meanwhile.
             _ => {}
         }
+    }
+}
+
+/// What placement sees, from the cache.
+pub(crate) fn slots<'a, K: Kv>(tx: &Tx<K>, fleet: &'a Fleet) -> &'a [Slot] {
+    fleet.slots.get_or_init(|| placement::slots(&fleet.servers, domains(fleet), tx.config("mds.alloc.fill_margin")))
+}
+
+/// Where the servers stand, in their order.
+pub(crate) fn domains(fleet: &Fleet) -> &[Domains] {
+    fleet.domains.get_or_init(|| placement::domains(&fleet.servers))
+}
+
+/// What to do with a directory of a server that is known with another one.
+fn why_not_its_store(fleet: &Fleet, cs: CsId, lineage: &Lineage) -> String {
+    let which = match (lineage.previous, chunks::disk(fleet, cs)) {
+        // Made by `cs replace`, which did not come to its end.
+        (0, _) => {
+            return format!(
+                "{cs} is registered with another store, and this one has never served: run the same `cairn \
+                 cs replace {}` again to finish the replacement",
+                cs.0
+            );
+        }
+        (_, 0) => "keep this directory until you know which of the two is current",
+        _ => "its disk was replaced, and this directory may be deleted",
+    };
+    format!("{cs} is registered with another store: {which}; recreate the store to use this one")
+}
+
+pub(crate) fn known_server(fleet: &mut Fleet, cs: CsId) -> Result<&mut Server, MdsError> {
+    match fleet.servers.get_mut(&cs) {
+        None => Err(MdsError::NotFound(cs.to_string())),
+        Some(server) if server.dropped => Err(MdsError::Refused(format!("{cs} was removed from the cluster"))),
+        Some(server) => Ok(server),
     }
 }
 
@@ -495,11 +516,11 @@ mod tests {
             CsProfile { cs: None, store: [1; 16], addr, location, tier: 0, capacity: 1 << 40, repository: text() };
         let lineage = Lineage { boot: 1, ..Lineage::default() };
         apply(&mut meta, call(MdsRequest::CsJoin { server, lineage }));
-        let full = meta.slots()[0].weight;
+        let full = super::slots(&meta.tx, &meta.fleet)[0].weight;
         let (cs, stats) = (CsId(1025), CsStats { capacity: 1 << 40, used: 1 << 39, ..CsStats::default() });
         let (done, damaged, failed) = (Vec::new(), Vec::new(), None);
         apply(&mut meta, call(MdsRequest::CsHeartbeat { cs, boot: 1, stats, done, damaged, failed }));
-        assert!(meta.domains.get().is_some(), "kept");
-        assert!(meta.slots()[0].weight < full, "news of its space");
+        assert!(meta.fleet.domains.get().is_some(), "kept");
+        assert!(super::slots(&meta.tx, &meta.fleet)[0].weight < full, "news of its space");
     }
 }

@@ -5,10 +5,13 @@
 
 use super::replies;
 use crate::command::{Answer, MetaEffect};
+use crate::handlers::SessionHandler;
+use crate::services;
 use crate::state::{Meta, short};
 use crate::storage::keys;
 use crate::storage::kv::Kv;
 use crate::storage::record::{Session, SessionState};
+use crate::volume::leases;
 use cairn_stdx::{limit, planted};
 use cairn_types::{ClientId, HostId, InodeId, VolumeId};
 use cairn_wire::mds::services::Change;
@@ -27,47 +30,10 @@ const REVOKED_MAX: usize = 4096;
 /// Bytes of answers remembered for a session, from which on its next calls have to wait. See [`replies::weight`].
 const REPLIES_BYTES_MAX: usize = 1 << 20;
 
-impl<K: Kv> Meta<K> {
-    pub(crate) fn session_open(
-        &mut self,
-        kind: SessionKind,
-        host: HostId,
-        host_name: String,
-        purpose: String,
-        nonce: u64,
-    ) -> Answer {
-        let cluster = self.globals.identity.as_ref().expect("checked before dispatch").cluster;
-        let known = self
-            .sessions
-            .iter()
-            .find(|(_, session)| session.nonce == nonce && session.host == host && session.state == SessionState::Live);
-        let client = match known {
-            Some((client, _)) => *client,
-            None => {
-                let client = ClientId(self.globals.next_client);
-                self.globals.next_client += 1;
-                let session = Session {
-                    kind,
-                    host,
-                    host_name: short(&host_name),
-                    purpose: short(&purpose),
-                    nonce,
-                    state: SessionState::Live,
-                    acknowledged: 0,
-                    leases: 0,
-                    replies: BTreeMap::new(),
-                    dirty: true,
-                };
-                self.sessions.insert(client, session);
-                self.note(Change::Clients);
-                self.changed();
-                self.digest(&client.0.to_le_bytes());
-                client
-            }
-        };
-        Ok(MdsReply::Session { client, term_ms: SESSION_TERM.as_millis() as u32, cluster })
-    }
+/// The sessions, which stay in memory.
+pub(crate) type Sessions = BTreeMap<ClientId, Session>;
 
+impl<K: Kv> Meta<K> {
     /// A call of a session: executed once, however often it arrives.
     pub(crate) fn session_call(&mut self, call: Call) -> Answer {
         let (client, level) = (call.session, self.level());
@@ -76,7 +42,7 @@ impl<K: Kv> Meta<K> {
         };
         match call.request {
             MdsRequest::SessionRenew => return Ok(MdsReply::Done),
-            MdsRequest::SessionClose => return self.session_close(client),
+            MdsRequest::SessionClose => return self.session_handler().session_close(client),
             _ => {}
         }
         let forget_rename =
@@ -112,7 +78,7 @@ impl<K: Kv> Meta<K> {
             return answer;
         }
         let reply = replies::encode(&answer, self.level());
-        self.digest(&reply);
+        self.tx.digest(&reply);
         // A session that revoked itself is still there, only no longer live.
         if let Some(session) = self.sessions.get_mut(&client) {
             session.replies.insert(call.sequence, reply);
@@ -121,13 +87,78 @@ impl<K: Kv> Meta<K> {
         answer
     }
 
+    /// What a client hears whose session is not alive: whether it may begin another one by itself.
+    pub fn why_ended(&self, client: ClientId) -> MdsError {
+        match self.tx.kv().get(&keys::one(keys::REVOKED, client.0)) {
+            Some(_) => MdsError::SessionRevoked(client),
+            None => MdsError::SessionEnded(client),
+        }
+    }
+
+    /// True while a session may call; the shell renews it without a log entry.
+    pub fn session_alive(&self, client: ClientId) -> bool {
+        session_alive(&self.sessions, client)
+    }
+
+    /// Every session whose term the leader watches: live ones expire when silent ([`crate::Command::SessionExpired`]);
+    /// ended ones (`false`) wait for [`crate::Command::LeasesFree`].
+    pub fn sessions(&self) -> impl Iterator<Item = (ClientId, bool)> + '_ {
+        self.sessions.iter().filter_map(|(client, session)| match session.state {
+            SessionState::Live => Some((*client, true)),
+            SessionState::Ended => Some((*client, false)),
+            SessionState::Freeing => None,
+        })
+    }
+}
+
+impl<K: Kv> SessionHandler<'_, K> {
+    pub(crate) fn session_open(
+        &mut self,
+        kind: SessionKind,
+        host: HostId,
+        host_name: String,
+        purpose: String,
+        nonce: u64,
+    ) -> Answer {
+        let cluster = self.tx.globals.identity.as_ref().expect("checked before dispatch").cluster;
+        let known = self
+            .sessions
+            .iter()
+            .find(|(_, session)| session.nonce == nonce && session.host == host && session.state == SessionState::Live);
+        let client = match known {
+            Some((client, _)) => *client,
+            None => {
+                let client = ClientId(self.tx.globals.next_client);
+                self.tx.globals.next_client += 1;
+                let session = Session {
+                    kind,
+                    host,
+                    host_name: short(&host_name),
+                    purpose: short(&purpose),
+                    nonce,
+                    state: SessionState::Live,
+                    acknowledged: 0,
+                    leases: 0,
+                    replies: BTreeMap::new(),
+                    dirty: true,
+                };
+                self.sessions.insert(client, session);
+                self.tx.note(Change::Clients);
+                self.tx.changed();
+                self.tx.digest(&client.0.to_le_bytes());
+                client
+            }
+        };
+        Ok(MdsReply::Session { client, term_ms: SESSION_TERM.as_millis() as u32, cluster })
+    }
+
     fn session_close(&mut self, client: ClientId) -> Answer {
         self.session_state(client, SessionState::Freeing);
         self.session_clear(client, session_clear_step());
         Ok(MdsReply::Done)
     }
 
-    /// Ends a live session, and says `how`; its leases stay until [`Meta::session_free`].
+    /// Ends a live session, and says `how`; its leases stay until [`SessionHandler::session_free`].
     pub(crate) fn session_end(&mut self, client: ClientId, how: &str) {
         let live = self.sessions.get(&client).filter(|session| session.state == SessionState::Live);
         let Some((host, purpose, leases)) =
@@ -137,15 +168,15 @@ impl<K: Kv> Meta<K> {
         };
         self.session_state(client, SessionState::Ended);
         let text = format!("session {client} ({purpose} on {host}) {how}; it held {leases} leases");
-        self.event(Severity::Warning, "MDS-2001", text);
-        self.effect(MetaEffect::SessionEnded(client));
+        self.tx.event(Severity::Warning, "MDS-2001", text);
+        self.tx.effect(MetaEffect::SessionEnded(client));
     }
 
     pub(crate) fn session_revoke(&mut self, client: ClientId) -> Answer {
         if !self.sessions.contains_key(&client) {
             return Err(MdsError::NotFound(format!("session {client}")));
         }
-        self.changed();
+        self.tx.changed();
         self.remember_revoked(client);
         self.session_end(client, "was revoked by an operator");
         Ok(MdsReply::Done)
@@ -163,23 +194,15 @@ impl<K: Kv> Meta<K> {
 
     fn remember_revoked(&mut self, client: ClientId) {
         let key = keys::one(keys::REVOKED, client.0);
-        if self.kv.get(&key).is_some() {
+        if self.tx.kv().get(&key).is_some() {
             return;
         }
-        let all = self.kv.scan(&[keys::REVOKED], &[keys::REVOKED + 1], REVOKED_MAX);
+        let all = self.tx.kv().scan(&[keys::REVOKED], &[keys::REVOKED + 1], REVOKED_MAX);
         // The value is the log index of the revocation, so the least one is the oldest.
         if let Some((oldest, _)) = all.iter().min_by(|a, b| a.1.cmp(&b.1)).filter(|_| all.len() == REVOKED_MAX) {
-            self.delete(oldest);
+            self.tx.delete(oldest);
         }
-        self.put(&key, self.globals.applied.to_be_bytes().to_vec());
-    }
-
-    /// What a client hears whose session is not alive: whether it may begin another one by itself.
-    pub fn why_ended(&self, client: ClientId) -> MdsError {
-        match self.kv.get(&keys::one(keys::REVOKED, client.0)) {
-            Some(_) => MdsError::SessionRevoked(client),
-            None => MdsError::SessionEnded(client),
-        }
+        self.tx.put(&key, self.tx.globals.applied.to_be_bytes().to_vec());
     }
 
     /// The term of an ended session has passed: its leases are void from now on, and cleared away step by step.
@@ -195,57 +218,47 @@ impl<K: Kv> Meta<K> {
         session.state = state;
         session.replies.clear();
         session.dirty = true;
-        self.note(Change::Clients);
-        self.changed();
-        self.digest(&client.0.to_le_bytes());
+        self.tx.note(Change::Clients);
+        self.tx.changed();
+        self.tx.digest(&client.0.to_le_bytes());
     }
 
     /// Clears away at most `limit` leases, handles and ephemeral keys of a session whose leases are void, and the
     /// session itself when nothing is left. Returns how many.
     pub(crate) fn session_clear(&mut self, client: ClientId, limit: usize) -> usize {
         let prefix = keys::one(keys::LEASE, client.0);
-        let leases = self.kv.scan(&prefix, &keys::after(&prefix), limit);
+        let leases = self.tx.kv().scan(&prefix, &keys::after(&prefix), limit);
         for (key, _) in &leases {
-            self.delete(key);
+            self.tx.delete(key);
             let volume = VolumeId(keys::number(key, 9));
-            if let Ok(mut inode) = self.inode(InodeId(volume.0)) {
+            if let Ok(mut inode) = self.tx.inode(InodeId(volume.0)) {
                 // Another session may have taken the void lease over already; then there is nothing to clear.
-                if self.lease_settle(&mut inode.lease) {
-                    self.put_inode(InodeId(volume.0), &inode);
+                if leases::lease_settle(self.sessions, &mut inode.lease) {
+                    self.tx.put_inode(InodeId(volume.0), &inode);
                 }
                 if inode.lease.unclean && inode.lease.is_free() && inode.chunks > 0 {
-                    crate::damage::witness::note_writer_gone(self, volume);
+                    crate::damage::witness::note_writer_gone(self.tx, &self.fleet, &self.upkeep, volume);
                 }
-                self.free_if_orphan(InodeId(volume.0), inode);
+                self.namespace().free_if_orphan(InodeId(volume.0), inode);
             }
         }
         let prefix = keys::one(keys::HANDLE_OF, client.0);
-        let handles = self.kv.scan(&prefix, &keys::after(&prefix), limit - leases.len());
+        let handles = self.tx.kv().scan(&prefix, &keys::after(&prefix), limit - leases.len());
         for (key, _) in &handles {
-            self.drop_handles(client, InodeId(keys::number(key, 9)));
+            self.namespace().drop_handles(client, InodeId(keys::number(key, 9)));
         }
         let mut cleared = leases.len() + handles.len();
-        cleared += self.clear_ephemeral_keys(client, limit - cleared);
+        cleared += services::clear_ephemeral_keys(self.tx, client, limit - cleared);
+        cleared += crate::directory_snapshots::forget_session(self.tx, client, limit - cleared);
         if cleared < limit {
             self.sessions.remove(&client);
-            self.changed();
-            self.kv.delete(&keys::one(keys::SESSION, client.0));
+            self.tx.changed();
+            self.tx.kv_mut().delete(&keys::one(keys::SESSION, client.0));
         }
         cleared
     }
+}
 
-    /// True while a session may call; the shell renews it without a log entry.
-    pub fn session_alive(&self, client: ClientId) -> bool {
-        self.sessions.get(&client).is_some_and(|session| session.state == SessionState::Live)
-    }
-
-    /// Every session whose term the leader watches: live ones expire when silent ([`crate::Command::SessionExpired`]);
-    /// ended ones (`false`) wait for [`crate::Command::LeasesFree`].
-    pub fn sessions(&self) -> impl Iterator<Item = (ClientId, bool)> + '_ {
-        self.sessions.iter().filter_map(|(client, session)| match session.state {
-            SessionState::Live => Some((*client, true)),
-            SessionState::Ended => Some((*client, false)),
-            SessionState::Freeing => None,
-        })
-    }
+pub(crate) fn session_alive(sessions: &Sessions, client: ClientId) -> bool {
+    sessions.get(&client).is_some_and(|session| session.state == SessionState::Live)
 }

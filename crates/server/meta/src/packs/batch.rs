@@ -1,11 +1,18 @@
 //! The steps of a batch. Each has the checks of the request that it stands for.
 
-use super::{check_written, set_pointer};
-use crate::namespace::tree::NewInode;
+use super::check_written;
+use crate::handlers::PackHandler;
+use crate::layers::{self, files, lease};
+use crate::namespace::tree::{self, NewInode};
+use crate::namespace::{self, flags};
+use crate::nodes::mds_health;
+use crate::nodes::sessions::Sessions;
 use crate::state::{Meta, errno, posix};
 use crate::storage::keys;
 use crate::storage::kv::Kv;
 use crate::storage::record::Inode;
+use crate::tx::Tx;
+use crate::volume::leases;
 use cairn_types::{ClientId, InodeId, VolumeId};
 use cairn_wire::mds::small_files::{Step, StepDone, Written};
 use cairn_wire::mds::{InodeKind, MdsError, MdsReply, MdsRequest, SetAttr};
@@ -13,30 +20,34 @@ use cairn_wire::mds::{InodeKind, MdsError, MdsReply, MdsRequest, SetAttr};
 pub(super) fn run<K: Kv>(meta: &mut Meta<K>, client: ClientId, now_ns: u64, step: Step) -> Result<StepDone, MdsError> {
     let reply = match step {
         Step::Create { parent, name, inode, kind, mode, uid, gid } => {
-            let is_new = inode.0 > InodeId::ROOT.0 && meta.kv.get(&keys::inode(inode)).is_none();
-            if !is_new || inode.0 >= meta.globals.next_inode {
+            let is_new = inode.0 > InodeId::ROOT.0 && meta.tx.kv().get(&keys::inode(inode)).is_none();
+            if !is_new || inode.0 >= meta.tx.globals.next_inode {
                 return Err(MdsError::Invalid(format!("{inode} is not reserved")));
             }
             let lease = kind == InodeKind::File;
             let request = MdsRequest::Create { parent, name: name.clone(), kind, mode, uid, gid, rdev: 0, lease };
-            meta.refuse_without_room(&request).map_or(Ok(()), Err)?;
-            meta.refuse_if_protected(&request)?;
-            crate::directory_quotas::note_deferred_create(meta, client, parent);
+            mds_health::refuse_without_room(&meta.tx, &meta.sessions, &meta.ailing, &request).map_or(Ok(()), Err)?;
+            flags::refuse_if_protected(&meta.tx, &request)?;
+            crate::directory_quotas::note_deferred_create(&mut meta.tx, client, parent);
             let new = NewInode { kind, mode, uid, gid, rdev: 0, text: Vec::new() };
-            meta.create_as(client, (parent, &name), (Some(inode), new), lease, now_ns)?
+            meta.namespace().create_as(client, (parent, &name), (Some(inode), new), lease, now_ns)?
         }
         Step::SetAttr { inode, set, record: None } => {
             meta.execute(client, now_ns, MdsRequest::SetAttr { inode, set })?
         }
-        Step::SetAttr { inode, set, record: Some(record) } => store(meta, client, (inode, record), set, now_ns)?,
+        Step::SetAttr { inode, set, record: Some(record) } => {
+            meta.packs().store(client, (inode, record), set, now_ns)?
+        }
         Step::RemoveUnchanged { parent, name, inode, ctime_ns } => {
-            if has_changed(meta, client, inode, ctime_ns) {
+            if has_changed(&meta.tx, &meta.sessions, client, inode, ctime_ns) {
                 return Err(MdsError::Refused("another client has changed the file since it was removed".into()));
             }
             return run(meta, client, now_ns, Step::Remove { parent, name, inode });
         }
         Step::Remove { parent, name, inode } => {
-            let entry = meta.entry(parent, &name).filter(|entry| entry.inode == inode).ok_or(posix(errno::ENOENT))?;
+            let entry = tree::entry(&meta.tx, parent, &name)
+                .filter(|entry| entry.inode == inode)
+                .ok_or(posix(errno::ENOENT))?;
             let request = match entry.kind {
                 InodeKind::Directory => MdsRequest::Rmdir { parent, name },
                 _ => MdsRequest::Unlink { parent, name },
@@ -52,47 +63,52 @@ pub(super) fn run<K: Kv>(meta: &mut Meta<K>, client: ClientId, now_ns: u64, step
 }
 
 /// Another session may keep the lease of a packed file, but takes the file out of its pack before it writes.
-fn has_changed<K: Kv>(meta: &Meta<K>, client: ClientId, file: InodeId, ctime_ns: u64) -> bool {
+fn has_changed<K: Kv>(tx: &Tx<K>, sessions: &Sessions, client: ClientId, file: InodeId, ctime_ns: u64) -> bool {
     let volume = VolumeId::of_inode(file);
-    let Ok(inode) = meta.file_inode(volume) else { return false };
-    let writer = inode.lease.exclusive.or_else(|| meta.data_inode(meta.head_data(volume)).lease.exclusive);
-    let is_written = writer.is_some() && super::pointer(meta, file).is_none();
+    let Ok(inode) = files::file_inode(tx, volume) else { return false };
+    let writer = inode
+        .lease
+        .exclusive
+        .or_else(|| layers::data_inode(tx, sessions, layers::head_data(tx, volume)).lease.exclusive);
+    let is_written = writer.is_some() && super::pointer(tx, file).is_none();
     writer != Some(client) && (is_written || inode.attr(file).ctime_ns != ctime_ns)
 }
 
 /// The inode of a file whose exclusive lease the caller holds.
-pub(super) fn check_holder<K: Kv>(meta: &Meta<K>, client: ClientId, file: InodeId) -> Result<Inode, MdsError> {
+pub(super) fn check_holder<K: Kv>(tx: &Tx<K>, client: ClientId, file: InodeId) -> Result<Inode, MdsError> {
     let volume = VolumeId::of_inode(file);
-    meta.held_inode(client, volume, meta.file_inode(volume)?.lease.epoch, true)
+    leases::held_inode(tx, client, volume, files::file_inode(tx, volume)?.lease.epoch, true)
 }
 
-/// Makes a record the content of a file. Whatever the file has in its own volume is dropped.
-fn store<K: Kv>(
-    meta: &mut Meta<K>,
-    client: ClientId,
-    (file, record): (InodeId, Written),
-    set: SetAttr,
-    now_ns: u64,
-) -> Result<MdsReply, MdsError> {
-    let (volume, size) = (VolumeId::of_inode(file), u64::from(record.pointer.len));
-    let mut inode = check_holder(meta, client, file)?;
-    check_written(meta, client, &record)?;
-    meta.refuse_if_layered(volume)?;
-    if set.size.is_some() || set.grow_to > Some(size) || inode.size > size {
-        return Err(MdsError::Invalid(format!("the record does not cover {file}")));
-    }
-    if record.pointer.key != meta.key_of(file) {
-        return Err(MdsError::Invalid(format!("the record is not encrypted as {file} is")));
-    }
-    meta.refuse_if_protected(&MdsRequest::SetAttr { inode: file, set: set.clone() })?;
-    meta.drop_chunks(volume, &mut inode, 0..u64::MAX)?;
-    inode.size = size;
-    meta.put_inode(file, &inode);
-    set_pointer(meta, file, Some(record.pointer));
-    // A file that only moves into a pack keeps its change time.
-    if set == SetAttr::default() {
-        Ok(MdsReply::Attr(inode.attr(file)))
-    } else {
-        meta.set_attr(client, file, &set, now_ns)
+impl<K: Kv> PackHandler<'_, K> {
+    /// Makes a record the content of a file. Whatever the file has in its own volume is dropped.
+    fn store(
+        &mut self,
+        client: ClientId,
+        (file, record): (InodeId, Written),
+        set: SetAttr,
+        now_ns: u64,
+    ) -> Result<MdsReply, MdsError> {
+        let (volume, size) = (VolumeId::of_inode(file), u64::from(record.pointer.len));
+        let mut inode = check_holder(self.tx, client, file)?;
+        check_written(self.tx, client, &record)?;
+        lease::refuse_if_layered(self.tx, volume)?;
+        if set.size.is_some() || set.grow_to > Some(size) || inode.size > size {
+            return Err(MdsError::Invalid(format!("the record does not cover {file}")));
+        }
+        if record.pointer.key != namespace::storage::key_of(self.tx, file) {
+            return Err(MdsError::Invalid(format!("the record is not encrypted as {file} is")));
+        }
+        flags::refuse_if_protected(self.tx, &MdsRequest::SetAttr { inode: file, set: set.clone() })?;
+        self.chunks().drop_chunks(volume, &mut inode, 0..u64::MAX)?;
+        inode.size = size;
+        self.tx.put_inode(file, &inode);
+        self.set_pointer(file, Some(record.pointer));
+        // A file that only moves into a pack keeps its change time.
+        if set == SetAttr::default() {
+            Ok(MdsReply::Attr(inode.attr(file)))
+        } else {
+            self.namespace().set_attr(client, file, &set, now_ns)
+        }
     }
 }

@@ -2,10 +2,17 @@
 
 use super::{ENABLED, pack, pointer, reply};
 use crate::command::Answer;
-use crate::state::{Meta, errno, posix};
+use crate::layers::{self, files, lease};
+use crate::namespace::{self, tree};
+use crate::nodes::fleet::Fleet;
+use crate::nodes::servers;
+use crate::nodes::sessions::Sessions;
+use crate::quota;
+use crate::state::{errno, posix};
 use crate::storage::keys;
 use crate::storage::kv::Kv;
 use crate::storage::record::{Inode, Policy};
+use crate::tx::Tx;
 use cairn_types::{InodeId, VolumeId};
 use cairn_wire::mds::small_files::{
     BATCH_MAX, Content, Description, Node, Question, SmallFileReply, StorageClass, is_pack,
@@ -19,53 +26,64 @@ const USED_PERCENT_MAX: u64 = 80;
 const QUOTA_LEFT_MIN: u64 = 64 << 20;
 
 /// The class in which a file, or the new files of a directory, are to be stored.
-pub(super) fn class_of<K: Kv>(meta: &Meta<K>, id: InodeId) -> Option<StorageClass> {
-    let Policy { replicas, minimum, domain, tier, .. } = meta.inode(id).ok()?.policy;
-    Some(StorageClass { replicas, minimum, domain, tier, encoding: meta.extras(VolumeId::of_inode(id)).encoding })
+pub(super) fn class_of<K: Kv>(tx: &Tx<K>, id: InodeId) -> Option<StorageClass> {
+    let Policy { replicas, minimum, domain, tier, .. } = tx.inode(id).ok()?.policy;
+    Some(StorageClass {
+        replicas,
+        minimum,
+        domain,
+        tier,
+        encoding: layers::extras(tx, VolumeId::of_inode(id)).encoding,
+    })
 }
 
 /// A client holds the writes to a file that it will pack until the file is closed. So files are packed only while space
 /// is plentiful, and a lack of it shows at the write.
-fn has_space<K: Kv>(meta: &Meta<K>, class: StorageClass) -> bool {
-    let is_strict = meta.config("mds.alloc.strict_tier") != 0;
+fn has_space<K: Kv>(tx: &Tx<K>, fleet: &Fleet, class: StorageClass) -> bool {
+    let is_strict = tx.config("mds.alloc.strict_tier") != 0;
     let mut domains = BTreeSet::new();
-    let has_domains = meta.slots().iter().zip(meta.servers.values()).any(|(slot, server)| {
+    let has_domains = servers::slots(tx, fleet).iter().zip(fleet.servers.values()).any(|(slot, server)| {
         let is_roomy = server.stats.used <= server.stats.capacity / 100 * USED_PERCENT_MAX;
         if slot.weight > 0 && is_roomy && (!is_strict || slot.tier == class.tier) {
             domains.insert(slot.domains[class.domain as usize]);
         }
         domains.len() >= usize::from(class.minimum)
     });
-    has_domains && meta.quota().is_none_or(|(_, left)| left >= QUOTA_LEFT_MIN)
+    has_domains && quota::quota(tx, fleet).is_none_or(|(_, left)| left >= QUOTA_LEFT_MIN)
 }
 
-fn packing_class<K: Kv>(meta: &Meta<K>, id: InodeId, inode: &Inode) -> Option<StorageClass> {
+fn packing_class<K: Kv>(tx: &Tx<K>, fleet: &Fleet, id: InodeId, inode: &Inode) -> Option<StorageClass> {
     let is_plain = match inode.kind {
-        InodeKind::Directory => meta.key_of(id).is_none(),
-        InodeKind::File => meta.refuse_if_layered(VolumeId::of_inode(id)).is_ok(),
+        InodeKind::Directory => namespace::storage::key_of(tx, id).is_none(),
+        InodeKind::File => lease::refuse_if_layered(tx, VolumeId::of_inode(id)).is_ok(),
         _ => false,
     };
-    (is_plain && meta.config(ENABLED) != 0).then(|| class_of(meta, id))?.filter(|class| has_space(meta, *class))
+    (is_plain && tx.config(ENABLED) != 0).then(|| class_of(tx, id))?.filter(|class| has_space(tx, fleet, *class))
 }
 
 /// The leader decides whether a lease covers the node. Here it is only ruled out for a file that is being written.
-fn node<K: Kv>(meta: &Meta<K>, id: InodeId, inode: &Inode) -> Node {
-    let is_empty = || inode.size == 0 && inode.lease.is_free() && !meta.is_layered_file(id, inode);
-    let content = match (inode.kind == InodeKind::File).then(|| pointer(meta, id)) {
+fn node<K: Kv>(tx: &Tx<K>, sessions: &Sessions, id: InodeId, inode: &Inode) -> Node {
+    let is_empty = || inode.size == 0 && inode.lease.is_free() && !files::is_layered_file(tx, id, inode);
+    let content = match (inode.kind == InodeKind::File).then(|| pointer(tx, id)) {
         Some(Some(pointer)) => Content::Packed(pointer),
         Some(None) if is_empty() => Content::Empty,
         _ => Content::Leased,
     };
-    let head = || meta.head(VolumeId::of_inode(id)).and_then(|(_, head)| meta.data_inode(head.data).lease.exclusive);
+    let head = || {
+        layers::head(tx, VolumeId::of_inode(id))
+            .and_then(|(_, head)| layers::data_inode(tx, sessions, head.data).lease.exclusive)
+    };
     let is_covered = content != Content::Leased || inode.lease.exclusive.or_else(head).is_none();
-    Node { attr: inode.attr(id), parent: inode.parent, content, has_xattrs: inode.xattr_bytes > 0, is_covered }
+    // With that, no client defers the removal of a root, which would fail.
+    let has_xattrs = inode.xattr_bytes > 0 || tx.snapshots.has_snapshots(id);
+    Node { attr: inode.attr(id), parent: inode.parent, content, has_xattrs, is_covered }
 }
 
-fn entries<K: Kv>(meta: &Meta<K>, id: InodeId, question: &Question) -> Result<(Vec<DirEntry>, bool), MdsError> {
+fn entries<K: Kv>(tx: &Tx<K>, id: InodeId, question: &Question) -> Result<(Vec<DirEntry>, bool), MdsError> {
     let listing = match *question {
         Question::Nothing | Question::Attributes => return Ok((Vec::new(), false)),
-        Question::Name(ref name) => meta.lookup(id, name),
-        Question::Entries { cookie, limit } => meta.read_dir(id, cookie, limit, false),
+        Question::Name(ref name) => tree::lookup(tx, id, name),
+        Question::Entries { cookie, limit } => tree::read_dir(tx, id, cookie, limit, false),
     };
     match (listing, question) {
         (Ok(MdsReply::Entries { entries, end }), _) => Ok((entries, end)),
@@ -78,27 +96,33 @@ fn entries<K: Kv>(meta: &Meta<K>, id: InodeId, question: &Question) -> Result<(V
     }
 }
 
-pub(super) fn describe<K: Kv>(meta: &Meta<K>, id: InodeId, question: &Question) -> Answer {
-    let inode = meta.inode(id).ok().filter(|inode| !inode.is_hidden() && !is_pack(VolumeId::of_inode(id)));
+pub(super) fn describe<K: Kv>(
+    tx: &Tx<K>,
+    sessions: &Sessions,
+    fleet: &Fleet,
+    id: InodeId,
+    question: &Question,
+) -> Answer {
+    let inode = tx.inode(id).ok().filter(|inode| !inode.is_hidden() && !is_pack(VolumeId::of_inode(id)));
     let mut description = Description {
-        class: inode.as_ref().and_then(|inode| packing_class(meta, id, inode)),
+        class: inode.as_ref().and_then(|inode| packing_class(tx, fleet, id, inode)),
         ..Description::default()
     };
-    description.class.take_if(|_| !crate::directory_quotas::allows_deferral(meta, id));
-    description.own = inode.map(|inode| node(meta, id, &inode));
+    description.class.take_if(|_| !crate::directory_quotas::allows_deferral(tx, id));
+    description.own = inode.map(|inode| node(tx, sessions, id, &inode));
     if description.own.is_none() && *question != Question::Nothing {
         return Err(posix(errno::ENOENT));
     }
-    let (found, end) = entries(meta, id, question)?;
+    let (found, end) = entries(tx, id, question)?;
     for entry in found {
-        let node = node(meta, entry.inode, &meta.inode(entry.inode)?);
+        let node = node(tx, sessions, entry.inode, &tx.inode(entry.inode)?);
         description.entries.push((entry, node));
     }
     reply(SmallFileReply::Described(Box::new(Description { end, ..description })))
 }
 
-pub(super) fn members<K: Kv>(meta: &Meta<K>, id: VolumeId, after: InodeId) -> Answer {
-    let files = meta.index_of(keys::MEMBER, id.0, after.0, BATCH_MAX).into_iter().map(InodeId);
-    let files = files.filter_map(|file| Some((file, pointer(meta, file)?, class_of(meta, file)?))).collect();
-    reply(SmallFileReply::Members { files, live_size: pack(meta, id).map_or(0, |pack| pack.live_size) })
+pub(super) fn members<K: Kv>(tx: &Tx<K>, id: VolumeId, after: InodeId) -> Answer {
+    let files = tx.index_of(keys::MEMBER, id.0, after.0, BATCH_MAX).into_iter().map(InodeId);
+    let files = files.filter_map(|file| Some((file, pointer(tx, file)?, class_of(tx, file)?))).collect();
+    reply(SmallFileReply::Members { files, live_size: pack(tx, id).map_or(0, |pack| pack.live_size) })
 }

@@ -4,27 +4,31 @@
 //! first needs a volume.
 
 use super::ENABLED;
-use crate::state::Meta;
+use crate::handlers::PackHandler;
+use crate::layers::{self, files};
 use crate::storage::kv::Kv;
+use crate::tx::Tx;
 use cairn_types::{InodeId, Level, VolumeId};
 use cairn_wire::mds::encryption::{KEY_TAG, KeyId};
 
 /// True when new encrypted files start bare.
-pub(crate) fn may_be_bare<K: Kv>(meta: &Meta<K>) -> bool {
-    meta.level() >= Level::PACKS && meta.config(ENABLED) != 0
+pub(crate) fn may_be_bare<K: Kv>(tx: &Tx<K>) -> bool {
+    tx.level() >= Level::PACKS && tx.config(ENABLED) != 0
 }
 
-pub(crate) fn is_bare<K: Kv>(meta: &Meta<K>, file: InodeId) -> bool {
-    let extras = meta.extras(VolumeId::of_inode(file));
-    extras.head.is_none() && extras.tags.contains_key(KEY_TAG) && meta.is_file(file)
+pub(crate) fn is_bare<K: Kv>(tx: &Tx<K>, file: InodeId) -> bool {
+    let extras = layers::extras(tx, VolumeId::of_inode(file));
+    extras.head.is_none() && extras.tags.contains_key(KEY_TAG) && files::is_file(tx, file)
 }
 
-/// Gives a file its key, and drops its head if it has one. That head must have no parent and no holder.
-pub(crate) fn make_bare<K: Kv>(meta: &mut Meta<K>, file: InodeId, key: KeyId) {
-    let head = meta.extras(VolumeId::of_inode(file)).head;
-    meta.change_extras(VolumeId::of_inode(file), |extras| {
-        extras.tags.insert(KEY_TAG.to_owned(), key.to_string());
-        extras.head = None;
-    });
-    head.into_iter().for_each(|head| _ = meta.drop_layer(head));
+impl<K: Kv> PackHandler<'_, K> {
+    /// Gives a file its key, and drops its head if it has one. That head must have no parent and no holder.
+    pub(crate) fn make_bare(&mut self, file: InodeId, key: KeyId) {
+        let head = layers::extras(self.tx, VolumeId::of_inode(file)).head;
+        self.layers().change_extras(VolumeId::of_inode(file), |extras| {
+            extras.tags.insert(KEY_TAG.to_owned(), key.to_string());
+            extras.head = None;
+        });
+        head.into_iter().for_each(|head| _ = self.layers().drop_layer(head));
+    }
 }

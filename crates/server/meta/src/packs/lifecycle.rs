@@ -3,13 +3,18 @@
 use super::describe::class_of;
 use super::{Pack, change_sums, name, pack, pointer, put_pack, reply};
 use crate::command::Answer;
+use crate::config;
 use crate::damage::losses;
-use crate::state::Meta;
+use crate::handlers::PackHandler;
+use crate::jobs;
+use crate::layers::{self, lease};
 use crate::storage::keys;
 use crate::storage::kv::Kv;
 use crate::storage::record::{ChunkState, Inode, Policy};
 use crate::storage::versioned::DataRole;
 use crate::stripes::own_family;
+use crate::tx::Tx;
+use crate::volume::chunks;
 use cairn_stdx::limit;
 use cairn_types::{ClientId, InodeId, Level, Redundancy, VolumeId};
 use cairn_wire::mds::jobs::JobKind;
@@ -45,120 +50,132 @@ pub(super) fn spare_key(id: VolumeId, pack: &Pack) -> [u8; 17] {
     keys::two(keys::SPARE_PACK, pack.class.key(), id.0)
 }
 
-pub(super) fn take<K: Kv>(meta: &mut Meta<K>, client: ClientId, class: StorageClass) -> Answer {
-    let is_encoding = |encoding: Encoding| encoding.to_string().parse::<Encoding>().is_ok();
-    if Redundancy::new(class.replicas, class.minimum).is_err() || !class.encoding.is_none_or(is_encoding) {
-        return Err(MdsError::Invalid(format!("there is no such class: {class:?}")));
-    }
-    if meta.sessions.get(&client).is_none_or(|session| session.kind != SessionKind::Client) {
-        return Err(MdsError::Refused("only client sessions hold leases".into()));
-    }
-    // New files must not wait for a chunk that is in trouble.
-    let is_healthy = |id: &VolumeId| {
-        meta.chunk(*id, 0).is_some_and(|chunk| chunk.state == ChunkState::Healthy)
-            && meta.data_inode(*id).lease.is_free()
-            && meta.refuse_if_layered(*id).is_ok()
-    };
-    let spare = meta.index_of(keys::SPARE_PACK, class.key(), 0, SPARES_MAX).into_iter().map(VolumeId).find(is_healthy);
-    let (id, mut row, mut inode) = match spare {
-        Some(id) => {
-            let row = pack(meta, id).expect("the index names packs that exist");
-            meta.delete(&spare_key(id, &row));
-            (id, row, meta.data_inode(id))
+impl<K: Kv> PackHandler<'_, K> {
+    pub(super) fn take(&mut self, client: ClientId, class: StorageClass) -> Answer {
+        let is_encoding = |encoding: Encoding| encoding.to_string().parse::<Encoding>().is_ok();
+        if Redundancy::new(class.replicas, class.minimum).is_err() || !class.encoding.is_none_or(is_encoding) {
+            return Err(MdsError::Invalid(format!("there is no such class: {class:?}")));
         }
-        None => {
-            meta.globals.inodes += 1;
-            change_sums(meta, |sums| sums.packs += 1);
-            let row =
-                Pack { class, end: 0, live_size: 0, writer: None, is_mixed: false, is_unindexed: false, job: None };
-            (VolumeId(PACK_BIT | meta.fresh_id()), row, new_inode(class, meta.globals.wall_ns))
+        if self.sessions.get(&client).is_none_or(|session| session.kind != SessionKind::Client) {
+            return Err(MdsError::Refused("only client sessions hold leases".into()));
         }
-    };
-    row.writer = Some(client);
-    let epoch = meta.lease_grant(client, id, &mut inode, LeaseMode::Exclusive).epoch;
-    meta.put_inode(InodeId(id.0), &inode);
-    put_pack(meta, id, &row);
-    reply(SmallFileReply::Pack { pack: id, epoch, end: row.end, size: inode.size })
-}
+        // New files must not wait for a chunk that is in trouble.
+        let is_healthy = |id: &VolumeId| {
+            chunks::chunk(self.tx, *id, 0).is_some_and(|chunk| chunk.state == ChunkState::Healthy)
+                && layers::data_inode(self.tx, &self.sessions, *id).lease.is_free()
+                && lease::refuse_if_layered(self.tx, *id).is_ok()
+        };
+        let spare =
+            self.tx.index_of(keys::SPARE_PACK, class.key(), 0, SPARES_MAX).into_iter().map(VolumeId).find(is_healthy);
+        let (id, mut row, mut inode) = match spare {
+            Some(id) => {
+                let row = pack(self.tx, id).expect("the index names packs that exist");
+                self.tx.delete(&spare_key(id, &row));
+                (id, row, layers::data_inode(self.tx, &self.sessions, id))
+            }
+            None => {
+                self.tx.globals.inodes += 1;
+                change_sums(self.tx, |sums| sums.packs += 1);
+                let row =
+                    Pack { class, end: 0, live_size: 0, writer: None, is_mixed: false, is_unindexed: false, job: None };
+                (VolumeId(PACK_BIT | self.layers().fresh_id()), row, new_inode(class, self.tx.globals.wall_ns))
+            }
+        };
+        row.writer = Some(client);
+        let epoch = self.leases().lease_grant(client, id, &mut inode, LeaseMode::Exclusive).epoch;
+        self.tx.put_inode(InodeId(id.0), &inode);
+        put_pack(self.tx, id, &row);
+        reply(SmallFileReply::Pack { pack: id, epoch, end: row.end, size: inode.size })
+    }
 
-/// Has a packed file moved to another pack if its class is not that of its own.
-pub(crate) fn follow_class<K: Kv>(meta: &mut Meta<K>, file: InodeId) {
-    let Some(id) = pointer(meta, file).map(|pointer| pointer.pack) else { return };
-    let mut row = pack(meta, id).expect("P3: a pointer leads into a pack");
-    let Some(class) = class_of(meta, file).filter(|class| *class != row.class) else { return };
-    let was_mixed = std::mem::replace(&mut row.is_mixed, true);
-    if meta.level() >= Level::OPEN_PACKS {
-        add_replicas(meta, id, class);
-        if row.writer.is_some() && !row.job.is_some_and(|job| meta.is_unfinished(job)) && !meta.on_hold() {
-            row.job = Some(meta.queue_job(JobKind::Compact { pack: id }, name(id), own_family(id)));
-            put_pack(meta, id, &row);
+    /// Has a packed file moved to another pack if its class is not that of its own.
+    pub(crate) fn follow_class(&mut self, file: InodeId) {
+        let Some(id) = pointer(self.tx, file).map(|pointer| pointer.pack) else { return };
+        let mut row = pack(self.tx, id).expect("P3: a pointer leads into a pack");
+        let Some(class) = class_of(self.tx, file).filter(|class| *class != row.class) else { return };
+        let was_mixed = std::mem::replace(&mut row.is_mixed, true);
+        if self.tx.level() >= Level::OPEN_PACKS {
+            self.add_replicas(id, class);
+            if row.writer.is_some()
+                && !row.job.is_some_and(|job| jobs::is_unfinished(self.tx, &self.sessions, job))
+                && !config::on_hold(self.tx)
+            {
+                row.job = Some(self.jobs().queue_job(JobKind::Compact { pack: id }, name(id), own_family(id)));
+                put_pack(self.tx, id, &row);
+            }
+        }
+        if !was_mixed {
+            put_pack(self.tx, id, &row);
+            self.reconsider(id);
         }
     }
-    if !was_mixed {
-        put_pack(meta, id, &row);
-        reconsider(meta, id);
-    }
-}
 
-/// Until it is compacted, a pack has the replicas of its most demanding file. Repair makes them, and `stat` knows.
-fn add_replicas<K: Kv>(meta: &mut Meta<K>, id: VolumeId, class: StorageClass) {
-    let policy = meta.data_inode(id).policy;
-    if class.replicas > policy.replicas && meta.extras(id).encoding.is_none() && meta.refuse_if_layered(id).is_ok() {
-        meta.set_data_policy(id, Policy { replicas: class.replicas, ..policy });
+    /// Until it is compacted, a pack has the replicas of its most demanding file. Repair makes them, and `stat` knows.
+    fn add_replicas(&mut self, id: VolumeId, class: StorageClass) {
+        let policy = layers::data_inode(self.tx, &self.sessions, id).policy;
+        if class.replicas > policy.replicas
+            && layers::extras(self.tx, id).encoding.is_none()
+            && lease::refuse_if_layered(self.tx, id).is_ok()
+        {
+            self.volumes().set_data_policy(id, Policy { replicas: class.replicas, ..policy });
+        }
+    }
+
+    pub(crate) fn retry_compaction(&mut self, id: VolumeId) -> Option<u64> {
+        self.reconsider(id);
+        pack(self.tx, id)?.job.filter(|job| jobs::is_unfinished(self.tx, &self.sessions, *job))
+    }
+
+    /// Decides what comes next for a pack whose lease or live size has changed.
+    pub(crate) fn reconsider(&mut self, id: VolumeId) {
+        let Some(old) = pack(self.tx, id) else { return };
+        let (mut row, mut inode) = (old.clone(), layers::data_inode(self.tx, &self.sessions, id));
+        row.writer.take_if(|writer| inode.lease.exclusive != Some(*writer));
+        if row.writer.is_some() || row.is_unindexed {
+            return;
+        }
+        let spare = spare_key(id, &row);
+        let was_spare = self.tx.kv().get(&spare).is_some();
+        if row.live_size == 0 {
+            self.tx.delete(&spare);
+            self.tx.delete(&keys::one(keys::PACK, id.0));
+            change_sums(self.tx, |sums| sums.packs -= 1);
+            inode.nlink = 0;
+            self.tx.put_inode(InodeId(id.0), &inode);
+            return self.namespace().free_if_orphan(InodeId(id.0), inode);
+        }
+        let garbage = row.end.saturating_sub(row.live_size);
+        let is_damaged = || {
+            chunks::chunk(self.tx, id, 0)
+                .is_some_and(|chunk| losses::of(self.tx, &self.upkeep, (id, 0), chunk.id).is_some())
+        };
+        let must_go = row.is_mixed || (garbage > 0 && self.upkeep.damage.has_losses() && is_damaged());
+        let is_wasteful = must_go || (garbage >= garbage_size_min() && garbage * 100 >= row.end * GARBAGE_PERCENT);
+        let is_full = row.end + RECORD_SIZE_MAX > inode.size;
+        let has_job = row.job.is_some_and(|job| jobs::is_unfinished(self.tx, &self.sessions, job));
+        if is_wasteful && !has_job && !config::on_hold(self.tx) {
+            row.job = Some(self.jobs().queue_job(JobKind::Compact { pack: id }, name(id), own_family(id)));
+        } else if is_full && !is_wasteful && layers::extras(self.tx, id).encoding != row.class.encoding {
+            self.layers().change_extras(id, |extras| extras.encoding = row.class.encoding);
+            self.stripes().queue_seal(id, SealEffort::Head, true);
+        }
+        let is_plain = layers::extras(self.tx, id).encoding.is_none() && lease::refuse_if_layered(self.tx, id).is_ok();
+        match (was_spare, !is_wasteful && !is_full && !has_job && is_plain && inode.lease.is_free()) {
+            (false, true) => self.tx.put(&spare, Vec::new()),
+            (true, false) => self.tx.delete(&spare),
+            _ => {}
+        }
+        if row != old {
+            put_pack(self.tx, id, &row);
+        }
     }
 }
 
 /// The pack from which a file is moving into this volume. That takes little space, and must work in a full cluster.
-pub(crate) fn source_of<K: Kv>(meta: &Meta<K>, volume: VolumeId) -> Option<VolumeId> {
-    let file = match meta.role(volume) {
-        Some(DataRole::Layer(layer)) => meta.layer(layer).ok()?.volume,
+pub(crate) fn source_of<K: Kv>(tx: &Tx<K>, volume: VolumeId) -> Option<VolumeId> {
+    let file = match layers::role(tx, volume) {
+        Some(DataRole::Layer(layer)) => layers::layer(tx, layer).ok()?.volume,
         _ => volume,
     };
-    Some(pointer(meta, InodeId(file.0))?.pack).filter(|_| meta.level() >= Level::OPEN_PACKS)
-}
-
-pub(crate) fn retry_compaction<K: Kv>(meta: &mut Meta<K>, id: VolumeId) -> Option<u64> {
-    reconsider(meta, id);
-    pack(meta, id)?.job.filter(|job| meta.is_unfinished(*job))
-}
-
-/// Decides what comes next for a pack whose lease or live size has changed.
-pub(crate) fn reconsider<K: Kv>(meta: &mut Meta<K>, id: VolumeId) {
-    let Some(old) = pack(meta, id) else { return };
-    let (mut row, mut inode) = (old.clone(), meta.data_inode(id));
-    row.writer.take_if(|writer| inode.lease.exclusive != Some(*writer));
-    if row.writer.is_some() || row.is_unindexed {
-        return;
-    }
-    let spare = spare_key(id, &row);
-    let was_spare = meta.kv.get(&spare).is_some();
-    if row.live_size == 0 {
-        meta.delete(&spare);
-        meta.delete(&keys::one(keys::PACK, id.0));
-        change_sums(meta, |sums| sums.packs -= 1);
-        inode.nlink = 0;
-        meta.put_inode(InodeId(id.0), &inode);
-        return meta.free_if_orphan(InodeId(id.0), inode);
-    }
-    let garbage = row.end.saturating_sub(row.live_size);
-    let is_damaged = || meta.chunk(id, 0).is_some_and(|chunk| losses::of(meta, (id, 0), chunk.id).is_some());
-    let must_go = row.is_mixed || (garbage > 0 && meta.damage.has_losses() && is_damaged());
-    let is_wasteful = must_go || (garbage >= garbage_size_min() && garbage * 100 >= row.end * GARBAGE_PERCENT);
-    let is_full = row.end + RECORD_SIZE_MAX > inode.size;
-    let has_job = row.job.is_some_and(|job| meta.is_unfinished(job));
-    if is_wasteful && !has_job && !meta.on_hold() {
-        row.job = Some(meta.queue_job(JobKind::Compact { pack: id }, name(id), own_family(id)));
-    } else if is_full && !is_wasteful && meta.extras(id).encoding != row.class.encoding {
-        meta.change_extras(id, |extras| extras.encoding = row.class.encoding);
-        meta.queue_seal(id, SealEffort::Head, true);
-    }
-    let is_plain = meta.extras(id).encoding.is_none() && meta.refuse_if_layered(id).is_ok();
-    match (was_spare, !is_wasteful && !is_full && !has_job && is_plain && inode.lease.is_free()) {
-        (false, true) => meta.put(&spare, Vec::new()),
-        (true, false) => meta.delete(&spare),
-        _ => {}
-    }
-    if row != old {
-        put_pack(meta, id, &row);
-    }
+    Some(pointer(tx, InodeId(file.0))?.pack).filter(|_| tx.level() >= Level::OPEN_PACKS)
 }

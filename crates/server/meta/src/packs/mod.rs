@@ -16,15 +16,21 @@ mod index;
 mod lifecycle;
 
 pub(crate) use check::check;
-pub(crate) use encrypted::{is_bare, make_bare, may_be_bare};
-pub(crate) use index::queue_index;
-pub(crate) use lifecycle::{follow_class, new_inode, reconsider, retry_compaction, source_of};
+pub(crate) use encrypted::{is_bare, may_be_bare};
+pub(crate) use lifecycle::{new_inode, source_of};
 
 use crate::command::Answer;
+use crate::handlers::PackHandler;
+use crate::layers::{self, files, lease};
+use crate::namespace;
+use crate::nodes::fleet::Fleet;
+use crate::nodes::sessions::Sessions;
 use crate::state::Meta;
 use crate::storage::keys;
 use crate::storage::kv::Kv;
 use crate::storage::versioned::DataRole;
+use crate::tx::Tx;
+use crate::volume::leases;
 use cairn_types::{ClientId, InodeId, VolumeId};
 pub(crate) use cairn_wire::mds::parameters::PACK_SMALL_FILES as ENABLED;
 use cairn_wire::mds::small_files::{
@@ -71,74 +77,103 @@ pub(crate) fn name(pack: VolumeId) -> String {
     format!("pack {}", pack.0 % PACK_BIT)
 }
 
-pub(crate) fn sums<K: Kv>(meta: &Meta<K>) -> PackSums {
-    meta.row(&keys::one(keys::PACK, 0)).unwrap_or_default()
+pub(crate) fn sums<K: Kv>(tx: &Tx<K>) -> PackSums {
+    tx.row(&keys::one(keys::PACK, 0)).unwrap_or_default()
 }
 
-pub(crate) fn change_sums<K: Kv>(meta: &mut Meta<K>, change: impl FnOnce(&mut PackSums)) {
-    let mut sums = sums(meta);
+pub(crate) fn change_sums<K: Kv>(tx: &mut Tx<K>, change: impl FnOnce(&mut PackSums)) {
+    let mut sums = sums(tx);
     change(&mut sums);
-    meta.put_row(&keys::one(keys::PACK, 0), &sums);
+    tx.put_row(&keys::one(keys::PACK, 0), &sums);
 }
 
-pub(crate) fn pack<K: Kv>(meta: &Meta<K>, id: VolumeId) -> Option<Pack> {
-    (id.0 != 0).then(|| meta.row(&keys::one(keys::PACK, id.0))).flatten()
+pub(crate) fn pack<K: Kv>(tx: &Tx<K>, id: VolumeId) -> Option<Pack> {
+    (id.0 != 0).then(|| tx.row(&keys::one(keys::PACK, id.0))).flatten()
 }
 
 /// The sealed pack that has a layer in this data volume.
-pub(crate) fn pack_of_layer<K: Kv>(meta: &Meta<K>, data: VolumeId) -> Option<VolumeId> {
-    let DataRole::Layer(layer) = meta.role(data)? else { return None };
-    Some(meta.layer(layer).ok()?.volume).filter(|volume| is_pack(*volume))
+pub(crate) fn pack_of_layer<K: Kv>(tx: &Tx<K>, data: VolumeId) -> Option<VolumeId> {
+    let DataRole::Layer(layer) = layers::role(tx, data)? else { return None };
+    Some(layers::layer(tx, layer).ok()?.volume).filter(|volume| is_pack(*volume))
 }
 
-pub(crate) fn put_pack<K: Kv>(meta: &mut Meta<K>, id: VolumeId, pack: &Pack) {
-    meta.put_row(&keys::one(keys::PACK, id.0), pack);
+pub(crate) fn put_pack<K: Kv>(tx: &mut Tx<K>, id: VolumeId, pack: &Pack) {
+    tx.put_row(&keys::one(keys::PACK, id.0), pack);
 }
 
-pub(crate) fn pointer<K: Kv>(meta: &Meta<K>, file: InodeId) -> Option<Pointer> {
-    meta.row(&keys::one(keys::POINTER, file.0))
+pub(crate) fn pointer<K: Kv>(tx: &Tx<K>, file: InodeId) -> Option<Pointer> {
+    tx.row(&keys::one(keys::POINTER, file.0))
+}
+
+/// Points a file without a pointer to a record.
+pub(crate) fn add_pointer<K: Kv>(tx: &mut Tx<K>, file: InodeId, new: Pointer) {
+    let mut row = pack(tx, new.pack).expect("P3: a pointer leads into a pack");
+    (row.live_size, row.end) = (row.live_size + new.record_size(), row.end.max(new.end()));
+    put_pack(tx, new.pack, &row);
+    tx.put(&keys::two(keys::MEMBER, new.pack.0, file.0), Vec::new());
+    tx.put_row(&keys::one(keys::POINTER, file.0), &new);
 }
 
 /// Refuses a caller that would take the volume of a packed file for its content, or write plaintext there (P7).
-pub(crate) fn refuse_if_packed<K: Kv>(meta: &Meta<K>, file: InodeId) -> Result<(), MdsError> {
-    if pointer(meta, file).is_some() || is_bare(meta, file) { Err(MdsError::Packed(file)) } else { Ok(()) }
+pub(crate) fn refuse_if_packed<K: Kv>(tx: &Tx<K>, file: InodeId) -> Result<(), MdsError> {
+    if pointer(tx, file).is_some() || is_bare(tx, file) { Err(MdsError::Packed(file)) } else { Ok(()) }
 }
 
 /// Refuses the lease of a pack to all but the session that has taken it.
-pub(crate) fn refuse_unless_writer<K: Kv>(meta: &Meta<K>, client: ClientId, id: VolumeId) -> Result<(), MdsError> {
-    match is_pack(id) && pack(meta, id).is_none_or(|pack| pack.writer != Some(client)) {
-        true => Err(MdsError::StaleEpoch { volume: id, current: meta.volume_inode(id)?.lease.epoch }),
+pub(crate) fn refuse_unless_writer<K: Kv>(tx: &Tx<K>, client: ClientId, id: VolumeId) -> Result<(), MdsError> {
+    match is_pack(id) && pack(tx, id).is_none_or(|pack| pack.writer != Some(client)) {
+        true => Err(MdsError::StaleEpoch { volume: id, current: leases::volume_inode(tx, id)?.lease.epoch }),
         false => Ok(()),
     }
 }
 
-/// Replaces or removes the pointer of a file, and updates the packs on both sides.
-pub(crate) fn set_pointer<K: Kv>(meta: &mut Meta<K>, file: InodeId, new: Option<Pointer>) {
-    let old = pointer(meta, file);
-    if let Some(old) = old {
-        let mut row = pack(meta, old.pack).expect("P3: a pointer leads into a pack");
-        row.live_size -= old.record_size();
-        put_pack(meta, old.pack, &row);
-        meta.delete(&keys::two(keys::MEMBER, old.pack.0, file.0));
-        meta.delete(&keys::one(keys::POINTER, file.0));
+impl<K: Kv> PackHandler<'_, K> {
+    /// Replaces or removes the pointer of a file, and updates the packs on both sides.
+    pub(crate) fn set_pointer(&mut self, file: InodeId, new: Option<Pointer>) {
+        let old = pointer(self.tx, file);
+        crate::directory_snapshots::note_pointer(self.tx, file, old, new);
+        if let Some(old) = old {
+            let mut row = pack(self.tx, old.pack).expect("P3: a pointer leads into a pack");
+            row.live_size -= old.record_size();
+            put_pack(self.tx, old.pack, &row);
+            self.tx.delete(&keys::two(keys::MEMBER, old.pack.0, file.0));
+            self.tx.delete(&keys::one(keys::POINTER, file.0));
+        }
+        if let Some(new) = new {
+            add_pointer(self.tx, file, new);
+            self.follow_class(file);
+        }
+        if let Some(old) = old {
+            self.reconsider(old.pack);
+        }
     }
-    if let Some(new) = new {
-        let mut row = pack(meta, new.pack).expect("P3: a pointer leads into a pack");
-        (row.live_size, row.end) = (row.live_size + new.record_size(), row.end.max(new.end()));
-        put_pack(meta, new.pack, &row);
-        meta.put(&keys::two(keys::MEMBER, new.pack.0, file.0), Vec::new());
-        meta.put_row(&keys::one(keys::POINTER, file.0), &new);
-        follow_class(meta, file);
-    }
-    if let Some(old) = old {
-        reconsider(meta, old.pack);
+
+    fn acquire(&mut self, client: ClientId, file: InodeId, mode: LeaseMode) -> Answer {
+        let (volume, pointer) = (VolumeId::of_inode(file), pointer(self.tx, file));
+        let inode = files::file_inode(self.tx, volume)?;
+        if pointer.is_none() && (inode.size > 0 || lease::refuse_if_layered(self.tx, volume).is_err()) {
+            return reply(SmallFileReply::Acquired(None));
+        }
+        if let Some(((_, head), key)) = layers::head(self.tx, volume).zip(pointer.and_then(|pointer| pointer.key)) {
+            // An encrypted file was leaving its pack. Its head has nothing that counts (P1).
+            leases::refuse_if_held(self.tx, &self.sessions, None, volume, &inode.lease)?;
+            let head_inode = layers::data_inode(self.tx, &self.sessions, head.data);
+            leases::refuse_if_held(self.tx, &self.sessions, None, head.data, &head_inode.lease)?;
+            self.make_bare(file, key);
+        }
+        match self.leases().lease_acquire(client, volume, mode)? {
+            MdsReply::Lease(grant) => {
+                reply(SmallFileReply::Acquired(Some((grant, pointer, namespace::storage::key_of(self.tx, file)))))
+            }
+            other => unreachable!("a request for a lease is answered by {other:?}"),
+        }
     }
 }
 
 /// Refuses a record that was not written under the caller's present lease of its pack (P2).
-fn check_written<K: Kv>(meta: &Meta<K>, client: ClientId, written: &Written) -> Result<(), MdsError> {
-    let inode = meta.held_inode(client, written.pointer.pack, written.epoch, true)?;
-    let is_writer = pack(meta, written.pointer.pack).is_some_and(|pack| pack.writer == Some(client));
+fn check_written<K: Kv>(tx: &Tx<K>, client: ClientId, written: &Written) -> Result<(), MdsError> {
+    let inode = leases::held_inode(tx, client, written.pointer.pack, written.epoch, true)?;
+    let is_writer = pack(tx, written.pointer.pack).is_some_and(|pack| pack.writer == Some(client));
     if !is_writer || written.pointer.len == 0 || written.pointer.end() > inode.size {
         return Err(MdsError::Invalid("the record is not in a pack that this session appends to".into()));
     }
@@ -149,27 +184,27 @@ fn check_count(count: usize) -> Result<(), MdsError> {
     if count > BATCH_MAX { Err(MdsError::Invalid(format!("a batch has at most {BATCH_MAX} steps"))) } else { Ok(()) }
 }
 
-pub(crate) fn query<K: Kv>(meta: &Meta<K>, request: &SmallFileRequest) -> Answer {
+pub(crate) fn query<K: Kv>(tx: &Tx<K>, sessions: &Sessions, fleet: &Fleet, request: &SmallFileRequest) -> Answer {
     match *request {
-        SmallFileRequest::Lease { inode, ref question } => describe::describe(meta, inode, question),
-        SmallFileRequest::Describe { inode } => describe::describe(meta, inode, &Question::Attributes),
-        SmallFileRequest::Members { pack, after } => describe::members(meta, pack, after),
-        SmallFileRequest::Unindexed { after } => reply(SmallFileReply::Unindexed(index::next(meta, after))),
+        SmallFileRequest::Lease { inode, ref question } => describe::describe(tx, sessions, fleet, inode, question),
+        SmallFileRequest::Describe { inode } => describe::describe(tx, sessions, fleet, inode, &Question::Attributes),
+        SmallFileRequest::Members { pack, after } => describe::members(tx, pack, after),
+        SmallFileRequest::Unindexed { after } => reply(SmallFileReply::Unindexed(index::next(tx, after))),
         _ => Err(MdsError::Invalid(format!("not a query: {request:?}"))),
     }
 }
 
 pub(crate) fn call<K: Kv>(meta: &mut Meta<K>, client: ClientId, request: SmallFileRequest) -> Answer {
     match request {
-        SmallFileRequest::Acquire { file, mode } => acquire(meta, client, file, mode),
+        SmallFileRequest::Acquire { file, mode } => meta.packs().acquire(client, file, mode),
         SmallFileRequest::Unpack { file } => {
-            batch::check_holder(meta, client, file)?;
-            set_pointer(meta, file, None);
+            batch::check_holder(&meta.tx, client, file)?;
+            meta.packs().set_pointer(file, None);
             Ok(MdsReply::Done)
         }
         SmallFileRequest::ReserveInodes => {
-            let first = meta.fresh_id();
-            meta.globals.next_inode = first + RESERVED_INODES;
+            let first = meta.layers().fresh_id();
+            meta.tx.globals.next_inode = first + RESERVED_INODES;
             reply(SmallFileReply::Reserved(InodeId(first)))
         }
         SmallFileRequest::Batch(steps) => {
@@ -179,39 +214,21 @@ pub(crate) fn call<K: Kv>(meta: &mut Meta<K>, client: ClientId, request: SmallFi
                 .map(|(now_ns, step)| batch::run(meta, client, now_ns, step).unwrap_or_else(StepDone::Refused));
             reply(SmallFileReply::Batch(done.collect()))
         }
-        SmallFileRequest::TakePack { class } => lifecycle::take(meta, client, class),
+        SmallFileRequest::TakePack { class } => meta.packs().take(client, class),
         SmallFileRequest::Move(moves) => {
             check_count(moves.len())?;
-            moves.iter().try_for_each(|(.., copy)| check_written(meta, client, copy))?;
+            moves.iter().try_for_each(|(.., copy)| check_written(&meta.tx, client, copy))?;
             for (file, original, copy) in moves {
-                if pointer(meta, file) == Some(original) && original.has_content_of(&copy.pointer) {
-                    set_pointer(meta, file, Some(copy.pointer));
+                if pointer(&meta.tx, file) == Some(original) && original.has_content_of(&copy.pointer) {
+                    meta.packs().set_pointer(file, Some(copy.pointer));
                 }
             }
             Ok(MdsReply::Done)
         }
         SmallFileRequest::Index { pack, from, records, is_last } => {
             check_count(records.len())?;
-            index::add(meta, (pack, from), &records, is_last)
+            meta.packs().add((pack, from), &records, is_last)
         }
-        request => query(meta, &request),
-    }
-}
-
-fn acquire<K: Kv>(meta: &mut Meta<K>, client: ClientId, file: InodeId, mode: LeaseMode) -> Answer {
-    let (volume, pointer) = (VolumeId::of_inode(file), pointer(meta, file));
-    let inode = meta.file_inode(volume)?;
-    if pointer.is_none() && (inode.size > 0 || meta.refuse_if_layered(volume).is_err()) {
-        return reply(SmallFileReply::Acquired(None));
-    }
-    if let Some(((_, head), key)) = meta.head(volume).zip(pointer.and_then(|pointer| pointer.key)) {
-        // An encrypted file was leaving its pack. Its head has nothing that counts (P1).
-        meta.refuse_if_held(None, volume, &inode.lease)?;
-        meta.refuse_if_held(None, head.data, &meta.data_inode(head.data).lease)?;
-        make_bare(meta, file, key);
-    }
-    match meta.lease_acquire(client, volume, mode)? {
-        MdsReply::Lease(grant) => reply(SmallFileReply::Acquired(Some((grant, pointer, meta.key_of(file))))),
-        other => unreachable!("a request for a lease is answered by {other:?}"),
+        request => query(&meta.tx, &meta.sessions, &meta.fleet, &request),
     }
 }

@@ -18,7 +18,7 @@ impl Recovery<'_> {
             let is_of_old = old.is_some_and(|old| own.is_none_or(|own| own.since <= old.version));
             let known = self.past.damaged(chunk.id, cs).filter(|_| is_of_old);
             let Some(block) = copy.and_then(|copy| copy.lost).or(known) else { continue };
-            self.meta.mark(chunk, cs, block, true);
+            self.meta.damage().mark(chunk, cs, block, true);
         }
     }
 }

@@ -3,13 +3,15 @@
 //! and beside it those of all others that were replaced ([`Listing::disks`]).
 
 use super::{Listing, NO_STORE, Problem, RecoverError, Recovery};
+use crate::nodes::removal;
+use crate::volume::chunks;
 use cairn_types::CsId;
 use std::collections::{BTreeMap, BTreeSet};
 
 impl Recovery<'_> {
     /// The server that the old state knows with this store.
     pub(super) fn server_with(&self, store: [u8; 16]) -> Option<CsId> {
-        self.meta.servers.iter().find(|(_, server)| server.store == store).map(|(cs, _)| *cs)
+        self.meta.fleet.servers.iter().find(|(_, server)| server.store == store).map(|(cs, _)| *cs)
     }
 
     /// Places of the listings that do not count: stores of removed servers, and all but the last disk of each server.
@@ -23,7 +25,7 @@ impl Recovery<'_> {
             let known = self.server_with(listing.store);
             if let Some(cs) = known.or(listing.cs) {
                 // The old state may know the number of a disk that has not run since it got it.
-                let disk = listing.disk.max(known.map(|cs| self.meta.disk(cs)));
+                let disk = listing.disk.max(known.map(|cs| chunks::disk(&self.meta.fleet, cs)));
                 disks.entry(cs).or_default().push((disk, at));
             }
         }
@@ -35,8 +37,8 @@ impl Recovery<'_> {
                 let [one, other] = [*other, at].map(|at| listings[at].repository.clone());
                 return Err(RecoverError::TwoStores { cs, one, other });
             }
-            let known = self.meta.servers.get(&cs).filter(|known| known.store == listings[at].store);
-            let highest = told.get(&cs).copied().max(Some(self.meta.disk(cs)));
+            let known = self.meta.fleet.servers.get(&cs).filter(|known| known.store == listings[at].store);
+            let highest = told.get(&cs).copied().max(Some(chunks::disk(&self.meta.fleet, cs)));
             if last.is_some() && last < highest {
                 // The old state or another server knows a later one, which was not given.
                 stores.push((last, at));
@@ -58,11 +60,11 @@ impl Recovery<'_> {
     /// taken for the last one.
     fn learn_disks(&mut self, told: BTreeMap<CsId, u32>) {
         for (cs, disk) in told {
-            if disk <= self.meta.disk(cs) {
+            if disk <= chunks::disk(&self.meta.fleet, cs) {
                 continue;
             }
-            self.meta.set_disk(cs, disk);
-            if let Some(server) = self.meta.servers.get_mut(&cs) {
+            self.meta.nodes().set_disk(cs, disk);
+            if let Some(server) = self.meta.fleet.servers.get_mut(&cs) {
                 (server.store, server.dropped, server.draining, server.failed) = (NO_STORE, false, false, None);
                 server.repository.clear();
             }
@@ -71,13 +73,13 @@ impl Recovery<'_> {
 
     /// A server has a store that the old state does not know: what that says of the one before is over.
     pub(super) fn forget_disk_before(&mut self, cs: CsId, listing: &Listing) {
-        let before = self.meta.servers.remove(&cs);
+        let before = self.meta.fleet.servers.remove(&cs);
         // One without an id never was of the cluster, and replaces nothing.
         if listing.disk.is_some() || listing.cs.is_none() {
             return;
         }
-        let next = self.meta.next_disk(cs);
-        self.meta.set_disk(cs, next);
+        let next = removal::next_disk(&self.meta.tx, &self.meta.fleet, cs);
+        self.meta.nodes().set_disk(cs, next);
         if before.as_ref().is_none_or(|before| !before.dropped) {
             // Nobody can tell whether the cluster ever took the new one: the data may still be on the other alone.
             let repository = before.map(|before| before.repository).unwrap_or_default();

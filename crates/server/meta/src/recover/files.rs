@@ -2,8 +2,9 @@
 //! volume. Rules: `docs/design/file-layers.md`, "Recovery".
 
 use super::{EPOCH_MARGIN, Problem, Recovery};
-use crate::layers::{capacity_for, whole_blocks};
+use crate::layers::{self, capacity_for, whole_blocks};
 use crate::storage::versioned::Layer;
+use crate::stripes;
 use cairn_types::{InodeId, LayerId, VolumeId};
 use cairn_wire::mds::InodeKind;
 use cairn_wire::mds::encryption::Encryption;
@@ -24,7 +25,7 @@ impl Recovery<'_> {
             headers.iter().filter(|(data, _)| is_volume(**data)).map(|(_, it)| it.marker).collect();
         headers.retain(|data, header| {
             let is_secret = markers.contains(&header.marker) && Encryption::of_marker(&header.marker).is_none();
-            let is_root = self.is_file(*data) && (self.meta.role(*data).is_some() || is_secret);
+            let is_root = self.is_file(*data) && (layers::role(&self.meta.tx, *data).is_some() || is_secret);
             (is_volume(*data) || is_root) && (is_volume(header.volume) || self.is_file(header.volume))
         });
         self.headers = headers;
@@ -33,19 +34,22 @@ impl Recovery<'_> {
     /// True for a data volume that had no writer in the old state, and that nobody has opened since.
     fn is_untouched(&self, data: VolumeId) -> bool {
         let id = InodeId(data.0);
-        let both = self.meta.inode(id).ok().zip(self.inodes.get(&id));
+        let both = self.meta.tx.inode(id).ok().zip(self.inodes.get(&id));
         both.is_some_and(|(old, new)| !old.lease.unclean && new.lease.epoch.0 == old.lease.epoch.0 + EPOCH_MARGIN)
     }
 
     /// Makes a file, and its head, as large as what was written since the old state.
     pub(super) fn restore_file(&mut self, file: VolumeId, top: LayerId, old: &BTreeMap<LayerId, Layer>) {
-        let mut layer = self.meta.layer(top).expect("just written");
+        let mut layer = layers::layer(&self.meta.tx, top).expect("just written");
         // A frozen first layer may have data that were truncated later.
         let before = self.grown.remove(&file).unwrap_or(self.inodes[&InodeId(file.0)].size);
         let was_frozen = |id: &LayerId| old.get(id).is_some_and(|layer| layer.state == LayerState::Frozen);
-        let newer = self.meta.ancestry(top).take_while(|(id, layer)| !was_frozen(id) && layer.volume == file);
+        let newer =
+            layers::ancestry(&self.meta.tx, top).take_while(|(id, layer)| !was_frozen(id) && layer.volume == file);
         let ends = newer.map(|(_, layer)| match layer.state {
-            LayerState::Frozen if layer.size < layer.span || self.meta.sealed(layer.data).is_some() => layer.size,
+            LayerState::Frozen if layer.size < layer.span || stripes::sealed(&self.meta.tx, layer.data).is_some() => {
+                layer.size
+            }
             // It may have markers past the end of the file, which are no growth.
             LayerState::Head if self.is_untouched(layer.data) => 0,
             _ => self.inodes.get(&InodeId(layer.data.0)).map_or(0, |data| data.size),
@@ -57,7 +61,7 @@ impl Recovery<'_> {
         self.inodes.get_mut(&InodeId(file.0)).expect("it is a file").size = now;
         if now > layer.span && layer.state == LayerState::Head {
             (layer.size, layer.span) = (capacity_for(now), capacity_for(now));
-            self.meta.set_layer(top, Some(&layer));
+            self.meta.layers().set_layer(top, Some(&layer));
         }
     }
 
@@ -65,7 +69,7 @@ impl Recovery<'_> {
     pub(super) fn keep_encrypted(&mut self, old: &BTreeMap<LayerId, Layer>, alive: &BTreeMap<VolumeId, LayerId>) {
         for head in old.values().filter(|it| it.state == LayerState::Head && !alive.contains_key(&it.volume)) {
             if self.is_file(head.volume) && Encryption::of_marker(&head.marker).is_some() {
-                self.meta.new_file_root(head.volume, self.inodes[&InodeId(head.volume.0)].policy, head.marker);
+                self.meta.layers().new_file_root(head.volume, self.inodes[&InodeId(head.volume.0)].policy, head.marker);
             }
         }
     }

@@ -12,6 +12,7 @@ use crate::state::{Meta, decode_record};
 use crate::storage::keys;
 use crate::storage::kv::{BaseKv, Kv, MemKv};
 use crate::storage::record::{Chunk, Damage};
+use crate::tx::Tx;
 use cairn_types::{ChunkId, ChunkVersion, CsId};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -35,17 +36,17 @@ pub(super) struct Past {
 
 impl Past {
     pub(super) fn of(old: &Meta<MemKv>) -> Self {
-        let unseen = old.kv.scan(&[keys::UNSEEN], &[keys::UNSEEN + 1], usize::MAX);
-        let chunks = old.kv.scan(&[keys::CHUNK], &[keys::CHUNK + 1], usize::MAX);
+        let unseen = old.tx.kv().scan(&[keys::UNSEEN], &[keys::UNSEEN + 1], usize::MAX);
+        let chunks = old.tx.kv().scan(&[keys::CHUNK], &[keys::CHUNK + 1], usize::MAX);
         let versions = chunks.iter().map(|(_, chunk)| decode_record::<Chunk>(chunk).version);
         let block_of =
-            |copy: &(ChunkId, CsId)| Some((*copy, old.record::<Damage>(&keys::damaged(copy.1, copy.0))?.block));
-        let judged = old.servers.iter().filter(|(_, server)| !server.dropped && server.store != NO_STORE);
+            |copy: &(ChunkId, CsId)| Some((*copy, old.tx.record::<Damage>(&keys::damaged(copy.1, copy.0))?.block));
+        let judged = old.fleet.servers.iter().filter(|(_, server)| !server.dropped && server.store != NO_STORE);
         Self {
-            next_chunk: ChunkId(old.globals.next_chunk),
-            recovered: old.record(&[keys::RECOVERED]).unwrap_or_default(),
+            next_chunk: ChunkId(old.tx.globals.next_chunk),
+            recovered: old.tx.record(&[keys::RECOVERED]).unwrap_or_default(),
             highest: versions.max().unwrap_or_default(),
-            damaged: old.damaged.iter().filter_map(block_of).collect(),
+            damaged: old.upkeep.damaged.iter().filter_map(block_of).collect(),
             unseen: unseen.iter().map(|(key, end)| (keys::number(key, 1), decode_record(end))).collect(),
             judged: judged.map(|(cs, _)| *cs).collect(),
             strangers: BTreeSet::new(),
@@ -101,11 +102,9 @@ impl Past {
     }
 }
 
-impl<K: Kv> Meta<K> {
-    /// True when the metadata were ever made anew: the cluster may have chunk servers that they do not know.
-    pub(crate) fn was_recovered(&self) -> bool {
-        !self.kv.scan(&[keys::UNSEEN], &[keys::UNSEEN + 1], 1).is_empty()
-    }
+/// True when the metadata were ever made anew: the cluster may have chunk servers that they do not know.
+pub(crate) fn was_recovered<K: Kv>(tx: &Tx<K>) -> bool {
+    !tx.kv().scan(&[keys::UNSEEN], &[keys::UNSEEN + 1], 1).is_empty()
 }
 
 impl Recovery<'_> {
@@ -128,15 +127,15 @@ impl Recovery<'_> {
         }
         let complete_below = if recovered_since { 0 } else { self.past.next_chunk.0 };
         self.past.unseen.retain(|first, _| *first < complete_below);
-        self.past.unseen.insert(complete_below, self.meta.globals.next_chunk);
+        self.past.unseen.insert(complete_below, self.meta.tx.globals.next_chunk);
     }
 
     /// Keeps for the next recovery what this one could not see, and its version.
     pub(super) fn keep_unseen(&mut self) {
-        self.meta.put_record(&[keys::RECOVERED], &self.version);
+        self.meta.tx.put_record(&[keys::RECOVERED], &self.version);
         self.clear(keys::UNSEEN);
         for (first, end) in std::mem::take(&mut self.past.unseen) {
-            self.meta.put_record(&keys::one(keys::UNSEEN, first), &end);
+            self.meta.tx.put_record(&keys::one(keys::UNSEEN, first), &end);
         }
     }
 }

@@ -2,6 +2,8 @@
 //! went to a server that nobody here knows: both leave no trace. So the operator is asked, by name.
 
 use super::{Place, Problem, Recovery};
+use crate::directory_snapshots;
+use crate::layers;
 use crate::state::decode_record;
 use crate::storage::keys;
 use crate::storage::record::{Chunk, Dentry};
@@ -24,7 +26,7 @@ impl Recovery<'_> {
         let inode = self.inodes.get(&InodeId(volume.0));
         // Chunks are made ahead of writes: behind the end there was nothing to lose.
         let is_inside = inode.is_some_and(|inode| index.saturating_mul(inode.policy.chunk_size()) < inode.size);
-        if is_inside || self.meta.role(volume).is_some() {
+        if is_inside || layers::role(&self.meta.tx, volume).is_some() {
             *self.gone.entry(volume).or_default() += 1;
         }
     }
@@ -37,10 +39,11 @@ impl Recovery<'_> {
         let names = self.names(|file| self.gone.contains_key(&VolumeId(file.0)));
         for (volume, chunks) in std::mem::take(&mut self.gone) {
             let id = InodeId(volume.0);
-            let inode = self.inodes.get(&id).filter(|inode| inode.nlink > 0);
+            let is_borrowed = directory_snapshots::has_borrowers(&self.meta.tx, id);
+            let inode = self.inodes.get(&id).filter(|inode| inode.nlink > 0 || is_borrowed);
             let name = inode.map(|inode| match inode.kind {
-                InodeKind::Volume => self.meta.shown_name(volume, inode),
-                _ => path(&names, id),
+                InodeKind::Volume => layers::shown_name(&self.meta.tx, volume, inode),
+                _ => self.shown_path(&names, id),
             });
             self.report.gone.extend(name.map(|name| (volume, name, chunks)));
         }
@@ -58,7 +61,17 @@ impl Recovery<'_> {
         let files: BTreeSet<InodeId> = packs.flat_map(|pack| self.members(pack)).collect();
         if !files.is_empty() {
             let names = self.names(|file| files.contains(&file));
-            self.report.in_lost_packs = files.iter().map(|file| path(&names, *file)).collect();
+            self.report.in_lost_packs = files.iter().map(|file| self.shown_path(&names, *file)).collect();
+        }
+    }
+
+    fn shown_path(&self, names: &Names, file: InodeId) -> String {
+        match directory_snapshots::original_of(&self.meta.tx, file) {
+            Some((root, original)) => format!("{original} in {}/.snapshots", path(names, root)),
+            None if directory_snapshots::has_borrowers(&self.meta.tx, file) && !names.contains_key(&file) => {
+                format!("{file}, which was removed and is in a snapshot")
+            }
+            None => path(names, file),
         }
     }
 

@@ -4,9 +4,11 @@
 //! contributes names and the layers that were never written. Rules: `docs/design/layers.md`, "Recovery".
 
 use super::{Claims, Listing, Place, Problem, Recovery};
+use crate::layers::{self, files};
 use crate::storage::keys;
 use crate::storage::record::Inode;
 use crate::storage::versioned::{Layer, decode_row};
+use crate::volume::details;
 use cairn_types::{BLOCK_SIZE_U64, Epoch, InodeId, LayerId, Level, VolumeId};
 use cairn_wire::layer_header::{LayerHeader, StripeHeader};
 use cairn_wire::mds::InodeKind;
@@ -65,15 +67,17 @@ impl Recovery<'_> {
             .map(|header| header.layer.0.max(super::packs::number_of(header.volume.0)))
             .max()
             .unwrap_or(0);
-        self.meta.globals.next_inode = self.meta.globals.next_inode.max(highest + 1);
+        self.meta.tx.globals.next_inode = self.meta.tx.globals.next_inode.max(highest + 1);
         if !self.headers.is_empty() {
-            self.meta.globals.version = self.meta.globals.version.max(Level::SERVICES.0);
+            self.meta.tx.globals.version = self.meta.tx.globals.version.max(Level::SERVICES.0);
         }
     }
 
     /// True for a volume that has layers or stores one.
     pub(super) fn is_of_layer(&self, volume: VolumeId) -> bool {
-        self.layered.contains(&volume) || self.stripes.has_shard(volume) || self.meta.role(volume).is_some()
+        self.layered.contains(&volume)
+            || self.stripes.has_shard(volume)
+            || layers::role(&self.meta.tx, volume).is_some()
     }
 
     pub(super) fn rebuild_layers(&mut self, listings: &[Listing]) {
@@ -108,7 +112,7 @@ impl Recovery<'_> {
         }
         for (key, _) in self.scan(keys::EXTRAS) {
             let volume = VolumeId(keys::number(&key, 1));
-            self.meta.change_extras(volume, |extras| (extras.head, extras.cut) = (None, None));
+            self.meta.layers().change_extras(volume, |extras| (extras.head, extras.cut) = (None, None));
         }
         self.install(layers, &old);
         self.find_incomplete(&old);
@@ -131,7 +135,11 @@ impl Recovery<'_> {
         }
         found.extend(damaged.iter().filter(|volume| !self.heads.contains_key(*volume)));
         for (volume, top) in &self.heads {
-            found.extend(self.meta.ancestry(*top).any(|(_, layer)| damaged.contains(&layer.data)).then_some(*volume));
+            found.extend(
+                layers::ancestry(&self.meta.tx, *top)
+                    .any(|(_, layer)| damaged.contains(&layer.data))
+                    .then_some(*volume),
+            );
         }
         // A head whose chunks are all gone has left no layer.
         for (id, head) in old.iter().filter(|(_, it)| it.state == LayerState::Head && damaged.contains(&it.data)) {
@@ -233,25 +241,25 @@ impl Recovery<'_> {
                 layer.state = LayerState::Head;
                 below_heads.extend(layer.parent.map(|parent| (parent, layer.volume)));
             } else if self.is_file(layer.volume) {
-                // Files have no snapshots.
+                // The layers of files have no names.
             } else if layer.snapshot.is_none() && (lost_name || !parents.contains(id)) && self.chunks_of(layer.data) > 0
             {
                 // Nothing is thrown away.
                 let (name, created_ns) = (format!("recovered-{}", id.0), self.options.wall_ns);
-                layer.snapshot = Some(SnapshotLabel { name, id: self.meta.global_id(id.0), created_ns });
+                layer.snapshot = Some(SnapshotLabel { name, id: details::global_id(&self.meta.tx, id.0), created_ns });
             }
         }
         let mut newest: BTreeMap<VolumeId, LayerId> = BTreeMap::new();
         for (id, layer) in layers.iter_mut().rev() {
             if let Some(label) = &mut layer.snapshot
-                && self.meta.row::<LayerId>(&keys::snapshot(layer.volume, &label.name)).is_some()
+                && self.meta.tx.row::<LayerId>(&keys::snapshot(layer.volume, &label.name)).is_some()
             {
                 label.name = format!("recovered-{}", id.0);
             }
             if layer.state == LayerState::Head || layer.snapshot.is_some() || self.is_file(layer.volume) {
                 newest.entry(layer.volume).or_insert(*id);
             }
-            self.meta.set_layer(*id, Some(layer));
+            self.meta.layers().set_layer(*id, Some(layer));
         }
         for (volume, id) in &newest {
             let id = heads.get(volume).unwrap_or(id);
@@ -263,7 +271,7 @@ impl Recovery<'_> {
         self.keep_encrypted(old, &newest);
         let is_listed = |layer: &&Layer| layer.state == LayerState::Head || layer.snapshot.is_some();
         for (id, layer) in layers.iter().filter(|(_, layer)| is_listed(layer)) {
-            let missing = self.meta.ancestry(*id).last().and_then(|(_, root)| root.parent);
+            let missing = layers::ancestry(&self.meta.tx, *id).last().and_then(|(_, root)| root.parent);
             let snapshot = layer.snapshot.as_ref().map(|label| label.name.clone());
             self.report.problems.extend(missing.map(|missing| Problem::LayerLost {
                 volume: layer.volume,
@@ -302,50 +310,49 @@ impl Recovery<'_> {
     fn retire_volumes(&mut self, old: &Layers, alive: &BTreeMap<VolumeId, LayerId>) {
         let heads = old.values().filter(|layer| layer.state == LayerState::Head).map(|layer| layer.volume);
         for volume in heads.chain(self.headers.keys().copied()).filter(|volume| !alive.contains_key(volume)) {
-            let is_root = self.meta.role(volume).is_some();
+            let is_root = layers::role(&self.meta.tx, volume).is_some();
             let inode = self.inodes.get_mut(&InodeId(volume.0)).filter(|inode| !inode.is_hidden() && inode.nlink > 0);
             // With chunks and no layer it has become a plain volume again.
             if let Some(inode) = inode.filter(|it| it.kind == InodeKind::Volume && (is_root || it.chunks == 0)) {
                 self.report.gone.push((volume, String::from_utf8_lossy(&inode.text).into_owned(), inode.chunks));
-                self.meta.delete(&keys::bytes(keys::NAME, &inode.text));
-                self.meta.change_extras(volume, |extras| *extras = Default::default());
-                self.meta.globals.volumes -= 1;
+                self.meta.tx.delete(&keys::bytes(keys::NAME, &inode.text));
+                self.meta.layers().change_extras(volume, |extras| *extras = Default::default());
+                self.meta.tx.globals.volumes -= 1;
                 inode.text.clear();
             }
         }
         for (id, layer) in old.iter().filter(|(_, layer)| layer.snapshot.is_some()) {
-            if self.meta.layer(*id).is_err() {
+            if layers::layer(&self.meta.tx, *id).is_err() {
                 self.report.gone.push((
                     layer.data,
-                    self.meta.layer_name(layer),
+                    layers::layer_name(&self.meta.tx, layer),
                     self.gone.remove(&layer.data).unwrap_or(0),
                 ));
             }
         }
         self.grown.retain(|volume, _| !alive.contains_key(volume) && !self.inodes[&InodeId(volume.0)].is_hidden());
         for (id, inode) in self.inodes.iter_mut().filter(|(_, inode)| inode.is_hidden()) {
-            if self.meta.role(VolumeId(id.0)).is_none() {
+            if layers::role(&self.meta.tx, VolumeId(id.0)).is_none() {
                 inode.nlink = 0;
             }
         }
     }
 
-    /// Runs when the inodes are written: gives each volume its head, and drops or merges the unnamed layers.
+    /// Runs when the inodes are written: makes the heads that are missing, and drops or merges the unnamed layers.
     pub(super) fn finish_layers(&mut self) {
         let heads = std::mem::take(&mut self.heads);
         for (&volume, &id) in &heads {
-            self.meta.change_extras(volume, |extras| extras.head = Some(id));
-            if !self.meta.layer(id).is_ok_and(|layer| layer.state == LayerState::Head) {
-                self.meta.new_head(volume, id);
+            if !layers::layer(&self.meta.tx, id).is_ok_and(|layer| layer.state == LayerState::Head) {
+                self.meta.layers().new_head(volume, id);
             }
         }
         for file in heads.into_keys() {
-            if let Ok(inode) = self.meta.file_inode(file) {
-                self.meta.free_if_orphan(InodeId(file.0), inode);
+            if let Ok(inode) = files::file_inode(&self.meta.tx, file) {
+                self.meta.namespace().free_if_orphan(InodeId(file.0), inode);
             }
         }
         for (key, _) in self.scan(keys::LAYER) {
-            self.meta.reconsider(Some(LayerId(keys::number(&key, 1))), false);
+            self.meta.layers().reconsider(Some(LayerId(keys::number(&key, 1))), false);
         }
     }
 }

@@ -1,6 +1,7 @@
 //! Packs. A recovery keeps them all, and clients find the files in them afterwards: see [`crate::packs`].
 
 use super::{Claims, Place, Problem, Recovery, usual_copies};
+use crate::layers;
 use crate::packs::{self, Pack};
 use crate::storage::keys;
 use crate::storage::record::Policy;
@@ -34,16 +35,16 @@ impl Recovery<'_> {
         let found: BTreeSet<VolumeId> =
             with_chunks.chain(self.headers.values().map(|header| header.volume)).filter(|id| is_pack(*id)).collect();
         for id in found {
-            self.meta.globals.version = self.meta.globals.version.max(Level::PACKS.0);
+            self.meta.tx.globals.version = self.meta.tx.globals.version.max(Level::PACKS.0);
             if self.inodes.contains_key(&InodeId(id.0)) {
                 continue;
             }
-            let root = self.meta.inode(InodeId::ROOT).expect("a state has its root").policy;
+            let root = self.meta.tx.inode(InodeId::ROOT).expect("a state has its root").policy;
             let Policy { mut replicas, mut minimum, domain, mut tier, .. } = root;
             if let Some(claims) = places.get(&(id, 0)).filter(|claims| !claims.is_empty()) {
                 replicas = usual_copies(&[(&0, claims)]);
                 minimum = Redundancy::derived_minimum(replicas);
-                let servers = claims.values().flatten().filter_map(|(cs, _)| self.meta.servers.get(cs));
+                let servers = claims.values().flatten().filter_map(|(cs, _)| self.meta.fleet.servers.get(cs));
                 tier = servers.map(|server| server.tier).min().unwrap_or(tier);
             }
             if let Some(wanted) = self.options.redundancy {
@@ -51,11 +52,11 @@ impl Recovery<'_> {
             }
             let class = StorageClass { replicas, minimum, domain, tier, encoding: None };
             self.inodes.insert(InodeId(id.0), packs::new_inode(class, self.options.wall_ns));
-            self.meta.globals.inodes += 1;
+            self.meta.tx.globals.inodes += 1;
             let pack =
                 Pack { class, end: 0, live_size: 0, writer: None, is_mixed: false, is_unindexed: true, job: None };
-            packs::put_pack(&mut self.meta, id, &pack);
-            packs::change_sums(&mut self.meta, |sums| sums.packs += 1);
+            packs::put_pack(&mut self.meta.tx, id, &pack);
+            packs::change_sums(&mut self.meta.tx, |sums| sums.packs += 1);
         }
     }
 
@@ -64,14 +65,14 @@ impl Recovery<'_> {
         self.clear(keys::SPARE_PACK);
         for (key, _) in self.scan(keys::PACK) {
             let id = VolumeId(keys::number(&key, 1));
-            if let Some(pack) = packs::pack(&self.meta, id) {
-                packs::put_pack(&mut self.meta, id, &Pack { writer: None, is_unindexed: true, job: None, ..pack });
+            if let Some(pack) = packs::pack(&self.meta.tx, id) {
+                packs::put_pack(&mut self.meta.tx, id, &Pack { writer: None, is_unindexed: true, job: None, ..pack });
             }
         }
     }
 
     pub(super) fn members(&self, pack: VolumeId) -> Vec<InodeId> {
-        self.meta.index_of(keys::MEMBER, pack.0, 0, usize::MAX).into_iter().map(InodeId).collect()
+        self.meta.tx.index_of(keys::MEMBER, pack.0, 0, usize::MAX).into_iter().map(InodeId).collect()
     }
 
     /// Puts its files in the place of each pack that is gone. A file is not gone if it has moved to another pack, or
@@ -82,15 +83,15 @@ impl Recovery<'_> {
             self.options.records.iter().filter(|_| !self.gone.is_empty())
         {
             // Only these are indexed.
-            if packs::pack(&self.meta, pack).is_none_or(|known| u64::from(offset) >= known.end) {
+            if packs::pack(&self.meta.tx, pack).is_none_or(|known| u64::from(offset) >= known.end) {
                 newest.entry(file).and_modify(|known| *known = stamp_ns.max(*known)).or_insert(stamp_ns);
             }
         }
         let (mut gone, mut explained) = (BTreeMap::new(), BTreeSet::new());
         for (volume, chunks) in std::mem::take(&mut self.gone) {
-            let pack = Some(volume).filter(|id| is_pack(*id)).or_else(|| packs::pack_of_layer(&self.meta, volume));
+            let pack = Some(volume).filter(|id| is_pack(*id)).or_else(|| packs::pack_of_layer(&self.meta.tx, volume));
             let has_moved = |file: InodeId| {
-                let stamp_ns = match packs::pointer(&self.meta, file) {
+                let stamp_ns = match packs::pointer(&self.meta.tx, file) {
                     Some(_) if self.has_left_pack(file) => return true,
                     Some(pointer) => Some(pointer.stamp_ns),
                     None => self.inodes.get(&file).filter(|inode| inode.chunks == 0).map(|_| 0),
@@ -110,24 +111,24 @@ impl Recovery<'_> {
 
     fn has_left_pack(&self, file: InodeId) -> bool {
         let volume = VolumeId::of_inode(file);
-        self.with_data.contains(&volume) || self.meta.extras(volume).head.is_some()
+        self.with_data.contains(&volume) || layers::extras(&self.meta.tx, volume).head.is_some()
     }
 
     pub(super) fn finish_packs(&mut self) {
-        if packs::sums(&self.meta).packs == 0 {
+        if packs::sums(&self.meta.tx).packs == 0 {
             return;
         }
         for (key, _) in self.scan(keys::POINTER) {
             let file = InodeId(keys::number(&key, 1));
             if self.has_left_pack(file) {
-                packs::set_pointer(&mut self.meta, file, None);
+                self.meta.packs().set_pointer(file, None);
             }
         }
         let (recovered_ns, recovered_into) = (self.options.wall_ns, self.directory);
-        packs::change_sums(&mut self.meta, |sums| {
+        packs::change_sums(&mut self.meta.tx, |sums| {
             (sums.recovered_ns, sums.recovered_into) = (recovered_ns, recovered_into)
         });
-        packs::queue_index(&mut self.meta);
-        self.report.packs = packs::sums(&self.meta).packs;
+        self.meta.packs().queue_index();
+        self.report.packs = packs::sums(&self.meta.tx).packs;
     }
 }

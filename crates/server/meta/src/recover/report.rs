@@ -427,6 +427,8 @@ pub struct Report {
     pub problems: Vec<Problem>,
     /// Packs of small files. The first mount or agent finds the files in them that the backup lacks.
     pub packs: u64,
+    /// Snapshots of directories. They may show what was written after them.
+    pub inexact_snapshots: u64,
     /// The small files of the backup in packs that are lost, outdated or on servers that were not given.
     pub in_lost_packs: Vec<String>,
     /// The volumes whose present content has a part that is gone, lost, outdated or on servers that were not given.
@@ -498,6 +500,10 @@ impl fmt::Display for Report {
         }
         if self.packs > 0 {
             writeln!(f, "{} packs hold small files; the first mount or agent finds the files in them.", self.packs)?;
+        }
+        if self.inexact_snapshots > 0 {
+            let count = self.inexact_snapshots;
+            writeln!(f, "{count} snapshots of directories are inexact: they may show what was written after them.")?;
         }
         if !self.gone.is_empty() {
             writeln!(

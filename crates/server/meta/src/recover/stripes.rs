@@ -2,9 +2,11 @@
 //! Rules: `docs/design/erasure-coding.md`, "Recovery".
 
 use super::{Claims, FoundHeader, Place, Problem, Recovery};
+use crate::layers;
 use crate::storage::keys;
 use crate::storage::versioned::{DataRole, Sealed, StripeGroup, decode_row};
 use crate::stripes::{GroupId, group_id};
+use crate::volume::chunks;
 use cairn_types::{InodeId, VolumeId};
 use cairn_wire::layer_header::StripeHeader;
 use cairn_wire::mds::layers::{LAYER_HEADER_OFFSET, LAYERED_SIZE_MAX};
@@ -71,7 +73,7 @@ impl Recovery<'_> {
         self.stripes.known = self.stripes.sealed.keys().copied().collect();
         for (key, value) in self.scan(keys::GROUP) {
             // A shard of a draft, or a replacement, is complete only if it has its header.
-            let is_complete = matches!(self.meta.role(group_id(&key).0), Some(DataRole::Layer(_)));
+            let is_complete = matches!(layers::role(&self.meta.tx, group_id(&key).0), Some(DataRole::Layer(_)));
             let shards = (0..).zip(decode_row::<StripeGroup>(&value).shards).filter(|_| is_complete);
             self.stripes.shards.extend(shards.filter_map(|(position, it)| Some((it?, (group_id(&key), position)))));
         }
@@ -112,7 +114,7 @@ impl Recovery<'_> {
             let (Some(info), Some(policy)) = (self.stripes.sealed.get(&id.0), policy) else { continue };
             let inode = self.inodes.get(&InodeId(shard.0)).filter(|inode| inode.is_hidden() && inode.nlink > 0);
             let is_there = inode.is_some_and(|inode| inode.chunks == 1)
-                && self.meta.chunk(*shard, LAYER_HEADER_OFFSET >> policy.chunk_shift).is_some();
+                && chunks::chunk(&self.meta.tx, *shard, LAYER_HEADER_OFFSET >> policy.chunk_shift).is_some();
             if is_there && usize::from(*position) < info.form.encoding.shards() {
                 let shards = self.stripes.groups.entry(*id).or_insert_with(|| vec![None; info.form.encoding.shards()]);
                 shards[usize::from(*position)] = Some(*shard);
@@ -123,18 +125,18 @@ impl Recovery<'_> {
     /// Runs when the layers are written: gives the sealed ones their groups, and their volumes an encoding.
     pub(super) fn install_groups(&mut self) {
         for (data, info) in self.stripes.sealed.clone() {
-            let Some(DataRole::Layer(id)) = self.meta.role(data) else { continue };
-            let layer = self.meta.layer(id).expect("a role names a layer that exists");
+            let Some(DataRole::Layer(id)) = layers::role(&self.meta.tx, data) else { continue };
+            let layer = layers::layer(&self.meta.tx, id).expect("a role names a layer that exists");
             let chunk_shift = self.inodes[&InodeId(data.0)].policy.chunk_shift;
             let sealed = Sealed { info, chunk_shift, repair: None };
-            self.meta.set_sealed(data, Some(&sealed));
+            self.meta.stripes().set_sealed(data, Some(&sealed));
             for group in 0..info.groups {
                 let found = self.stripes.groups.get(&(data, group)).cloned();
                 let group_record = StripeGroup::new(found.unwrap_or_else(|| vec![None; info.form.encoding.shards()]));
                 for (_, shard) in group_record.members() {
                     self.inodes.get_mut(&InodeId(shard.0)).expect("it was found").policy = sealed.shard_policy();
                 }
-                self.meta.install_group((data, group), &group_record);
+                self.meta.stripes().install_group((data, group), &group_record);
             }
             let groups = self.stripes.lost_groups(data);
             if groups > 0 {
@@ -146,7 +148,7 @@ impl Recovery<'_> {
             if let Some(inode) = inode.filter(|_| !self.stripes.known.contains(&data)) {
                 inode.policy.set_redundancy(info.form.encoding.redundancy());
                 (inode.policy.domain, inode.policy.tier) = (info.form.domain, info.form.tier);
-                self.meta.change_extras(layer.volume, |extras| extras.encoding = Some(info.form.encoding));
+                self.meta.layers().change_extras(layer.volume, |extras| extras.encoding = Some(info.form.encoding));
             }
         }
     }

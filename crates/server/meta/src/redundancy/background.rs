@@ -4,12 +4,21 @@
 //! Each task is a record of the work that remains, so it resumes where it stopped after a crash.
 
 use crate::command::{Command, TICK_HALVINGS_MAX, TICK_HALVINGS_OVERLOADED, TICK_HELD};
+use crate::config;
+use crate::handlers::{NamespaceHandler, RedundancyHandler, SessionHandler, SweepHandler};
+use crate::monitor::health_events;
+use crate::nodes::fleet::{self, Fleet};
+use crate::nodes::servers;
 use crate::nodes::sessions::session_clear_step;
 use crate::redundancy::placement::Domains;
+use crate::redundancy::{queue, repair};
 use crate::state::{Meta, decode_record};
 use crate::storage::keys;
 use crate::storage::kv::Kv;
 use crate::storage::record::{Chunk, Inode, Presence, Server, SessionState, Standing};
+use crate::stripes;
+use crate::tx::Tx;
+use crate::volume::{chunks, exclusion};
 use cairn_stdx::limit;
 use cairn_types::{ChunkId, ClientId, CsId, FailureDomain, InodeId, Level, VolumeId};
 use cairn_wire::mds::{Location, MdsRequest, Severity};
@@ -76,54 +85,58 @@ fn levels_that_count_once(location: &Location, most_are_there: bool) -> impl Ite
 impl<K: Kv> Meta<K> {
     pub(crate) fn tick(&mut self, wall_ns: u64, budget: Budget) {
         let [chunks, plans] = [step_chunks(), step_plans()].map(|step| budget.share(step));
-        let passed = wall_ns.saturating_sub(self.globals.tick_wall_ns).min(CLOCK_STEP_MAX_NS);
-        self.globals.tick_wall_ns = wall_ns;
-        self.globals.clock_ns += passed;
-        self.digest(&self.globals.clock_ns.to_le_bytes());
-        self.changed();
-        self.update_brake();
-        super::probation::tick(self);
-        self.clear_sessions();
-        self.clear_abandoned();
-        self.run_sweeps(if budget.is_held { 0 } else { chunks });
-        self.run_stripes();
-        self.run_garbage(chunks);
-        self.run_drops(chunks);
-        crate::directory_quotas::run(self, chunks);
-        self.run_exclusions(budget);
-        self.run_surveys();
-        self.run_retarget(chunks);
+        let passed = wall_ns.saturating_sub(self.tx.globals.tick_wall_ns).min(CLOCK_STEP_MAX_NS);
+        self.tx.globals.tick_wall_ns = wall_ns;
+        self.tx.globals.clock_ns += passed;
+        self.tx.digest(&self.tx.globals.clock_ns.to_le_bytes());
+        self.tx.changed();
+        self.redundancy().update_brake();
+        self.probation().tick();
+        self.session_handler().clear_sessions();
+        self.layers().clear_abandoned();
+        self.sweeps().run_sweeps(if budget.is_held { 0 } else { chunks });
+        self.stripes().run_stripes();
+        self.namespace().run_garbage(chunks);
+        self.redundancy().run_drops(chunks);
+        crate::directory_snapshots::run(&mut self.namespace(), chunks);
+        crate::directory_quotas::run(&mut self.tx, chunks);
+        self.volumes().run_exclusions(budget);
+        self.nodes().run_surveys();
+        self.redundancy().run_retarget(chunks);
         if budget.is_held {
-            self.run_blocked(plans);
+            self.redundancy().run_blocked(plans);
         } else {
-            self.run_queue(plans);
+            self.redundancy().run_queue(plans);
         }
         if budget.allows_moves() {
-            self.run_relocation();
-            self.run_balance();
+            self.redundancy().run_relocation();
+            self.redundancy().run_balance();
         }
-        self.finish_drains();
-        crate::moves::follow(self);
-        self.report_repair();
-        self.tell_offline();
-        self.tell_health(budget.is_held);
+        self.redundancy().finish_drains();
+        crate::moves::follow(&mut self.tx, &self.sessions, &self.fleet);
+        self.redundancy().report_repair();
+        health_events::tell_offline(&mut self.tx);
+        health_events::tell_health(&mut self.tx, &self.fleet, &self.upkeep, &self.ailing, budget.is_held);
     }
 
     /// True while a tick has something to do at once; otherwise one a second is enough.
     pub fn has_work(&self) -> bool {
-        let any = |table: u8| !self.kv.scan(&[table], &[table + 1], 1).is_empty();
-        self.is_queue_due()
+        let any = |table: u8| !self.tx.kv().scan(&[table], &[table + 1], 1).is_empty();
+        queue::is_queue_due(&self.tx, &self.upkeep)
             || any(keys::SWEEP)
-            || (any(keys::GARBAGE) && !self.on_hold())
-            || (any(keys::RETIRED) && !self.on_hold())
+            || (any(keys::GARBAGE) && !config::on_hold(&self.tx))
+            || (any(keys::RETIRED) && !config::on_hold(&self.tx))
             || any(keys::RETARGET)
             || any(keys::DROP)
-            || self.is_excluding()
+            || exclusion::is_excluding(&self.tx)
             || any(keys::SURVEY)
-            || crate::directory_quotas::has_work(self)
+            || crate::directory_quotas::has_work(&self.tx)
+            || self.tx.snapshots.has_work()
             || self.sessions.values().any(|session| matches!(session.state, SessionState::Freeing))
     }
+}
 
+impl<K: Kv> SessionHandler<'_, K> {
     fn clear_sessions(&mut self) {
         let freeing = |(client, session): (&ClientId, &crate::storage::record::Session)| {
             matches!(session.state, SessionState::Freeing).then_some(*client)
@@ -137,33 +150,14 @@ impl<K: Kv> Meta<K> {
             budget -= self.session_clear(client, budget).min(budget);
         }
     }
+}
 
-    /// True when the sweep that this command may start is left to ticks, because others are unfinished. A rack of a
-    /// hundred servers would otherwise hold up all calls for a hundred steps.
-    pub(crate) fn has_sweep_backlog(&self, command: &Command) -> bool {
-        let is_of_presence = match command {
-            Command::Call { call, .. } => match call.request {
-                MdsRequest::CsHeartbeat { cs, .. } => self.level() >= Level::BRAKES && !self.standing(cs).answers(),
-                ref request => matches!(request, MdsRequest::CsJoin { .. }),
-            },
-            command => matches!(command, Command::CsSilent { .. }),
-        };
-        is_of_presence
-            && self.level() >= Level::COMPARISON
-            && !self.kv.scan(&[keys::SWEEP], &[keys::SWEEP + 1], 1).is_empty()
-    }
-
-    /// All chunks of a server are to be looked at again, from the first on.
-    pub(crate) fn sweep_start(&mut self, cs: CsId) {
-        self.put_record(&keys::server(keys::SWEEP, cs), &ChunkId(0));
-        self.swept = true;
-    }
-
+impl<K: Kv> SweepHandler<'_, K> {
     /// Looks again at up to `budget` chunks of servers that changed. All of these servers get equal shares: one that
     /// comes and goes begins anew each time, and with many copies would never let the others have their turn.
     pub(crate) fn run_sweeps(&mut self, mut budget: usize) {
         while budget > 0 {
-            let sweeps = self.kv.scan(&[keys::SWEEP], &[keys::SWEEP + 1], usize::MAX);
+            let sweeps = self.tx.kv().scan(&[keys::SWEEP], &[keys::SWEEP + 1], usize::MAX);
             if sweeps.is_empty() {
                 return;
             }
@@ -181,28 +175,30 @@ impl<K: Kv> Meta<K> {
     fn sweep(&mut self, key: &[u8], after: ChunkId, limit: usize) -> usize {
         let cs = CsId(u32::from_be_bytes(key[1..5].try_into().expect("four bytes")));
         let end = keys::after(&keys::server(keys::COPY, cs));
-        let copies = self.kv.scan(&keys::copy(cs, ChunkId(after.0 + 1)), &end, limit);
+        let copies = self.tx.kv().scan(&keys::copy(cs, ChunkId(after.0 + 1)), &end, limit);
         for (_, place) in &copies {
             let (volume, index) = decode_record(place);
             self.look_again(cs, volume, index);
-            if let Some(group) = self.chunk(volume, index).and_then(|chunk| self.group_of(volume, &chunk)) {
-                self.refresh_group(group);
+            if let Some(group) = chunks::chunk(self.tx, volume, index)
+                .and_then(|chunk| stripes::health::group_of(self.tx, volume, &chunk))
+            {
+                self.chunks().refresh_group(group);
             }
         }
         match copies.last() {
-            Some((last, _)) if copies.len() == limit => self.put_record(key, &ChunkId(keys::number(last, 5))),
-            _ => self.delete(key),
+            Some((last, _)) if copies.len() == limit => self.tx.put_record(key, &ChunkId(keys::number(last, 5))),
+            _ => self.tx.delete(key),
         }
         copies.len()
     }
 
     fn look_again(&mut self, cs: CsId, volume: VolumeId, index: u64) {
-        let old = self.chunk(volume, index).expect("the index by server names chunks that exist");
-        if self.forget_removed_shard(volume, &old) {
+        let old = chunks::chunk(self.tx, volume, index).expect("the index by server names chunks that exist");
+        if self.stripes().forget_removed_shard(volume, &old) {
             return;
         }
         let mut new = old.clone();
-        if self.servers[&cs].dropped {
+        if self.fleet.servers[&cs].dropped {
             // Its copies are no more. The last current one stays in the record: it is what is missing.
             new.stale.retain(|stale| stale.cs != cs);
             if new.replica(cs).is_some() && !new.is_last_current(cs) {
@@ -211,51 +207,55 @@ impl<K: Kv> Meta<K> {
                 new.stale.retain(|stale| stale.cs != cs);
             }
         }
-        let (state, work) = self.evaluate(&new);
+        let (state, work) = repair::evaluate(self.tx, &self.fleet, &self.upkeep, &new);
         if new == old && state == old.state && work == old.queued.map(|(priority, _)| priority) {
             // Work that waited for this server need not wait any longer.
             match old.queued {
-                Some((priority, due_ns)) if due_ns > self.globals.clock_ns => {
-                    new.queued = Some((priority, self.globals.clock_ns));
+                Some((priority, due_ns)) if due_ns > self.tx.globals.clock_ns => {
+                    new.queued = Some((priority, self.tx.globals.clock_ns));
                 }
                 _ => return,
             }
         }
-        self.change_chunk(volume, index, &old, &mut new);
+        self.chunks().change_chunk(volume, index, &old, &mut new);
     }
+}
 
+impl<K: Kv> NamespaceHandler<'_, K> {
     fn run_garbage(&mut self, mut budget: usize) {
-        if self.on_hold() {
+        if config::on_hold(self.tx) {
             return;
         }
         // Looked for once: a store passes over what was removed one by one until it is flushed.
-        for (key, _) in self.kv.scan(&[keys::GARBAGE], &[keys::GARBAGE + 1], budget) {
+        for (key, _) in self.tx.kv().scan(&[keys::GARBAGE], &[keys::GARBAGE + 1], budget) {
             if budget == 0 {
                 return;
             }
             budget -= self.collect(InodeId(keys::number(&key, 1)), budget).min(budget);
         }
     }
+}
 
+impl<K: Kv> RedundancyHandler<'_, K> {
     /// Goes on with dropping chunks that were too many for one command.
     fn run_drops(&mut self, mut budget: usize) {
-        for (key, value) in self.kv.scan(&[keys::DROP], &[keys::DROP + 1], budget) {
+        for (key, value) in self.tx.kv().scan(&[keys::DROP], &[keys::DROP + 1], budget) {
             if budget == 0 {
                 return;
             }
             let (inode, indexes): (_, Range<u64>) = (InodeId(keys::number(&key, 1)), decode_record(&value));
-            let Some(mut record) = self.record::<Inode>(&keys::inode(inode)) else {
+            let Some(mut record) = self.tx.record::<Inode>(&keys::inode(inode)) else {
                 // It was deleted with its last chunk, before the job had another look.
-                self.delete(&key);
+                self.tx.delete(&key);
                 budget -= 1;
                 continue;
             };
-            let freed = self.free_chunks(VolumeId(inode.0), indexes.start, indexes.end, budget);
+            let freed = self.chunks().free_chunks(VolumeId(inode.0), indexes.start, indexes.end, budget);
             record.chunks -= freed as u64;
-            self.put_inode(inode, &record);
-            match self.rest_of_drop(VolumeId(inode.0), indexes) {
-                Some(rest) => self.put_record(&key, &rest),
-                None => self.delete(&key),
+            self.tx.put_inode(inode, &record);
+            match chunks::rest_of_drop(self.tx, VolumeId(inode.0), indexes) {
+                Some(rest) => self.tx.put_record(&key, &rest),
+                None => self.tx.delete(&key),
             }
             budget -= freed.max(1);
         }
@@ -263,63 +263,56 @@ impl<K: Kv> Meta<K> {
 
     /// Gives the chunks of a volume the redundancy of its inode, from the first on.
     pub(crate) fn retarget_start(&mut self, inode: InodeId) {
-        self.put_record(&keys::one(keys::RETARGET, inode.0), &0u64);
+        self.tx.put_record(&keys::one(keys::RETARGET, inode.0), &0u64);
     }
 
     fn run_retarget(&mut self, mut budget: usize) {
-        for (key, value) in self.kv.scan(&[keys::RETARGET], &[keys::RETARGET + 1], budget) {
+        for (key, value) in self.tx.kv().scan(&[keys::RETARGET], &[keys::RETARGET + 1], budget) {
             if budget == 0 {
                 return;
             }
             let volume = VolumeId(keys::number(&key, 1));
-            let Some(inode) = self.record::<Inode>(&keys::inode(InodeId(volume.0))) else {
-                self.delete(&key);
+            let Some(inode) = self.tx.record::<Inode>(&keys::inode(InodeId(volume.0))) else {
+                self.tx.delete(&key);
                 budget -= 1;
                 continue;
             };
             let end = keys::after(&keys::one(keys::CHUNK, volume.0));
-            let chunks = self.kv.scan(&keys::chunk(volume, decode_record(&value)), &end, budget);
+            let chunks = self.tx.kv().scan(&keys::chunk(volume, decode_record(&value)), &end, budget);
             for (key, value) in &chunks {
                 let old: Chunk = decode_record(value);
                 let mut new = old.clone();
                 (new.replicas_normal, new.minimum) = (inode.policy.replicas, inode.policy.minimum);
                 if new != old {
-                    self.change_chunk(volume, keys::number(key, 9), &old, &mut new);
+                    self.chunks().change_chunk(volume, keys::number(key, 9), &old, &mut new);
                 }
             }
-            self.push_map_changed(volume, &inode, None);
+            self.tx.push_map_changed(volume, &inode, None);
             match chunks.last() {
-                Some((last, _)) if chunks.len() == budget => self.put_record(&key, &(keys::number(last, 9) + 1)),
-                _ => self.delete(&key),
+                Some((last, _)) if chunks.len() == budget => self.tx.put_record(&key, &(keys::number(last, 9) + 1)),
+                _ => self.tx.delete(&key),
             }
             budget -= chunks.len();
         }
     }
 
-    /// True when a server may be ordered to make another copy of this priority.
-    pub(crate) fn any_takes_copies(&self, priority: u8) -> bool {
-        let limit = self.copies_max(priority);
-        let takes = |server: &Server| server.standing() == Standing::Good && server.rebuilding < limit;
-        self.servers.values().any(takes)
-    }
-
     /// A drained server without copies has left.
     fn finish_drains(&mut self) {
         let draining = |(cs, server): (&CsId, &Server)| (server.draining && !server.dropped).then_some(*cs);
-        let draining: Vec<CsId> = self.servers.iter().filter_map(draining).collect();
+        let draining: Vec<CsId> = self.fleet.servers.iter().filter_map(draining).collect();
         for cs in draining {
             let prefix = keys::server(keys::COPY, cs);
-            if self.kv.scan(&prefix, &keys::after(&prefix), 1).is_empty() {
-                self.servers.get_mut(&cs).expect("listed above").dropped = true;
-                let host = self.servers[&cs].location.host_name.clone();
+            if self.tx.kv().scan(&prefix, &keys::after(&prefix), 1).is_empty() {
+                self.fleet.servers.get_mut(&cs).expect("listed above").dropped = true;
+                let host = self.fleet.servers[&cs].location.host_name.clone();
                 self.drop_orders(cs);
-                self.topology_changed();
-                self.event(Severity::Info, "MDS-4011", format!("{cs} on {host} is drained and was removed"));
+                fleet::topology_changed(self.tx, self.fleet);
+                self.tx.event(Severity::Info, "MDS-4011", format!("{cs} on {host} is drained and was removed"));
             }
         }
         // Servers dropped by force keep no orders either, once their copies are out of the sets.
-        let swept = |cs: &CsId| self.kv.get(&keys::server(keys::SWEEP, *cs)).is_none();
-        let dropped = self.servers.iter().filter(|(_, server)| server.dropped).map(|(cs, _)| *cs);
+        let swept = |cs: &CsId| self.tx.kv().get(&keys::server(keys::SWEEP, *cs)).is_none();
+        let dropped = self.fleet.servers.iter().filter(|(_, server)| server.dropped).map(|(cs, _)| *cs);
         let dropped: Vec<CsId> = dropped.filter(swept).collect();
         for cs in dropped {
             self.drop_orders(cs);
@@ -328,81 +321,107 @@ impl<K: Kv> Meta<K> {
 
     pub(crate) fn drop_orders(&mut self, cs: CsId) {
         let prefix = keys::server(keys::ORDER, cs);
-        for (key, value) in self.kv.scan(&prefix, &keys::after(&prefix), step_chunks()) {
-            self.set_order(cs, ChunkId(keys::number(&key, 5)), Some(decode_record(&value)), None);
+        for (key, value) in self.tx.kv().scan(&prefix, &keys::after(&prefix), step_chunks()) {
+            self.chunks().set_order(cs, ChunkId(keys::number(&key, 5)), Some(decode_record(&value)), None);
         }
     }
 
     /// Stops copying to new servers when too much is offline: a bigger outage is for an operator.
     fn update_brake(&mut self) {
-        let brake = self.outage();
-        if brake.is_some() != self.globals.brake.is_some() {
+        let brake = outage(self.tx, self.fleet);
+        if brake.is_some() != self.tx.globals.brake.is_some() {
             match &brake {
                 Some(reason) => {
                     let text = format!("automatic repair is suspended: {reason}");
-                    self.event(Severity::Error, "MDS-5020", text);
+                    self.tx.event(Severity::Error, "MDS-5020", text);
                 }
-                None => self.event(Severity::Info, "MDS-5021", "automatic repair has resumed".into()),
+                None => self.tx.event(Severity::Info, "MDS-5021", "automatic repair has resumed".into()),
             }
         }
-        self.globals.brake = brake;
-    }
-
-    /// Which limit the servers that are offline exceed. What is gone as a whole counts once
-    /// ([`levels_that_count_once`]), other servers count one by one. Both limits grow with the cluster: 2 % of the
-    /// servers, 5 % of the hosts. Zero turns a limit off.
-    fn outage(&self) -> Option<String> {
-        let in_use = self.servers.values().zip(self.domains()).filter(|(server, _)| !server.dropped);
-        let (offline, there): (Vec<_>, Vec<_>) = in_use.partition(|(server, _)| server.presence == Presence::Offline);
-        if offline.is_empty() {
-            return None;
-        }
-        let living: BTreeSet<u32> = there.iter().flat_map(|(_, domains)| **domains).collect();
-        let host_of = |(_, domains): &(&Server, &Domains)| domains[FailureDomain::Host as usize];
-        let hosts: BTreeSet<u32> = offline.iter().chain(&there).map(host_of).collect();
-        let most_are_there = offline.len() < there.len();
-        let place_of = |(server, domains): &(&Server, &Domains)| {
-            let levels = levels_that_count_once(&server.location, most_are_there);
-            levels.map(|level| domains[level as usize]).find(|domain| !living.contains(domain))
-        };
-        let places: Vec<u32> = offline.iter().filter_map(place_of).collect();
-        let single = (offline.len() - places.len()) as u64;
-        let whole = places.into_iter().collect::<BTreeSet<u32>>().len() as u64;
-        let exceeded = |key: &str, found: u64, scaled: usize| {
-            let limit = self.config(key);
-            Some(limit.max(scaled as u64)).filter(|most| limit > 0 && found > *most)
-        };
-        if let Some(limit) = exceeded("mds.wd.max_offline_cs_hosts", whole, hosts.len() / 20) {
-            let gone = hosts.difference(&living).count() as u64;
-            let counted = match gone == whole {
-                true => String::new(),
-                false => format!(" (they count as {whole}: a lost rack, row or room counts once)"),
-            };
-            return Some(format!(
-                "mds.wd.max_offline_cs_hosts: {gone} hosts are offline{counted}, the limit for automatic repair is \
-                 {limit}"
-            ));
-        }
-        let limit = exceeded("mds.wd.max_offline_cs", single, (offline.len() + there.len()) / 50)?;
-        Some(format!(
-            "mds.wd.max_offline_cs: {single} chunk servers on running hosts are offline, the limit for automatic \
-             repair is {limit}"
-        ))
+        self.tx.globals.brake = brake;
     }
 
     fn report_repair(&mut self) {
-        let counts = self.globals.counts;
+        let counts = self.tx.globals.counts;
         let queued = counts.blocked + counts.urgent + counts.degraded;
-        match (self.globals.repairing, queued) {
+        match (self.tx.globals.repairing, queued) {
             (false, 1..) => {
-                self.event(Severity::Info, "MDS-5030", format!("replication started, {queued} chunks queued"));
-                self.globals.repairing = true;
+                self.tx.event(Severity::Info, "MDS-5030", format!("replication started, {queued} chunks queued"));
+                self.tx.globals.repairing = true;
             }
             (true, 0) if counts.replicating == 0 => {
-                self.event(Severity::Info, "MDS-5031", "replication completed".into());
-                self.globals.repairing = false;
+                self.tx.event(Severity::Info, "MDS-5031", "replication completed".into());
+                self.tx.globals.repairing = false;
             }
             _ => {}
         }
     }
+}
+
+/// True when the sweep that this command may start is left to ticks, because others are unfinished. A rack of a
+/// hundred servers would otherwise hold up all calls for a hundred steps.
+pub(crate) fn has_sweep_backlog<K: Kv>(tx: &Tx<K>, fleet: &Fleet, command: &Command) -> bool {
+    let is_of_presence = match command {
+        Command::Call { call, .. } => match call.request {
+            MdsRequest::CsHeartbeat { cs, .. } => tx.level() >= Level::BRAKES && !repair::standing(fleet, cs).answers(),
+            ref request => matches!(request, MdsRequest::CsJoin { .. }),
+        },
+        command => matches!(command, Command::CsSilent { .. }),
+    };
+    is_of_presence && tx.level() >= Level::COMPARISON && !tx.kv().scan(&[keys::SWEEP], &[keys::SWEEP + 1], 1).is_empty()
+}
+
+/// All chunks of a server are to be looked at again, from the first on.
+pub(crate) fn sweep_start<K: Kv>(tx: &mut Tx<K>, cs: CsId) {
+    tx.put_record(&keys::server(keys::SWEEP, cs), &ChunkId(0));
+    tx.swept = true;
+}
+
+/// True when a server may be ordered to make another copy of this priority.
+pub(crate) fn any_takes_copies<K: Kv>(tx: &Tx<K>, fleet: &Fleet, priority: u8) -> bool {
+    let limit = repair::copies_max(tx, priority);
+    let takes = |server: &Server| server.standing() == Standing::Good && server.rebuilding < limit;
+    fleet.servers.values().any(takes)
+}
+
+/// Which limit the servers that are offline exceed. What is gone as a whole counts once
+/// ([`levels_that_count_once`]), other servers count one by one. Both limits grow with the cluster: 2 % of the
+/// servers, 5 % of the hosts. Zero turns a limit off.
+fn outage<K: Kv>(tx: &Tx<K>, fleet: &Fleet) -> Option<String> {
+    let in_use = fleet.servers.values().zip(servers::domains(fleet)).filter(|(server, _)| !server.dropped);
+    let (offline, there): (Vec<_>, Vec<_>) = in_use.partition(|(server, _)| server.presence == Presence::Offline);
+    if offline.is_empty() {
+        return None;
+    }
+    let living: BTreeSet<u32> = there.iter().flat_map(|(_, domains)| **domains).collect();
+    let host_of = |(_, domains): &(&Server, &Domains)| domains[FailureDomain::Host as usize];
+    let hosts: BTreeSet<u32> = offline.iter().chain(&there).map(host_of).collect();
+    let most_are_there = offline.len() < there.len();
+    let place_of = |(server, domains): &(&Server, &Domains)| {
+        let levels = levels_that_count_once(&server.location, most_are_there);
+        levels.map(|level| domains[level as usize]).find(|domain| !living.contains(domain))
+    };
+    let places: Vec<u32> = offline.iter().filter_map(place_of).collect();
+    let single = (offline.len() - places.len()) as u64;
+    let whole = places.into_iter().collect::<BTreeSet<u32>>().len() as u64;
+    let exceeded = |key: &str, found: u64, scaled: usize| {
+        let limit = tx.config(key);
+        Some(limit.max(scaled as u64)).filter(|most| limit > 0 && found > *most)
+    };
+    if let Some(limit) = exceeded("mds.wd.max_offline_cs_hosts", whole, hosts.len() / 20) {
+        let gone = hosts.difference(&living).count() as u64;
+        let counted = match gone == whole {
+            true => String::new(),
+            false => format!(" (they count as {whole}: a lost rack, row or room counts once)"),
+        };
+        return Some(format!(
+            "mds.wd.max_offline_cs_hosts: {gone} hosts are offline{counted}, the limit for automatic repair is \
+             {limit}"
+        ));
+    }
+    let limit = exceeded("mds.wd.max_offline_cs", single, (offline.len() + there.len()) / 50)?;
+    Some(format!(
+        "mds.wd.max_offline_cs: {single} chunk servers on running hosts are offline, the limit for automatic \
+         repair is {limit}"
+    ))
 }

@@ -16,11 +16,18 @@
 //! The replicas are read in full once an hour. One that reads without error, because the blocks were overwritten or are
 //! readable again, is intact, and the chunk is then repaired like any other.
 
-use crate::redundancy::repair::{RETRY_WAIT_NS, SECOND_NS};
-use crate::state::Meta;
+use crate::config;
+use crate::handlers::DamageHandler;
+use crate::monitor::health_events;
+use crate::nodes::fleet::Fleet;
+use crate::nodes::removal;
+use crate::redundancy::repair::{self, RETRY_WAIT_NS, SECOND_NS};
+use crate::redundancy::upkeep::Upkeep;
 use crate::storage::keys;
 use crate::storage::kv::Kv;
 use crate::storage::record::{Chunk, Damage, Order, OrderKindRecord, Standing};
+use crate::tx::Tx;
+use crate::volume::chunks;
 use cairn_types::{ChunkId, CsId, VolumeId};
 use cairn_wire::mds::damage::Place;
 use cairn_wire::mds::{OrderDone, ReplicaRole, Severity};
@@ -39,102 +46,30 @@ impl Chunk {
     }
 }
 
-impl<K: Kv> Meta<K> {
-    /// True for a copy with a block that is known to be damaged there.
-    pub(crate) fn is_marked(&self, chunk: &Chunk, cs: CsId) -> bool {
-        !self.damaged.is_empty() && self.damaged.contains(&(chunk.id, cs))
-    }
-
-    fn damage(&self, chunk: &Chunk, cs: CsId) -> Option<Damage> {
-        self.record(&keys::damaged(cs, chunk.id))
-    }
-
+impl<K: Kv> DamageHandler<'_, K> {
     /// A block of a copy is damaged. `is_old`: it was found long ago, and may be mended since.
     pub(crate) fn mark(&mut self, chunk: &Chunk, cs: CsId, block: u32, is_old: bool) {
-        let is_new = self.damaged.insert((chunk.id, cs));
-        let seen_ns = if is_old { 0 } else { self.globals.clock_ns };
-        self.put_record(&keys::damaged(cs, chunk.id), &Damage { block, seen_ns });
-        if is_new && crate::damage::is_enabled(self) {
-            self.forget_surveys(chunk);
-            crate::damage::witness::tell_of_damaged_witness(self, chunk, cs);
+        let is_new = self.upkeep.damaged.insert((chunk.id, cs));
+        let seen_ns = if is_old { 0 } else { self.tx.globals.clock_ns };
+        self.tx.put_record(&keys::damaged(cs, chunk.id), &Damage { block, seen_ns });
+        if is_new && crate::damage::is_enabled(self.tx) {
+            removal::forget_surveys(self.tx, self.fleet, self.upkeep, chunk);
+            crate::damage::witness::tell_of_damaged_witness(self.tx, self.upkeep, chunk, cs);
         }
     }
 
     /// The mark of a copy, if it has one, may be out of date.
     pub(crate) fn doubt_mark(&mut self, chunk: &Chunk, cs: CsId) {
-        if let Some(Damage { block, .. }) = self.damage(chunk, cs).filter(|known| known.seen_ns > 0) {
+        if let Some(Damage { block, .. }) = damage(self.tx, chunk, cs).filter(|known| known.seen_ns > 0) {
             self.mark(chunk, cs, block, true);
         }
     }
 
     /// A copy was found to lack a block, and may lack earlier ones.
     pub(crate) fn lower_mark(&mut self, chunk: &Chunk, cs: CsId, block: u32) {
-        if self.damage(chunk, cs).is_none_or(|known| known.block > block) {
+        if damage(self.tx, chunk, cs).is_none_or(|known| known.block > block) {
             self.mark(chunk, cs, block, true);
         }
-    }
-
-    /// True when none of the current copies in reach is whole. Without any in reach all count.
-    pub(crate) fn is_torn(&self, chunk: &Chunk) -> bool {
-        if self.damaged.is_empty() {
-            return false;
-        }
-        let answers = |cs: &CsId| self.standing(*cs).answers();
-        let is_offline = !chunk.currents().any(|cs| answers(&cs));
-        chunk.currents().filter(|cs| is_offline || answers(cs)).all(|cs| self.is_marked(chunk, cs))
-    }
-
-    /// True when a current copy in reach was made of the one on `cs`, and has all it has.
-    pub(crate) fn is_covered(&self, chunk: &Chunk, cs: CsId) -> bool {
-        let Some((holder, others)) = chunk.gathered.split_first() else { return false };
-        // The first damaged one is known of each. It has a block that the other lacks if its own is a later one.
-        let first_bad = |cs| self.damage(chunk, cs).map(|damage| damage.block);
-        others.contains(&cs) && self.standing(*holder) == Standing::Good && first_bad(cs) <= first_bad(*holder)
-    }
-
-    /// True when the copy on `cs` may be deleted: what it has is elsewhere.
-    pub(crate) fn may_go(&self, chunk: &Chunk, cs: CsId) -> bool {
-        !self.is_torn(chunk) || chunk.anew.contains(&cs) || self.is_covered(chunk, cs)
-    }
-
-    /// True when a torn chunk has copies in reach that are not gathered in one.
-    pub(crate) fn is_scattered(&self, chunk: &Chunk) -> bool {
-        // One that has just become silent may have it all.
-        let is_silent = |cs| matches!(self.standing(cs), Standing::Silent | Standing::SilentLeaving);
-        if !self.is_torn(chunk) || chunk.currents().any(is_silent) {
-            return false;
-        }
-        let in_reach: Vec<CsId> = chunk.currents().filter(|cs| self.standing(*cs).answers()).collect();
-        let holder = if let [only] = in_reach[..] { Some(only) } else { chunk.gathered.first().copied() };
-        let is_holder = |cs: CsId| holder == Some(cs) && self.standing(cs) == Standing::Good;
-        !in_reach.iter().all(|cs| is_holder(*cs) || self.is_covered(chunk, *cs))
-    }
-
-    /// Servers in reach with an old copy of a torn chunk, which may have what is missing.
-    pub(crate) fn returning(&self, chunk: &Chunk) -> Vec<CsId> {
-        if chunk.stale.is_empty() || self.on_hold() || !self.is_torn(chunk) {
-            return Vec::new();
-        }
-        let is_back = chunk.stale.iter().filter(|stale| !stale.deleting && !stale.failed);
-        is_back.map(|stale| stale.cs).filter(|cs| self.standing(*cs).answers()).collect()
-    }
-
-    /// The next copy of a torn chunk that goes, if one does: `spare` may stay beside those that are wanted.
-    pub(crate) fn next_covered(&self, chunk: &Chunk, spare: usize) -> Option<CsId> {
-        if chunk.gathered.is_empty() || self.on_hold() || !self.is_torn(chunk) {
-            return None;
-        }
-        let staying = chunk.currents().filter(|cs| self.standing(*cs) == Standing::Good).count();
-        let wanted = usize::from(chunk.replicas_normal);
-        let covered = || chunk.replicas.iter().filter(|replica| self.is_covered(chunk, replica.cs));
-        let leaving = covered().find(|replica| self.standing(replica.cs) == Standing::Leaving);
-        let leaving = leaving.filter(|_| staying >= wanted);
-        // Where a block was written first, the disk may read it again one day: what was made last goes first.
-        let latest = || {
-            let staying_here = covered().filter(|replica| self.standing(replica.cs) == Standing::Good);
-            staying_here.max_by_key(|replica| (replica.since, replica.cs)).filter(|_| staying > wanted + spare)
-        };
-        leaving.or_else(latest).map(|replica| replica.cs)
     }
 
     /// A copy is complete but for blocks that none of its sources could give, `lost` first.
@@ -148,7 +83,7 @@ impl<K: Kv> Meta<K> {
         lost: u32,
     ) {
         // One that was damaged meanwhile, or was there before, may lack what others have.
-        let covers = old.anew.contains(&cs) && !self.is_marked(old, cs) && !done.sources.is_empty();
+        let covers = old.anew.contains(&cs) && !is_marked(self.upkeep, old, cs) && !done.sources.is_empty();
         let sources = done.sources.iter().copied().filter(|source| old.currents().any(|other| other == *source));
         let all: Vec<CsId> = [cs].into_iter().chain(sources).collect();
         for other in &all {
@@ -160,102 +95,184 @@ impl<K: Kv> Meta<K> {
 
     pub(crate) fn tell_of_loss(&mut self, (volume, index): Place, id: ChunkId, cs: CsId, block: u32) {
         // Events are part of the state, so all members of a group must word them alike.
-        let (whose, how) = match crate::damage::is_enabled(self) {
-            true => (format!(" (chunk {index} of {})", self.what_is(volume)), "; `cairn damage list` has the ranges"),
+        let (whose, how) = match crate::damage::is_enabled(self.tx) {
+            true => (
+                format!(" (chunk {index} of {})", health_events::what_is(self.tx, volume)),
+                "; `cairn damage list` has the ranges",
+            ),
             false => (String::new(), ""),
         };
         let text = format!(
             "no reachable replica of {id}{whose} has block {block} intact, and other blocks may be affected: reads of \
              them fail until they are overwritten, or a server with an intact replica returns{how}"
         );
-        self.tell_of_copy(Severity::Error, "MDS-5011", cs, text);
+        health_events::tell_of_copy(self.tx, Severity::Error, "MDS-5011", cs, text);
     }
 
     /// Damage was found that a check may have passed before: its answer would not count it.
     pub(crate) fn call_check_off(&mut self, cs: CsId, chunk: ChunkId) {
-        let standing: Option<Order> = self.record(&keys::order(cs, chunk));
+        let standing: Option<Order> = self.tx.record(&keys::order(cs, chunk));
         if standing.is_some_and(|order| order.kind == OrderKindRecord::Check) {
-            self.set_order(cs, chunk, standing, None);
+            self.chunks().set_order(cs, chunk, standing, None);
         }
     }
 
     /// More of a copy is damaged, or is found once more. If others are covered by it, that is over.
     pub(crate) fn more_damaged(&mut self, cs: CsId, (volume, index): (VolumeId, u64), old: &Chunk, block: u32) {
-        let Some(known) = self.damage(old, cs) else { return };
+        let Some(known) = damage(self.tx, old, cs) else { return };
         self.mark(old, cs, known.block.min(block), false);
         if old.gathered.first() == Some(&cs) {
             let mut new = Chunk { gathered: Vec::new(), ..old.clone() };
-            self.change_chunk(volume, index, old, &mut new);
+            self.chunks().change_chunk(volume, index, old, &mut new);
         }
-    }
-
-    /// How long ago the mark of a copy was set or confirmed, and whether it is time to look again.
-    fn age_of_mark(&self, chunk: &Chunk, cs: CsId) -> (u64, bool) {
-        let seen_ns = self.damage(chunk, cs).map_or(0, |damage| damage.seen_ns);
-        let age_ns = self.globals.clock_ns.saturating_sub(seen_ns);
-        (age_ns, seen_ns == 0 || age_ns >= CHECK_NS)
-    }
-
-    /// False for a mark from before the copy was brought up to date: beside a whole copy that is replaced at once.
-    fn was_seen(&self, chunk: &Chunk, cs: CsId) -> bool {
-        self.damage(chunk, cs).is_some_and(|damage| damage.seen_ns > 0)
-    }
-
-    /// True for a copy in reach whose mark may be out of date: it is being read through, or will be next. Not for ever:
-    /// one of which nothing is heard for long counts as damaged.
-    pub(crate) fn is_in_doubt(&self, chunk: &Chunk, cs: CsId) -> bool {
-        if !self.is_marked(chunk, cs) || !self.standing(cs).answers() || !self.was_seen(chunk, cs) {
-            return false;
-        }
-        let standing: Option<Order> = self.record(&keys::order(cs, chunk.id));
-        let (age_ns, is_due) = self.age_of_mark(chunk, cs);
-        let is_checked = standing.is_some_and(|order| order.kind == OrderKindRecord::Check);
-        (is_checked || is_due) && age_ns < 2 * CHECK_NS
     }
 
     /// Has the marked copies of a chunk read through when it is time for one of them. Those that were looked at not
     /// long ago are left out; the others go together, for the answers are compared.
     pub(crate) fn check_copies(&mut self, volume: VolumeId, index: u64, chunk: &Chunk) {
-        let is_marked = |cs: &CsId| self.is_marked(chunk, *cs) && self.standing(*cs).answers();
-        let is_torn = self.is_torn(chunk);
-        let marked = chunk.currents().filter(is_marked).filter(|cs| is_torn || self.was_seen(chunk, *cs));
+        let is_marked =
+            |cs: &CsId| self::is_marked(self.upkeep, chunk, *cs) && repair::standing(self.fleet, *cs).answers();
+        let is_torn = self::is_torn(self.fleet, self.upkeep, chunk);
+        let marked = chunk.currents().filter(is_marked).filter(|cs| is_torn || was_seen(self.tx, chunk, *cs));
         let marked: Vec<CsId> = marked.collect();
-        if !marked.iter().any(|cs| self.age_of_mark(chunk, *cs).1) {
+        if !marked.iter().any(|cs| age_of_mark(self.tx, chunk, *cs).1) {
             return;
         }
         for cs in marked {
-            let (age_ns, is_due) = self.age_of_mark(chunk, cs);
+            let (age_ns, is_due) = age_of_mark(self.tx, chunk, cs);
             let is_wanted = is_due || age_ns >= CHECK_NS / 2;
-            if is_wanted && self.record::<Order>(&keys::order(cs, chunk.id)).is_none() {
+            if is_wanted && self.tx.record::<Order>(&keys::order(cs, chunk.id)).is_none() {
                 let order = Order { kind: OrderKindRecord::Check, volume, index, version: chunk.version };
-                self.set_order(cs, chunk.id, None, Some(order));
+                self.chunks().set_order(cs, chunk.id, None, Some(order));
             }
         }
     }
 
     /// A copy was read through.
     pub(crate) fn check_done(&mut self, cs: CsId, done: &OrderDone, order: Order) {
-        self.set_order(cs, done.chunk, Some(order), None);
-        let old = self.chunk(order.volume, order.index).filter(|chunk| chunk.id == done.chunk);
+        self.chunks().set_order(cs, done.chunk, Some(order), None);
+        let old = chunks::chunk(self.tx, order.volume, order.index).filter(|chunk| chunk.id == done.chunk);
         let is_current = |chunk: &Chunk| chunk.replica(cs).is_some_and(|replica| replica.role == ReplicaRole::Current);
-        let Some(old) = old.filter(|old| is_current(old) && self.is_marked(old, cs)) else { return };
+        let Some(old) = old.filter(|old| is_current(old) && is_marked(self.upkeep, old, cs)) else { return };
         let mut new = old.clone();
-        if done.error.is_some() && crate::damage::is_enabled(self) {
-            new.queued = new.queued.map(|(priority, _)| (priority, self.globals.clock_ns + RETRY_WAIT_NS));
+        if done.error.is_some() && crate::damage::is_enabled(self.tx) {
+            new.queued = new.queued.map(|(priority, _)| (priority, self.tx.globals.clock_ns + RETRY_WAIT_NS));
         }
         match done.lost {
             // Nothing is known: it counts as damaged until the next time.
             _ if done.error.is_some() => {
-                let known = self.damage(&old, cs).map_or(0, |damage| damage.block);
+                let known = self::damage(self.tx, &old, cs).map_or(0, |damage| damage.block);
                 self.mark(&old, cs, known, false);
             }
             Some(block) => self.mark(&old, cs, block, false),
             None => {
-                self.damaged.remove(&(old.id, cs));
-                self.delete(&keys::damaged(cs, old.id));
+                self.upkeep.damaged.remove(&(old.id, cs));
+                self.tx.delete(&keys::damaged(cs, old.id));
                 new.gathered.clear();
             }
         }
-        self.change_chunk(order.volume, order.index, &old, &mut new);
+        self.chunks().change_chunk(order.volume, order.index, &old, &mut new);
     }
+}
+
+/// True for a copy with a block that is known to be damaged there.
+pub(crate) fn is_marked(upkeep: &Upkeep, chunk: &Chunk, cs: CsId) -> bool {
+    !upkeep.damaged.is_empty() && upkeep.damaged.contains(&(chunk.id, cs))
+}
+
+fn damage<K: Kv>(tx: &Tx<K>, chunk: &Chunk, cs: CsId) -> Option<Damage> {
+    tx.record(&keys::damaged(cs, chunk.id))
+}
+
+/// True when none of the current copies in reach is whole. Without any in reach all count.
+pub(crate) fn is_torn(fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk) -> bool {
+    if upkeep.damaged.is_empty() {
+        return false;
+    }
+    let answers = |cs: &CsId| repair::standing(fleet, *cs).answers();
+    let is_offline = !chunk.currents().any(|cs| answers(&cs));
+    chunk.currents().filter(|cs| is_offline || answers(cs)).all(|cs| is_marked(upkeep, chunk, cs))
+}
+
+/// True when a current copy in reach was made of the one on `cs`, and has all it has.
+pub(crate) fn is_covered<K: Kv>(tx: &Tx<K>, fleet: &Fleet, chunk: &Chunk, cs: CsId) -> bool {
+    let Some((holder, others)) = chunk.gathered.split_first() else { return false };
+    // The first damaged one is known of each. It has a block that the other lacks if its own is a later one.
+    let first_bad = |cs| self::damage(tx, chunk, cs).map(|damage| damage.block);
+    others.contains(&cs) && repair::standing(fleet, *holder) == Standing::Good && first_bad(cs) <= first_bad(*holder)
+}
+
+/// True when the copy on `cs` may be deleted: what it has is elsewhere.
+pub(crate) fn may_go<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk, cs: CsId) -> bool {
+    !is_torn(fleet, upkeep, chunk) || chunk.anew.contains(&cs) || is_covered(tx, fleet, chunk, cs)
+}
+
+/// True when a torn chunk has copies in reach that are not gathered in one.
+pub(crate) fn is_scattered<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk) -> bool {
+    // One that has just become silent may have it all.
+    let is_silent = |cs| matches!(repair::standing(fleet, cs), Standing::Silent | Standing::SilentLeaving);
+    if !is_torn(fleet, upkeep, chunk) || chunk.currents().any(is_silent) {
+        return false;
+    }
+    let in_reach: Vec<CsId> = chunk.currents().filter(|cs| repair::standing(fleet, *cs).answers()).collect();
+    let holder = if let [only] = in_reach[..] { Some(only) } else { chunk.gathered.first().copied() };
+    let is_holder = |cs: CsId| holder == Some(cs) && repair::standing(fleet, cs) == Standing::Good;
+    !in_reach.iter().all(|cs| is_holder(*cs) || is_covered(tx, fleet, chunk, *cs))
+}
+
+/// Servers in reach with an old copy of a torn chunk, which may have what is missing.
+pub(crate) fn returning<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk) -> Vec<CsId> {
+    if chunk.stale.is_empty() || config::on_hold(tx) || !is_torn(fleet, upkeep, chunk) {
+        return Vec::new();
+    }
+    let is_back = chunk.stale.iter().filter(|stale| !stale.deleting && !stale.failed);
+    is_back.map(|stale| stale.cs).filter(|cs| repair::standing(fleet, *cs).answers()).collect()
+}
+
+/// The next copy of a torn chunk that goes, if one does: `spare` may stay beside those that are wanted.
+pub(crate) fn next_covered<K: Kv>(
+    tx: &Tx<K>,
+    fleet: &Fleet,
+    upkeep: &Upkeep,
+    chunk: &Chunk,
+    spare: usize,
+) -> Option<CsId> {
+    if chunk.gathered.is_empty() || config::on_hold(tx) || !is_torn(fleet, upkeep, chunk) {
+        return None;
+    }
+    let staying = chunk.currents().filter(|cs| repair::standing(fleet, *cs) == Standing::Good).count();
+    let wanted = usize::from(chunk.replicas_normal);
+    let covered = || chunk.replicas.iter().filter(|replica| is_covered(tx, fleet, chunk, replica.cs));
+    let leaving = covered().find(|replica| repair::standing(fleet, replica.cs) == Standing::Leaving);
+    let leaving = leaving.filter(|_| staying >= wanted);
+    // Where a block was written first, the disk may read it again one day: what was made last goes first.
+    let latest = || {
+        let staying_here = covered().filter(|replica| repair::standing(fleet, replica.cs) == Standing::Good);
+        staying_here.max_by_key(|replica| (replica.since, replica.cs)).filter(|_| staying > wanted + spare)
+    };
+    leaving.or_else(latest).map(|replica| replica.cs)
+}
+
+/// How long ago the mark of a copy was set or confirmed, and whether it is time to look again.
+fn age_of_mark<K: Kv>(tx: &Tx<K>, chunk: &Chunk, cs: CsId) -> (u64, bool) {
+    let seen_ns = self::damage(tx, chunk, cs).map_or(0, |damage| damage.seen_ns);
+    let age_ns = tx.globals.clock_ns.saturating_sub(seen_ns);
+    (age_ns, seen_ns == 0 || age_ns >= CHECK_NS)
+}
+
+/// False for a mark from before the copy was brought up to date: beside a whole copy that is replaced at once.
+fn was_seen<K: Kv>(tx: &Tx<K>, chunk: &Chunk, cs: CsId) -> bool {
+    self::damage(tx, chunk, cs).is_some_and(|damage| damage.seen_ns > 0)
+}
+
+/// True for a copy in reach whose mark may be out of date: it is being read through, or will be next. Not for ever:
+/// one of which nothing is heard for long counts as damaged.
+pub(crate) fn is_in_doubt<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk, cs: CsId) -> bool {
+    if !is_marked(upkeep, chunk, cs) || !repair::standing(fleet, cs).answers() || !was_seen(tx, chunk, cs) {
+        return false;
+    }
+    let standing: Option<Order> = tx.record(&keys::order(cs, chunk.id));
+    let (age_ns, is_due) = age_of_mark(tx, chunk, cs);
+    let is_checked = standing.is_some_and(|order| order.kind == OrderKindRecord::Check);
+    (is_checked || is_due) && age_ns < 2 * CHECK_NS
 }

@@ -7,32 +7,35 @@
 //! back, and a chunk that keeps a server busy on its own stays, because it would do the same elsewhere.
 
 use crate::command::Answer;
-use crate::redundancy::rebalance::GAP;
-use crate::state::{Meta, decode_record};
+use crate::handlers::RedundancyHandler;
+use crate::nodes::servers;
+use crate::redundancy::rebalance::{self, GAP};
+use crate::state::decode_record;
 use crate::storage::keys;
 use crate::storage::kv::Kv;
 use crate::storage::record::{Balance, ChunkState, Inode, Standing};
+use crate::volume::chunks;
 use cairn_types::{ChunkId, CsId, InodeId, VolumeId};
 use cairn_wire::mds::{MdsReply, Severity};
 
 /// Thousandths of the time from which on a server is too busy.
 const BUSY_MIN: u16 = 500;
 
-impl<K: Kv> Meta<K> {
+impl<K: Kv> RedundancyHandler<'_, K> {
     /// A chunk server says how busy it is.
     pub(crate) fn cs_busy(&mut self, cs: CsId, busy: u16) -> Answer {
-        self.known_server(cs)?.busy = busy.min(1000);
-        self.slots.take();
-        self.changed();
-        self.digest(&cairn_wire::encode(&(cs, busy)));
+        servers::known_server(self.fleet, cs)?.busy = busy.min(1000);
+        self.fleet.slots.take();
+        self.tx.changed();
+        self.tx.digest(&cairn_wire::encode(&(cs, busy)));
         Ok(MdsReply::Done)
     }
 
     /// A chunk server says which chunks keep it busy, the busiest first, with their share of its time in thousandths.
     pub(crate) fn cs_hot(&mut self, cs: CsId, chunks: &[(ChunkId, u16)]) -> Answer {
-        self.known_server(cs)?;
-        let at_rest = self.record::<Balance>(&[keys::BALANCE]).is_none() && self.globals.counts.replicating == 0;
-        if at_rest && self.may_balance() && self.config(GAP) < 100 {
+        servers::known_server(self.fleet, cs)?;
+        let at_rest = self.tx.record::<Balance>(&[keys::BALANCE]).is_none() && self.tx.globals.counts.replicating == 0;
+        if at_rest && rebalance::may_balance(self.tx, self.fleet) && self.tx.config(GAP) < 100 {
             let _ = chunks.iter().any(|&(chunk, share)| self.pass_on(cs, chunk, share));
         }
         Ok(MdsReply::Done)
@@ -40,28 +43,36 @@ impl<K: Kv> Meta<K> {
 
     /// Begins to move the copy of a chunk to a server that is less busy; false when there is none for it.
     fn pass_on(&mut self, source: CsId, chunk: ChunkId, share: u16) -> bool {
-        let busy = self.servers[&source].busy;
-        let Some(place) = self.kv.get(&keys::copy(source, chunk)).filter(|_| busy >= BUSY_MIN) else { return false };
+        let busy = self.fleet.servers[&source].busy;
+        let Some(place) = self.tx.kv().get(&keys::copy(source, chunk)).filter(|_| busy >= BUSY_MIN) else {
+            return false;
+        };
         let (volume, index): (VolumeId, u64) = decode_record(&place);
-        let Some(old) = self.chunk(volume, index).filter(|known| known.id == chunk) else { return false };
+        let Some(old) = chunks::chunk(self.tx, volume, index).filter(|known| known.id == chunk) else { return false };
         let whole = old.state == ChunkState::Healthy && old.queued.is_none() && old.stale.is_empty();
-        let Some(inode) = self.record::<Inode>(&keys::inode(InodeId(volume.0))).filter(|_| whole) else { return false };
-        let tier = self.servers[&source].tier;
+        let Some(inode) = self.tx.record::<Inode>(&keys::inode(InodeId(volume.0))).filter(|_| whole) else {
+            return false;
+        };
+        let tier = self.fleet.servers[&source].tier;
         let is_idle =
             |busy_there: u16| u32::from(busy_there) + u32::from(share) <= u32::from(busy.saturating_sub(share));
-        let others = self.servers.iter().filter(|(cs, server)| {
+        let others = self.fleet.servers.iter().filter(|(cs, server)| {
             **cs != source && server.tier == tier && server.standing() == Standing::Good && is_idle(server.busy)
         });
         let mut idle: Vec<(u64, CsId)> = others.map(|(cs, server)| (u64::from(server.busy), *cs)).collect();
         idle.sort_unstable();
         // Space stays balanced, too: what moved for load must not move back for space.
-        let slack = self.balance_slack();
-        let Some(target) = self.other_place(&old, source, &inode.policy, &idle, slack) else { return false };
+        let slack = rebalance::balance_slack(self.tx);
+        let Some(target) =
+            rebalance::other_place(self.tx, self.sessions, self.fleet, (&old, source), &inode.policy, &idle, slack)
+        else {
+            return false;
+        };
         self.add_copy(volume, index, &old, target);
-        let (from, to) = (busy / 10, self.servers[&target].busy / 10);
+        let (from, to) = (busy / 10, self.fleet.servers[&target].busy / 10);
         let text =
             format!("a replica of {chunk} is moving from {source}, busy {from} % of the time, to {target}, {to} %");
-        self.event(Severity::Info, "MDS-5043", text);
+        self.tx.event(Severity::Info, "MDS-5043", text);
         true
     }
 }

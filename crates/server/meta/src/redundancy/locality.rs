@@ -5,13 +5,19 @@
 //! would be brought back.
 
 use crate::command::Answer;
+use crate::handlers::RedundancyHandler;
+use crate::layers;
+use crate::nodes::fleet::Fleet;
+use crate::nodes::servers;
+use crate::nodes::sessions::Sessions;
 use crate::redundancy::placement::{self, PlacementRequest};
-use crate::redundancy::rebalance::{GAP, MOVES, WHOLE, fill, filled};
-use crate::state::Meta;
+use crate::redundancy::rebalance::{self, GAP, MOVES, WHOLE, fill, filled};
 use crate::storage::keys;
 use crate::storage::kv::Kv;
 use crate::storage::record::{Chunk, ChunkState, Inode, Policy, SessionState, Standing};
 use crate::storage::versioned::DataRole;
+use crate::tx::Tx;
+use crate::volume::chunks;
 use cairn_types::{ClientId, CsId, HostId, InodeId, VolumeId};
 use cairn_wire::mds::locality::{FOLLOW_MAX, Following, LEVEL};
 pub(crate) use cairn_wire::mds::parameters::LOCALITY as ENABLED;
@@ -41,32 +47,32 @@ enum Step {
     Declined,
 }
 
-pub(crate) fn is_enabled<K: Kv>(meta: &Meta<K>) -> bool {
-    meta.level() >= LEVEL && meta.config(ENABLED) != 0
+pub(crate) fn is_enabled<K: Kv>(tx: &Tx<K>) -> bool {
+    tx.level() >= LEVEL && tx.config(ENABLED) != 0
 }
 
 /// True for a disk that is too full to keep replicas for their locality.
-pub(crate) fn is_overfull<K: Kv>(meta: &Meta<K>, cs: CsId) -> bool {
-    let server = &meta.servers[&cs];
-    filled(&server.stats) > Ceiling::of(meta, server.tier).keeps
+pub(crate) fn is_overfull<K: Kv>(tx: &Tx<K>, fleet: &Fleet, cs: CsId) -> bool {
+    let server = &fleet.servers[&cs];
+    filled(&server.stats) > Ceiling::of(tx, fleet, server.tier).keeps
 }
 
 /// True for a disk that is halfway from there to full. Its local replicas cannot wait for other moves.
-pub(crate) fn is_filling_up<K: Kv>(meta: &Meta<K>, cs: CsId) -> bool {
-    let server = &meta.servers[&cs];
-    filled(&server.stats) > Ceiling::of(meta, server.tier).keeps.midpoint(usable(meta))
+pub(crate) fn is_filling_up<K: Kv>(tx: &Tx<K>, fleet: &Fleet, cs: CsId) -> bool {
+    let server = &fleet.servers[&cs];
+    filled(&server.stats) > Ceiling::of(tx, fleet, server.tier).keeps.midpoint(usable(tx))
 }
 
 /// The fill, in basis points, at which the margin for repair begins.
-fn usable<K: Kv>(meta: &Meta<K>) -> u64 {
-    WHOLE - meta.config("mds.alloc.fill_margin") * WHOLE / 100
+fn usable<K: Kv>(tx: &Tx<K>) -> u64 {
+    WHOLE - tx.config("mds.alloc.fill_margin") * WHOLE / 100
 }
 
 /// The volume whose lease counts for a data volume. Shards and drafts have none.
-fn owner_of<K: Kv>(meta: &Meta<K>, data: VolumeId) -> Option<VolumeId> {
-    match meta.role(data) {
+fn owner_of<K: Kv>(tx: &Tx<K>, data: VolumeId) -> Option<VolumeId> {
+    match layers::role(tx, data) {
         None => Some(data),
-        Some(DataRole::Layer(layer)) => meta.layer(layer).ok().map(|layer| layer.volume),
+        Some(DataRole::Layer(layer)) => layers::layer(tx, layer).ok().map(|layer| layer.volume),
         Some(DataRole::NextHead(volume)) => Some(volume),
         Some(DataRole::Draft | DataRole::Shard(..)) => None,
     }
@@ -74,63 +80,64 @@ fn owner_of<K: Kv>(meta: &Meta<K>, data: VolumeId) -> Option<VolumeId> {
 
 impl Home {
     /// The home of a data volume; none while locality is off, or nobody holds the volume for writing.
-    pub fn of<K: Kv>(meta: &Meta<K>, data: VolumeId) -> Option<Self> {
-        if !is_enabled(meta) {
+    pub fn of<K: Kv>(tx: &Tx<K>, sessions: &Sessions, data: VolumeId) -> Option<Self> {
+        if !is_enabled(tx) {
             return None;
         }
-        let head = meta.head_data(owner_of(meta, data)?);
-        let holder = meta.record::<Inode>(&keys::inode(InodeId(head.0)))?.lease.exclusive?;
-        let session = meta.sessions.get(&holder).filter(|session| session.state == SessionState::Live)?;
+        let head = layers::head_data(tx, owner_of(tx, data)?);
+        let holder = tx.record::<Inode>(&keys::inode(InodeId(head.0)))?.lease.exclusive?;
+        let session = sessions.get(&holder).filter(|session| session.state == SessionState::Live)?;
         Some(Self(session.host))
     }
 
-    pub fn of_chunk<K: Kv>(meta: &Meta<K>, chunk: &Chunk) -> Option<Self> {
-        if !is_enabled(meta) {
+    pub fn of_chunk<K: Kv>(tx: &Tx<K>, sessions: &Sessions, chunk: &Chunk) -> Option<Self> {
+        if !is_enabled(tx) {
             return None;
         }
-        let (data, _) = chunk.servers().find_map(|cs| meta.place(cs, chunk.id))?;
-        Self::of(meta, data)
+        let (data, _) = chunk.servers().find_map(|cs| chunks::place(tx, cs, chunk.id))?;
+        Self::of(tx, sessions, data)
     }
 
-    pub fn has<K: Kv>(self, meta: &Meta<K>, cs: CsId) -> bool {
-        meta.servers.get(&cs).is_some_and(|server| server.location.host == self.0)
+    pub fn has(self, fleet: &Fleet, cs: CsId) -> bool {
+        fleet.servers.get(&cs).is_some_and(|server| server.location.host == self.0)
     }
 
     /// The one of `servers` whose replica is to stay here: the only local one, unless its disk is too full and clearly
     /// fuller than the others. New disks lower the mean, and so make all old ones too full.
-    pub fn kept<K: Kv>(self, meta: &Meta<K>, servers: &[CsId]) -> Option<CsId> {
-        let mut local = servers.iter().copied().filter(|cs| self.has(meta, *cs));
+    pub fn kept<K: Kv>(self, tx: &Tx<K>, fleet: &Fleet, servers: &[CsId]) -> Option<CsId> {
+        let mut local = servers.iter().copied().filter(|cs| self.has(fleet, *cs));
         let cs = local.next().filter(|_| local.next().is_none())?;
-        let filled = |cs: &CsId| filled(&meta.servers[cs].stats);
-        let is_close = |other: &CsId| *other != cs && filled(&cs) <= filled(other) + meta.balance_slack() / 2;
-        (!is_overfull(meta, cs) || (filled(&cs) <= usable(meta) && servers.iter().any(is_close))).then_some(cs)
+        let filled = |cs: &CsId| filled(&fleet.servers[cs].stats);
+        let is_close = |other: &CsId| *other != cs && filled(&cs) <= filled(other) + rebalance::balance_slack(tx) / 2;
+        (!is_overfull(tx, fleet, cs) || (filled(&cs) <= usable(tx) && servers.iter().any(is_close))).then_some(cs)
     }
 
     /// A disk here that may take a replica. `coming` gives the number of further replicas that a server's figures do
     /// not show yet, or none to pass it over.
     pub fn choose<K: Kv>(
         self,
-        meta: &Meta<K>,
+        tx: &Tx<K>,
+        fleet: &Fleet,
         request: &PlacementRequest<'_>,
         policy: &Policy,
         coming: impl Fn(CsId) -> Option<u64>,
     ) -> Option<CsId> {
-        let Ceiling { takes, tier: (all_replicas, all_capacity), .. } = Ceiling::of(meta, policy.tier);
+        let Ceiling { takes, tier: (all_replicas, all_capacity), .. } = Ceiling::of(tx, fleet, policy.tier);
         let has_space = |cs: CsId| {
-            let server = &meta.servers[&cs];
+            let server = &fleet.servers[&cs];
             let size = |count: u64| policy.chunk_size().saturating_mul(count + u64::from(server.rebuilding) + 1);
             let fits = |count| fill(server.stats.used.saturating_add(size(count)), server.stats.capacity) <= takes;
             // Thin chunks grow. They must fit when they are whole, or be no denser here than in the tier.
             let can_grow = |count: u64| {
                 let (replicas, capacity) = (server.stats.chunks.saturating_add(count), server.stats.capacity);
-                fill(policy.chunk_size().saturating_mul(replicas), capacity) <= usable(meta)
+                fill(policy.chunk_size().saturating_mul(replicas), capacity) <= usable(tx)
                     || u128::from(replicas) * u128::from(all_capacity)
                         <= u128::from(all_replicas) * u128::from(capacity)
             };
             coming(cs).is_some_and(|count| fits(count) && can_grow(count))
         };
-        let slots = meta.slots().iter().filter(|slot| self.has(meta, slot.cs) && has_space(slot.cs));
-        let slots = slots.filter(|slot| !meta.probation.has(slot.cs));
+        let slots = servers::slots(tx, fleet).iter().filter(|slot| self.has(fleet, slot.cs) && has_space(slot.cs));
+        let slots = slots.filter(|slot| !fleet.probation.has(slot.cs));
         let request = PlacementRequest { count: 1, strict_tier: true, ..*request };
         placement::choose(&request, &slots.copied().collect::<Vec<_>>()).pop()
     }
@@ -138,32 +145,41 @@ impl Home {
 
 impl Ceiling {
     /// Half of the rebalancer's gap above the mean of a tier, and never within the margin for repair.
-    fn of<K: Kv>(meta: &Meta<K>, tier: u8) -> Self {
-        let servers = meta.servers.values().filter(|server| server.tier == tier && server.standing() == Standing::Good);
+    fn of<K: Kv>(tx: &Tx<K>, fleet: &Fleet, tier: u8) -> Self {
+        let servers =
+            fleet.servers.values().filter(|server| server.tier == tier && server.standing() == Standing::Good);
         let [used, capacity, replicas] = servers.fold([0u64; 3], |sums, server| {
             let own = [server.stats.used, server.stats.capacity, server.stats.chunks];
             std::array::from_fn(|index| sums[index].saturating_add(own[index]))
         });
-        let gap = meta.config(GAP).min(GAP_PER_CENT_MAX) * WHOLE / 100;
-        let keeps = (fill(used, capacity) + gap / 2).min(usable(meta));
+        let gap = tx.config(GAP).min(GAP_PER_CENT_MAX) * WHOLE / 100;
+        let keeps = (fill(used, capacity) + gap / 2).min(usable(tx));
         Self { takes: keeps.saturating_sub(gap / 10), keeps, tier: (replicas, capacity) }
     }
 }
 
 /// A client names chunks that it reads often from other hosts, the hottest first.
-pub(crate) fn follow<K: Kv>(meta: &mut Meta<K>, client: ClientId, chunks: &[(VolumeId, u64)]) -> Answer {
+pub(crate) fn follow<K: Kv>(
+    redundancy: &mut RedundancyHandler<'_, K>,
+    client: ClientId,
+    chunks: &[(VolumeId, u64)],
+) -> Answer {
     if chunks.len() > FOLLOW_MAX {
         return Err(MdsError::Invalid(format!("at most {FOLLOW_MAX} chunks follow in one call")));
     }
-    let caller = meta.sessions.get(&client).map(|session| Home(session.host)).filter(|_| meta.may_balance());
+    let caller = redundancy
+        .sessions
+        .get(&client)
+        .map(|session| Home(session.host))
+        .filter(|_| rebalance::may_balance(redundancy.tx, redundancy.fleet));
     let mut unshared = BTreeMap::new();
     let mut following = Following::default();
     for &(data, index) in chunks {
-        let home = caller.filter(|caller| Home::of(meta, data) == Some(*caller));
-        let owner = home.and_then(|_| owner_of(meta, data));
-        let is_own =
-            owner.is_some_and(|it| unshared.entry(it).or_insert_with(|| unshared_data(meta, it)).contains(&data));
-        match home.filter(|_| is_own).map_or(Step::Declined, |home| bring(meta, home, data, index)) {
+        let home = caller.filter(|caller| Home::of(redundancy.tx, redundancy.sessions, data) == Some(*caller));
+        let owner = home.and_then(|_| owner_of(redundancy.tx, data));
+        let is_own = owner
+            .is_some_and(|it| unshared.entry(it).or_insert_with(|| unshared_data(redundancy.tx, it)).contains(&data));
+        match home.filter(|_| is_own).map_or(Step::Declined, |home| bring(redundancy, home, data, index)) {
             Step::Started => following.started += 1,
             Step::Waits => {}
             Step::Declined => following.declined.push((data, index)),
@@ -173,16 +189,17 @@ pub(crate) fn follow<K: Kv>(meta: &mut Meta<K>, client: ClientId, chunks: &[(Vol
 }
 
 /// The data volumes that no other volume reads: the head, and the layers below it down to the first that has a clone.
-fn unshared_data<K: Kv>(meta: &Meta<K>, volume: VolumeId) -> BTreeSet<VolumeId> {
-    let Some((head, _)) = meta.head(volume) else { return BTreeSet::from([volume]) };
-    let own = meta.ancestry(head).take_while(|(id, layer)| layer.volume == volume && meta.children(*id, 2).len() < 2);
+fn unshared_data<K: Kv>(tx: &Tx<K>, volume: VolumeId) -> BTreeSet<VolumeId> {
+    let Some((head, _)) = layers::head(tx, volume) else { return BTreeSet::from([volume]) };
+    let own = layers::ancestry(tx, head)
+        .take_while(|(id, layer)| layer.volume == volume && layers::children(tx, *id, 2).len() < 2);
     own.map(|(_, layer)| layer.data).collect()
 }
 
 /// Adds a replica at home. Repair drops another one when it is current.
-fn bring<K: Kv>(meta: &mut Meta<K>, home: Home, data: VolumeId, index: u64) -> Step {
-    let Some(chunk) = meta.chunk(data, index) else { return Step::Declined };
-    if chunk.currents().any(|cs| home.has(meta, cs)) {
+fn bring<K: Kv>(redundancy: &mut RedundancyHandler<'_, K>, home: Home, data: VolumeId, index: u64) -> Step {
+    let Some(chunk) = chunks::chunk(redundancy.tx, data, index) else { return Step::Declined };
+    if chunk.currents().any(|cs| home.has(redundancy.fleet, cs)) {
         return Step::Declined;
     }
     if chunk.is_replicating() {
@@ -191,16 +208,16 @@ fn bring<K: Kv>(meta: &mut Meta<K>, home: Home, data: VolumeId, index: u64) -> S
     if chunk.state != ChunkState::Healthy || chunk.queued.is_some() || !chunk.stale.is_empty() {
         return Step::Declined;
     }
-    let Inode { policy, .. } = meta.record(&keys::inode(InodeId(data.0))).expect("a chunk has a volume");
+    let Inode { policy, .. } = redundancy.tx.record(&keys::inode(InodeId(data.0))).expect("a chunk has a volume");
     // No domain is taken: a replica in the domain of the home is the one that is dropped.
-    let request = meta.wish(chunk.id, &policy, false);
-    let is_free = |cs: CsId| u64::from(meta.servers[&cs].rebuilding) < meta.config(MOVES);
-    match home.choose(meta, &request, &policy, |cs| is_free(cs).then_some(0)) {
+    let request = chunks::wish(redundancy.tx, chunk.id, &policy, false);
+    let is_free = |cs: CsId| u64::from(redundancy.fleet.servers[&cs].rebuilding) < redundancy.tx.config(MOVES);
+    match home.choose(redundancy.tx, redundancy.fleet, &request, &policy, |cs| is_free(cs).then_some(0)) {
         Some(target) => {
-            meta.add_copy(data, index, &chunk, target);
+            redundancy.add_copy(data, index, &chunk, target);
             Step::Started
         }
-        None if home.choose(meta, &request, &policy, |_| Some(0)).is_some() => Step::Waits,
+        None if home.choose(redundancy.tx, redundancy.fleet, &request, &policy, |_| Some(0)).is_some() => Step::Waits,
         None => Step::Declined,
     }
 }

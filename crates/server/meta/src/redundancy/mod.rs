@@ -13,3 +13,4 @@ pub(crate) mod rebalance;
 pub(crate) mod relocate;
 pub(crate) mod repair;
 pub(crate) mod reserve;
+pub(crate) mod upkeep;

@@ -5,11 +5,16 @@
 //! replica take a long time, so only a few are sent at once and they do not delay deletions.
 
 use crate::damage::{losses, witness};
-use crate::redundancy::repair::priority_of;
+use crate::nodes::fleet::Fleet;
+use crate::redundancy::damaged;
+use crate::redundancy::repair::{self, priority_of};
+use crate::redundancy::upkeep::Upkeep;
 use crate::state::{Meta, decode_record};
 use crate::storage::keys;
 use crate::storage::kv::Kv;
 use crate::storage::record::{Chunk, Inode, Order, OrderKindRecord};
+use crate::tx::Tx;
+use crate::volume::chunks;
 use cairn_types::{ChunkId, CsId, InodeId};
 use cairn_wire::mds::{CsOrder, ReplicaRole};
 use std::cell::Cell;
@@ -69,118 +74,133 @@ impl OrderIndex {
 }
 
 impl<K: Kv> Meta<K> {
-    /// Reads the index anew.
-    pub(crate) fn load_orders(&mut self) {
-        self.orders = OrderIndex::default();
-        let mut from = vec![keys::ORDER];
-        loop {
-            let page = self.kv.scan(&from, &[keys::ORDER + 1], LOAD_PAGE);
-            for (key, value) in &page {
-                let cs = CsId(u32::from_be_bytes(key[1..5].try_into().expect("four bytes")));
-                self.orders.replaced(cs, ChunkId(keys::number(key, 5)), None, Some(decode_record(value)));
-            }
-            match page.last() {
-                Some((last, _)) if page.len() == LOAD_PAGE => from = [last.as_slice(), &[0]].concat(),
-                _ => return,
-            }
-        }
-    }
-
     /// What a server is to do now, at most `max` orders. They are repeated until their effect is reported.
     pub fn orders_for(&self, cs: CsId, max: usize) -> Vec<CsOrder> {
-        // All of these are looked at: a server makes only so many copies at a time.
-        let mut orders: Vec<CsOrder> = self.urgent_orders(cs, Urgent::Rebuild).collect();
-        orders.sort_by_key(|order| match order {
-            CsOrder::Rebuild { priority, .. } => *priority,
-            _ => u8::MAX,
-        });
-        // Sources have to be raised before anything can be copied from them.
-        orders.truncate(max - max / 4);
-        let keeps: Vec<CsOrder> = orders.iter().filter_map(|order| self.keep_own(cs, order)).collect();
-        orders.extend(keeps.into_iter().take(max / 8));
-        orders.extend(self.urgent_orders(cs, Urgent::Raise).take(max - orders.len()));
-        let checks = CHECKS_MAX.min((max - orders.len()) / 2);
-        orders.extend(self.urgent_orders(cs, Urgent::Check).take(checks));
-        if orders.len() < max {
-            orders.extend(self.deletes(cs, max).into_iter().take(max - orders.len()));
+        orders_for(&self.tx, &self.fleet, &self.upkeep, cs, max)
+    }
+}
+
+/// Reads the index anew.
+pub(crate) fn load_orders<K: Kv>(tx: &mut Tx<K>, upkeep: &mut Upkeep) {
+    upkeep.orders = OrderIndex::default();
+    let mut from = vec![keys::ORDER];
+    loop {
+        let page = tx.kv().scan(&from, &[keys::ORDER + 1], LOAD_PAGE);
+        for (key, value) in &page {
+            let cs = CsId(u32::from_be_bytes(key[1..5].try_into().expect("four bytes")));
+            upkeep.orders.replaced(cs, ChunkId(keys::number(key, 5)), None, Some(decode_record(value)));
         }
-        orders
-    }
-
-    /// What follows an order to rebuild, if an operator accepts older data there.
-    fn keep_own(&self, cs: CsId, order: &CsOrder) -> Option<CsOrder> {
-        let CsOrder::Rebuild { entry, volume, .. } = order else { return None };
-        let lost = losses::of(self, (*volume, entry.index), entry.chunk)?;
-        (lost.is_older_accepted && lost.older == Some(cs)).then_some(CsOrder::KeepOwn { chunk: entry.chunk })
-    }
-
-    /// The orders of one kind for a server, by chunk.
-    fn urgent_orders(&self, cs: CsId, kind: Urgent) -> impl Iterator<Item = CsOrder> {
-        self.chunks_with(cs, kind).filter_map(move |chunk| self.urgent_order(cs, chunk))
-    }
-
-    fn chunks_with(&self, cs: CsId, kind: Urgent) -> impl Iterator<Item = ChunkId> {
-        let all = self.orders.urgent.range((cs, kind, ChunkId(0))..=(cs, kind, ChunkId(u64::MAX)));
-        all.map(|(_, _, chunk)| *chunk)
-    }
-
-    /// Copies to delete, among the first `looks` orders of a server that are no checks: these may stand for long.
-    fn deletes(&self, cs: CsId, looks: usize) -> Vec<CsOrder> {
-        let Some(head) = self.orders.heads.get(&cs).filter(|_| self.orders.deletes[&cs] > 0) else { return Vec::new() };
-        let looks = looks + self.chunks_with(cs, Urgent::Check).count();
-        let orders = self.kv.scan(&keys::order(cs, head.get()), &keys::after(&keys::server(keys::ORDER, cs)), looks);
-        head.set(orders.first().map_or(ChunkId(u64::MAX), |(key, _)| ChunkId(keys::number(key, 5))));
-        let orders = orders.iter().map(|(key, value)| (ChunkId(keys::number(key, 5)), decode_record::<Order>(value)));
-        let deletes = orders.filter(|(_, order)| order.kind == OrderKindRecord::Delete);
-        deletes.map(|(chunk, order)| CsOrder::Delete { chunk, version: order.version }).collect()
-    }
-
-    fn urgent_order(&self, cs: CsId, id: ChunkId) -> Option<CsOrder> {
-        let order: Order = self.record(&keys::order(cs, id))?;
-        let chunk = self.chunk(order.volume, order.index)?;
-        match order.kind {
-            OrderKindRecord::Raise => {
-                let since = chunk.replica(cs)?.since;
-                Some(CsOrder::Raise { chunk: id, since, version: chunk.version, replicas: chunk.replicas })
-            }
-            OrderKindRecord::Check if losses::is_mended(self, (order.volume, order.index), &chunk) => {
-                let others = chunk.currents().filter(|other| *other != cs && self.standing(*other).answers());
-                Some(CsOrder::Mend { chunk: id, sources: others.map(|cs| (cs, self.servers[&cs].addr)).collect() })
-            }
-            OrderKindRecord::Check => Some(CsOrder::Check { chunk: id }),
-            _ => self.rebuild_order(cs, order, &chunk),
+        match page.last() {
+            Some((last, _)) if page.len() == LOAD_PAGE => from = [last.as_slice(), &[0]].concat(),
+            _ => return,
         }
     }
+}
 
-    fn rebuild_order(&self, cs: CsId, order: Order, chunk: &Chunk) -> Option<CsOrder> {
-        let inode: Inode = self.record(&keys::inode(InodeId(order.volume.0)))?;
-        let home = &self.servers.get(&cs)?.location;
-        let mut sources: Vec<_> = chunk
-            .currents()
-            .filter_map(|cs| Some((cs, self.servers.get(&cs)?)))
-            .filter(|(_, server)| server.standing().answers())
-            .collect();
-        sources.sort_by_key(|(cs, server)| {
-            let place = &server.location;
-            let near =
-                [place.host == home.host, place.rack == home.rack, place.room == home.room, place.site == home.site];
-            (self.is_marked(chunk, *cs), near.map(|same| !same), server.stats.queue_depth, *cs)
-        });
-        let is_refilling = losses::is_refilling(self, (order.volume, order.index), chunk, cs);
-        if is_refilling {
-            sources.clear();
-        } else if sources.is_empty() || witness::is_lacking(self, chunk) {
-            return None;
-        }
-        Some(CsOrder::Rebuild {
-            entry: self.map_entry(order.volume, order.index, chunk),
-            volume: order.volume,
-            block_count: u32::try_from(inode.policy.chunk_size() / cairn_types::BLOCK_SIZE_U64)
-                .expect("256 MiB at most"),
-            sources: sources.into_iter().map(|(cs, server)| (cs, server.addr)).collect(),
-            created: is_refilling
-                || chunk.replicas.iter().any(|r| r.role == ReplicaRole::Current && chunk.holders.contains(&r.cs)),
-            priority: priority_of(self.evaluate(chunk).0),
-        })
+pub(crate) fn orders_for<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, cs: CsId, max: usize) -> Vec<CsOrder> {
+    // All of these are looked at: a server makes only so many copies at a time.
+    let mut orders: Vec<CsOrder> = urgent_orders(tx, fleet, upkeep, cs, Urgent::Rebuild).collect();
+    orders.sort_by_key(|order| match order {
+        CsOrder::Rebuild { priority, .. } => *priority,
+        _ => u8::MAX,
+    });
+    // Sources have to be raised before anything can be copied from them.
+    orders.truncate(max - max / 4);
+    let keeps: Vec<CsOrder> = orders.iter().filter_map(|order| keep_own(tx, upkeep, cs, order)).collect();
+    orders.extend(keeps.into_iter().take(max / 8));
+    orders.extend(urgent_orders(tx, fleet, upkeep, cs, Urgent::Raise).take(max - orders.len()));
+    let checks = CHECKS_MAX.min((max - orders.len()) / 2);
+    orders.extend(urgent_orders(tx, fleet, upkeep, cs, Urgent::Check).take(checks));
+    if orders.len() < max {
+        orders.extend(deletes(tx, upkeep, cs, max).into_iter().take(max - orders.len()));
     }
+    orders
+}
+
+/// What follows an order to rebuild, if an operator accepts older data there.
+fn keep_own<K: Kv>(tx: &Tx<K>, upkeep: &Upkeep, cs: CsId, order: &CsOrder) -> Option<CsOrder> {
+    let CsOrder::Rebuild { entry, volume, .. } = order else { return None };
+    let lost = losses::of(tx, upkeep, (*volume, entry.index), entry.chunk)?;
+    (lost.is_older_accepted && lost.older == Some(cs)).then_some(CsOrder::KeepOwn { chunk: entry.chunk })
+}
+
+/// The orders of one kind for a server, by chunk.
+fn urgent_orders<K: Kv>(
+    tx: &Tx<K>,
+    fleet: &Fleet,
+    upkeep: &Upkeep,
+    cs: CsId,
+    kind: Urgent,
+) -> impl Iterator<Item = CsOrder> {
+    chunks_with(upkeep, cs, kind).filter_map(move |chunk| urgent_order(tx, fleet, upkeep, cs, chunk))
+}
+
+fn chunks_with(upkeep: &Upkeep, cs: CsId, kind: Urgent) -> impl Iterator<Item = ChunkId> {
+    let all = upkeep.orders.urgent.range((cs, kind, ChunkId(0))..=(cs, kind, ChunkId(u64::MAX)));
+    all.map(|(_, _, chunk)| *chunk)
+}
+
+/// Copies to delete, among the first `looks` orders of a server that are no checks: these may stand for long.
+fn deletes<K: Kv>(tx: &Tx<K>, upkeep: &Upkeep, cs: CsId, looks: usize) -> Vec<CsOrder> {
+    let Some(head) = upkeep.orders.heads.get(&cs).filter(|_| upkeep.orders.deletes[&cs] > 0) else { return Vec::new() };
+    let looks = looks + chunks_with(upkeep, cs, Urgent::Check).count();
+    let orders = tx.kv().scan(&keys::order(cs, head.get()), &keys::after(&keys::server(keys::ORDER, cs)), looks);
+    head.set(orders.first().map_or(ChunkId(u64::MAX), |(key, _)| ChunkId(keys::number(key, 5))));
+    let orders = orders.iter().map(|(key, value)| (ChunkId(keys::number(key, 5)), decode_record::<Order>(value)));
+    let deletes = orders.filter(|(_, order)| order.kind == OrderKindRecord::Delete);
+    deletes.map(|(chunk, order)| CsOrder::Delete { chunk, version: order.version }).collect()
+}
+
+fn urgent_order<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, cs: CsId, id: ChunkId) -> Option<CsOrder> {
+    let order: Order = tx.record(&keys::order(cs, id))?;
+    let chunk = chunks::chunk(tx, order.volume, order.index)?;
+    match order.kind {
+        OrderKindRecord::Raise => {
+            let since = chunk.replica(cs)?.since;
+            Some(CsOrder::Raise { chunk: id, since, version: chunk.version, replicas: chunk.replicas })
+        }
+        OrderKindRecord::Check if losses::is_mended(tx, (order.volume, order.index), &chunk) => {
+            let others = chunk.currents().filter(|other| *other != cs && repair::standing(fleet, *other).answers());
+            Some(CsOrder::Mend { chunk: id, sources: others.map(|cs| (cs, fleet.servers[&cs].addr)).collect() })
+        }
+        OrderKindRecord::Check => Some(CsOrder::Check { chunk: id }),
+        _ => rebuild_order(tx, fleet, upkeep, cs, order, &chunk),
+    }
+}
+
+fn rebuild_order<K: Kv>(
+    tx: &Tx<K>,
+    fleet: &Fleet,
+    upkeep: &Upkeep,
+    cs: CsId,
+    order: Order,
+    chunk: &Chunk,
+) -> Option<CsOrder> {
+    let inode: Inode = tx.record(&keys::inode(InodeId(order.volume.0)))?;
+    let home = &fleet.servers.get(&cs)?.location;
+    let mut sources: Vec<_> = chunk
+        .currents()
+        .filter_map(|cs| Some((cs, fleet.servers.get(&cs)?)))
+        .filter(|(_, server)| server.standing().answers())
+        .collect();
+    sources.sort_by_key(|(cs, server)| {
+        let place = &server.location;
+        let near = [place.host == home.host, place.rack == home.rack, place.room == home.room, place.site == home.site];
+        (damaged::is_marked(upkeep, chunk, *cs), near.map(|same| !same), server.stats.queue_depth, *cs)
+    });
+    let is_refilling = losses::is_refilling(tx, upkeep, (order.volume, order.index), chunk, cs);
+    if is_refilling {
+        sources.clear();
+    } else if sources.is_empty() || witness::is_lacking(tx, fleet, upkeep, chunk) {
+        return None;
+    }
+    Some(CsOrder::Rebuild {
+        entry: chunks::map_entry(fleet, order.volume, order.index, chunk),
+        volume: order.volume,
+        block_count: u32::try_from(inode.policy.chunk_size() / cairn_types::BLOCK_SIZE_U64).expect("256 MiB at most"),
+        sources: sources.into_iter().map(|(cs, server)| (cs, server.addr)).collect(),
+        created: is_refilling
+            || chunk.replicas.iter().any(|r| r.role == ReplicaRole::Current && chunk.holders.contains(&r.cs)),
+        priority: priority_of(repair::evaluate(tx, fleet, upkeep, chunk).0),
+    })
 }

@@ -5,13 +5,18 @@
 //! fewer replicas if their servers have space. Deletions, reads and overwrites of mapped blocks need none.
 
 use crate::command::Answer;
+use crate::config;
+use crate::handlers::RedundancyHandler;
+use crate::nodes::fleet::Fleet;
+use crate::nodes::servers;
 use crate::redundancy::placement::{self, PlacementRequest, REPAIR_FILL_PER_CENT};
-use crate::redundancy::repair::PRIORITY_MOVE;
+use crate::redundancy::repair::{self, PRIORITY_MOVE};
 use crate::redundancy::reserve;
-use crate::state::Meta;
 use crate::storage::keys;
 use crate::storage::kv::Kv;
 use crate::storage::record::{Chunk, Inode, Policy};
+use crate::stripes;
+use crate::volume::{chunks, leases};
 use cairn_types::{ChunkId, ClientId, CsId, Epoch, VolumeId, format_size};
 use cairn_wire::mds::{MdsError, MdsReply, Replica, ReplicaRole, Severity};
 use serde::{Deserialize, Serialize};
@@ -61,7 +66,7 @@ fn free_space(used: u64, capacity: u64) -> String {
     format!("physical free space {} ({share} %) of {}", format_size(free), format_size(capacity))
 }
 
-impl<K: Kv> Meta<K> {
+impl<K: Kv> RedundancyHandler<'_, K> {
     /// A server has no room for what the holder writes to a chunk.
     pub(crate) fn replica_full(
         &mut self,
@@ -71,30 +76,35 @@ impl<K: Kv> Meta<K> {
         cs: CsId,
         chunk: ChunkId,
     ) -> Answer {
-        let inode = self.held_inode(client, volume, epoch, true)?;
-        let Some((_, index)) = self.place(cs, chunk).filter(|(of, _)| *of == volume) else {
+        let inode = leases::held_inode(self.tx, client, volume, epoch, true)?;
+        let Some((_, index)) = chunks::place(self.tx, cs, chunk).filter(|(of, _)| *of == volume) else {
             return Ok(MdsReply::Chunks(Vec::new()));
         };
-        let old = self.chunk(volume, index).expect("the index by server names chunks that exist");
+        let old = chunks::chunk(self.tx, volume, index).expect("the index by server names chunks that exist");
         let mut new = old.clone();
         match old.replica(cs).map(|replica| replica.role) {
             // It was to get a copy and has no room for it either: repair finds another. Or there are enough besides.
-            Some(role) if role == ReplicaRole::Rebuilding || self.has_extra(&old) => {
+            Some(role)
+                if role == ReplicaRole::Rebuilding || repair::has_extra(self.tx, self.fleet, &self.upkeep, &old) =>
+            {
                 new.bump();
-                self.take_out_unfinished(&mut new, cs, !self.on_hold());
-                let (targets, _) = self.targets(&new, &inode.policy, 1);
+                repair::take_out_unfinished(self.tx, self.fleet, &self.upkeep, &mut new, cs, !config::on_hold(self.tx));
+                let (targets, _) = repair::targets(self.tx, self.fleet, &self.upkeep, &new, &inode.policy, 1);
                 if !new.has_stale(cs) || targets.iter().any(|target| *target != cs) {
                     // At once: the write may wait for it.
                     new.queued = None;
                 }
             }
             Some(ReplicaRole::Current) if old.replicas.iter().all(|r| r.role == ReplicaRole::Current) => {
-                match self.room_beside(&old, cs, &inode) {
+                let room = self.room_beside(&old, cs, &inode);
+                let may_leave =
+                    || reserve::may_leave_behind(self.tx, self.sessions, self.fleet, &self.upkeep, volume, &old, cs);
+                match room {
                     Room::Found(target) => {
                         new.bump();
                         // Its copy may be the only one left when the others do not answer.
                         let others = old.replicas.iter().filter(|replica| replica.cs != cs);
-                        let left = others.filter(|replica| self.standing(replica.cs).answers()).count();
+                        let left = others.filter(|replica| repair::standing(self.fleet, replica.cs).answers()).count();
                         if left >= usize::from(new.minimum) {
                             new.take_out(cs, false);
                         }
@@ -104,12 +114,12 @@ impl<K: Kv> Meta<K> {
                     }
                     Room::Busy => {}
                     // It goes on as it would if that server were dead.
-                    Room::None(_) if reserve::may_leave_behind(self, volume, &old, cs) => {
+                    Room::None(_) if may_leave() => {
                         new.bump();
                         new.take_out(cs, false);
                     }
                     Room::None(refusal) => {
-                        self.report_no_space(1, volume, client, &refusal);
+                        chunks::report_no_space(self.tx, self.sessions, self.fleet, 1, volume, client, &refusal);
                         return Err(MdsError::NoSpace(refusal));
                     }
                 }
@@ -117,51 +127,46 @@ impl<K: Kv> Meta<K> {
             _ => {}
         }
         if new.version != old.version {
-            self.set_chunk(volume, index, Some(&old), Some(&mut new), true);
-            self.push_map_changed(volume, &inode, Some(client));
+            self.chunks().set_chunk(volume, index, Some(&old), Some(&mut new), true);
+            self.tx.push_map_changed(volume, &inode, Some(client));
         }
-        Ok(MdsReply::Chunks(vec![self.map_entry(volume, index, &new)]))
-    }
-
-    /// True for a server on which a whole chunk finds no room.
-    pub(crate) fn is_tight(&self, cs: CsId, policy: &Policy) -> bool {
-        let stats = &self.servers[&cs].stats;
-        (stats.capacity / 100 * REPAIR_FILL_PER_CENT).saturating_sub(stats.used) < policy.chunk_size()
+        Ok(MdsReply::Chunks(vec![chunks::map_entry(self.fleet, volume, index, &new)]))
     }
 
     /// Where a whole further copy of a chunk has room, in place of the one on `full`.
     fn room_beside(&mut self, chunk: &Chunk, full: CsId, inode: &Inode) -> Room {
         let policy = &inode.policy;
-        let busy_at = self.copies_max(PRIORITY_MOVE);
+        let busy_at = repair::copies_max(self.tx, PRIORITY_MOVE);
         let members: Vec<CsId> = chunk.replicas.iter().map(|r| r.cs).filter(|cs| *cs != full).collect();
         // Stale copies of a chunk that has all it needs are being deleted: soon there is room where they are.
         let complete = chunk.current() >= usize::from(chunk.replicas_normal);
         let mut excluded: Vec<CsId> =
             if complete { chunk.replicas.iter().map(|r| r.cs).collect() } else { chunk.servers().collect() };
-        excluded.extend(self.servers.keys().filter(|cs| self.is_tight(**cs, policy)));
-        excluded.extend(self.barred_for(chunk));
+        excluded.extend(self.fleet.servers.keys().filter(|cs| is_tight(self.fleet, **cs, policy)));
+        excluded.extend(stripes::health::barred_for(self.tx, self.fleet, chunk));
         let idle = excluded.len();
         excluded.extend(chunk.servers());
-        excluded.extend(self.servers.iter().filter(|(_, server)| server.rebuilding >= busy_at).map(|(cs, _)| *cs));
-        let base = PlacementRequest { members: &members, ..self.wish(chunk.id, policy, true) };
+        excluded
+            .extend(self.fleet.servers.iter().filter(|(_, server)| server.rebuilding >= busy_at).map(|(cs, _)| *cs));
+        let base = PlacementRequest { members: &members, ..chunks::wish(self.tx, chunk.id, policy, true) };
         let wish = |excluded| PlacementRequest { excluded, ..base };
-        let slots = self.slots();
+        let slots = servers::slots(self.tx, self.fleet);
         if let Some(target) = placement::choose(&wish(&excluded), slots).first() {
             return Room::Found(*target);
         }
         if placement::choose(&wish(&excluded[..idle]), slots).is_empty() {
             let all = wish(&excluded[..idle]);
-            return Room::None(format!("{full} is full; {}", reserve::explain(self, &all, 1, 0)));
+            return Room::None(format!("{full} is full; {}", reserve::explain(self.tx, self.fleet, &all, 1, 0)));
         }
         Room::Busy
     }
 
     /// Says when a server, or the cluster as a whole, fills up, and when there is room again.
     pub(crate) fn watch_fill(&mut self, cs: CsId) {
-        let Some(server) = self.servers.get(&cs) else { return };
+        let Some(server) = self.fleet.servers.get(&cs) else { return };
         let (used, capacity) = (server.stats.used, server.stats.capacity);
         self.note_fill(cs, used, capacity);
-        let in_use = self.servers.values().filter(|server| !server.dropped);
+        let in_use = self.fleet.servers.values().filter(|server| !server.dropped);
         let (used, capacity) = in_use.fold((0u64, 0u64), |(used, capacity), s| {
             (used.saturating_add(s.stats.used), capacity.saturating_add(s.stats.capacity))
         });
@@ -171,15 +176,15 @@ impl<K: Kv> Meta<K> {
 
     fn note_fill(&mut self, cs: CsId, used: u64, capacity: u64) {
         let key = keys::server(keys::FILL, cs);
-        let old: u8 = self.record(&key).unwrap_or(0);
+        let old: u8 = self.tx.record(&key).unwrap_or(0);
         let new = if capacity == 0 { old } else { fill_level(old, used, capacity) };
         if new == old {
             return;
         }
         if new == 0 {
-            self.delete(&key);
+            self.tx.delete(&key);
         } else {
-            self.put_record(&key, &new);
+            self.tx.put_record(&key, &new);
         }
         let who = if cs == CsId(0) { "the cluster".to_owned() } else { cs.to_string() };
         let space = free_space(used, capacity);
@@ -193,7 +198,7 @@ impl<K: Kv> Meta<K> {
             (true, _) => (Severity::Warning, "MDS-3002", format!("{who} is {level} % full: {space}")),
             (false, _) => (Severity::Info, "MDS-3004", format!("{who} is less than {level} % full: {space}")),
         };
-        self.event(severity, code, text);
+        self.tx.event(severity, code, text);
     }
 
     /// Keeps the history of the space that the cluster uses: an event each time it has clearly moved.
@@ -201,19 +206,25 @@ impl<K: Kv> Meta<K> {
         if capacity == 0 {
             return;
         }
-        let told: Option<Usage> = self.record(&[keys::USAGE]);
-        let now = self.globals.clock_ns;
+        let told: Option<Usage> = self.tx.record(&[keys::USAGE]);
+        let now = self.tx.globals.clock_ns;
         let share = (u128::from(used.min(capacity)) * 1000 / u128::from(capacity)) as u16;
         // A cluster begins empty, and that is not worth an event.
         let moved = share.abs_diff(told.map_or(0, |told| told.used));
         if moved < USAGE_STEP || told.is_some_and(|told| now < told.at_ns.saturating_add(USAGE_PAUSE_NS)) {
             return;
         }
-        self.put_record(&[keys::USAGE], &Usage { used: share, at_ns: now });
+        self.tx.put_record(&[keys::USAGE], &Usage { used: share, at_ns: now });
         let before = told.map_or_else(String::new, |told| format!(", it was {} %", told.used / 10));
         let text = format!("the cluster is {} % full{before}: {}", share / 10, free_space(used, capacity));
-        self.event(Severity::Info, "MDS-3005", text);
+        self.tx.event(Severity::Info, "MDS-3005", text);
     }
+}
+
+/// True for a server on which a whole chunk finds no room.
+pub(crate) fn is_tight(fleet: &Fleet, cs: CsId, policy: &Policy) -> bool {
+    let stats = &fleet.servers[&cs].stats;
+    (stats.capacity / 100 * REPAIR_FILL_PER_CENT).saturating_sub(stats.used) < policy.chunk_size()
 }
 
 #[cfg(test)]

@@ -4,13 +4,21 @@
 //! that doubles with each further point. Design: `docs/design/overload.md`.
 
 use crate::command::Answer;
+use crate::config;
+use crate::handlers::ProbationHandler;
+use crate::monitor::health_events;
+use crate::nodes::fleet::{self, Fleet};
+use crate::nodes::servers;
 use crate::redundancy::placement::{self, PlacementRequest};
-use crate::redundancy::repair::{PRIORITY_MOVE, SECOND_NS};
-use crate::state::Meta;
+use crate::redundancy::repair::{self, PRIORITY_MOVE, SECOND_NS};
+use crate::redundancy::{background, damaged};
 use crate::storage::keys;
 use crate::storage::kv::Kv;
 use crate::storage::record::{Chunk, Policy, Standing};
 use crate::storage::versioned::decode_row;
+use crate::stripes;
+use crate::tx::Tx;
+use crate::volume::{chunks, leases};
 use cairn_stdx::{limit, planted};
 use cairn_types::{ClientId, CsId, Epoch, Level, VolumeId};
 pub(crate) use cairn_wire::mds::parameters::PROBATION_MAX as TERM_MAX;
@@ -91,161 +99,175 @@ impl Probation {
     }
 }
 
-fn term_max_ns<K: Kv>(meta: &Meta<K>) -> u64 {
-    if meta.level() < Level::PROBATION { 0 } else { meta.config(TERM_MAX) * SECOND_NS }
+fn term_max_ns<K: Kv>(tx: &Tx<K>) -> u64 {
+    if tx.level() < Level::PROBATION { 0 } else { tx.config(TERM_MAX) * SECOND_NS }
 }
 
-fn store<K: Kv>(meta: &mut Meta<K>, cs: CsId, conduct: Option<Conduct>) {
-    let (key, before) = (keys::one(keys::CONDUCT, cs.0.into()), meta.probation.flags(cs));
-    match conduct {
-        Some(conduct) => meta.put_row(&key, &conduct),
-        None => meta.delete(&key),
-    }
-    meta.probation.0.remove(&cs);
-    meta.probation.0.extend(conduct.map(|conduct| (cs, conduct)));
-    if meta.probation.flags(cs) != before {
-        meta.topology_changed();
-        // Repairs that wait for it need not any more, and those that avoided it need not either.
-        meta.sweep_start(cs);
-    }
-}
-
-/// Begins or extends the probation that the points of a server call for.
-fn judge<K: Kv>(meta: &mut Meta<K>, cs: CsId, mut conduct: Conduct, why: impl FnOnce(&Meta<K>) -> String) {
-    let before = meta.probation.flags(cs);
-    if let Some(doublings) = ((conduct.points + POINT / 2) / POINT).checked_sub(POINTS_MIN) {
-        conduct.imposed_ns = meta.globals.clock_ns;
-        conduct.term_ns = (TERM_MIN_NS << doublings).max(conduct.term_ns).min(term_max_ns(meta));
-    }
-    store(meta, cs, Some(conduct));
-    if meta.probation.flags(cs) != before {
-        let (host, seconds) = (&meta.servers[&cs].location.host_name, conduct.term_ns / SECOND_NS);
-        let text = format!("{cs} on {host} is on probation for at least {seconds} s, because {}", why(meta));
-        meta.event(Severity::Warning, "MDS-4015", text);
-    }
-}
-
-/// A server that was active has failed for a client, or has fallen silent.
-pub(crate) fn note_failure<K: Kv>(meta: &mut Meta<K>, cs: CsId) {
-    let (now_ns, known) = (meta.globals.clock_ns, meta.probation.0.get(&cs).copied());
-    let is_unplanned = meta.servers.get(&cs).is_some_and(|server| server.state().serves() && !server.stopped);
-    let is_counted = known.is_some_and(|conduct| now_ns < conduct.points_ns + SAME_FAILURE_NS);
-    if term_max_ns(meta) == 0 || !is_unplanned || is_counted || planted!("flapping_server_gets_its_chunks_back") {
-        return;
-    }
-    let mut conduct = known.unwrap_or_default();
-    conduct.set_points(conduct.points_at(now_ns) + POINT, now_ns);
-    judge(meta, cs, conduct, |_| "it is flapping: it has stopped answering again and again".to_owned());
-}
-
-/// A server has held up `what` of a client. False when the report is of no consequence.
-fn note_slowness<K: Kv>(meta: &mut Meta<K>, client: ClientId, cs: CsId, (what, lag_ms): (&str, u32)) -> bool {
-    if term_max_ns(meta) == 0 || !meta.standing(cs).answers() {
-        return false;
-    }
-    let (now_ns, mut conduct) = (meta.globals.clock_ns, meta.probation.0.get(&cs).copied().unwrap_or_default());
-    if conduct.slow_ns.replace(now_ns).is_none() {
-        conduct.set_points((conduct.points_at(now_ns) + SLOW_POINTS.0 * POINT).max(SLOW_POINTS.1 * POINT), now_ns);
-    }
-    judge(meta, cs, conduct, |meta| {
-        format!("it is slow: it held up the {what} of {}, the last by {lag_ms} ms", meta.requester(client))
-    });
-    true
-}
-
-/// See [`cairn_wire::mds::MdsRequest::ReadsSlow`].
-pub(crate) fn reads_slow<K: Kv>(meta: &mut Meta<K>, client: ClientId, cs: CsId, lag_ms: u32) -> Answer {
-    note_slowness(meta, client, cs, ("reads", lag_ms));
-    Ok(MdsReply::Done)
-}
-
-/// See [`cairn_wire::mds::MdsRequest::ReplicaSlow`].
-pub(crate) fn replica_slow<K: Kv>(
-    meta: &mut Meta<K>,
-    (client, volume, epoch): (ClientId, VolumeId, Epoch),
-    (cs, index): (CsId, u64),
-    lag_ms: u32,
-) -> Answer {
-    let policy = meta.held_inode(client, volume, epoch, true)?.policy;
-    if !note_slowness(meta, client, cs, ("writes", lag_ms)) {
-        return Ok(MdsReply::Done);
-    }
-    let (first, end) = (keys::replica(cs, volume, 0), keys::replica(cs, VolumeId(volume.0 + 1), 0));
-    let (from, count_max) = (keys::replica(cs, volume, index), limit!(512, 2));
-    let mut rows = meta.kv.scan(&from, &end, count_max);
-    rows.extend(meta.kv.scan(&first, &from, count_max - rows.len()));
-    for index in rows.iter().map(|(key, _)| keys::number(key, 13)) {
-        if !meta.on_hold() && meta.globals.brake.is_none() && !meta.dropping(volume).contains(&index) {
-            replace(meta, cs, (volume, index), &policy);
+impl<K: Kv> ProbationHandler<'_, K> {
+    fn store(&mut self, cs: CsId, conduct: Option<Conduct>) {
+        let (key, before) = (keys::one(keys::CONDUCT, cs.0.into()), self.fleet.probation.flags(cs));
+        match conduct {
+            Some(conduct) => self.tx.put_row(&key, &conduct),
+            None => self.tx.delete(&key),
+        }
+        self.fleet.probation.0.remove(&cs);
+        self.fleet.probation.0.extend(conduct.map(|conduct| (cs, conduct)));
+        if self.fleet.probation.flags(cs) != before {
+            fleet::topology_changed(self.tx, self.fleet);
+            // Repairs that wait for it need not any more, and those that avoided it need not either.
+            background::sweep_start(self.tx, cs);
         }
     }
-    Ok(MdsReply::Done)
-}
 
-/// Relieves a chunk of its replica on a slow server, if it lacks no other and a server can take a new one. The replica
-/// leaves at once if that keeps the minimum and two copies. Otherwise it stays until the new one is complete.
-fn replace<K: Kv>(meta: &mut Meta<K>, slow: CsId, (volume, index): (VolumeId, u64), policy: &Policy) {
-    let old = meta.chunk(volume, index).expect("the index by server names chunks that exist");
-    let Some(role) = old.replica(slow).map(|replica| replica.role) else { return };
-    let others: Vec<CsId> = old.currents().filter(|cs| *cs != slow).collect();
-    let is_sound = |cs: &CsId| meta.standing(*cs) == Standing::Good && !meta.is_marked(&old, *cs);
-    if others.len() + 1 < usize::from(old.replicas_normal) || !others.iter().all(is_sound) {
-        return;
+    /// Begins or extends the probation that the points of a server call for.
+    fn judge(&mut self, cs: CsId, mut conduct: Conduct, why: impl FnOnce(&Self) -> String) {
+        let before = self.fleet.probation.flags(cs);
+        if let Some(doublings) = ((conduct.points + POINT / 2) / POINT).checked_sub(POINTS_MIN) {
+            conduct.imposed_ns = self.tx.globals.clock_ns;
+            conduct.term_ns = (TERM_MIN_NS << doublings).max(conduct.term_ns).min(term_max_ns(self.tx));
+        }
+        self.store(cs, Some(conduct));
+        if self.fleet.probation.flags(cs) != before {
+            let (host, seconds) = (&self.fleet.servers[&cs].location.host_name, conduct.term_ns / SECOND_NS);
+            let text = format!("{cs} on {host} is on probation for at least {seconds} s, because {}", why(self));
+            self.tx.event(Severity::Warning, "MDS-4015", text);
+        }
     }
-    let Some(spare) = spare_for(meta, &old, slow, &others, policy) else { return };
-    let prompt_count = others.iter().filter(|cs| !meta.probation.has(**cs)).count();
-    if role == ReplicaRole::Rebuilding || prompt_count >= usize::from(old.minimum).max(2) {
-        let mut new = old.clone();
-        new.bump();
-        new.take_out(slow, false);
-        meta.change_chunk(volume, index, &old, &mut new);
-    } else if !old.is_replicating()
-        && !old.has_stale(spare)
-        && meta.servers[&spare].rebuilding < meta.copies_max(PRIORITY_MOVE)
-    {
-        meta.add_copy(volume, index, &old, spare);
+
+    /// A server that was active has failed for a client, or has fallen silent.
+    pub(crate) fn note_failure(&mut self, cs: CsId) {
+        let (now_ns, known) = (self.tx.globals.clock_ns, self.fleet.probation.0.get(&cs).copied());
+        let is_unplanned = self.fleet.servers.get(&cs).is_some_and(|server| server.state().serves() && !server.stopped);
+        let is_counted = known.is_some_and(|conduct| now_ns < conduct.points_ns + SAME_FAILURE_NS);
+        if term_max_ns(self.tx) == 0 || !is_unplanned || is_counted || planted!("flapping_server_gets_its_chunks_back")
+        {
+            return;
+        }
+        let mut conduct = known.unwrap_or_default();
+        conduct.set_points(conduct.points_at(now_ns) + POINT, now_ns);
+        self.judge(cs, conduct, |_| "it is flapping: it has stopped answering again and again".to_owned());
+    }
+
+    /// A server has held up `what` of a client. False when the report is of no consequence.
+    fn note_slowness(&mut self, client: ClientId, cs: CsId, (what, lag_ms): (&str, u32)) -> bool {
+        if term_max_ns(self.tx) == 0 || !repair::standing(self.fleet, cs).answers() {
+            return false;
+        }
+        let (now_ns, mut conduct) =
+            (self.tx.globals.clock_ns, self.fleet.probation.0.get(&cs).copied().unwrap_or_default());
+        if conduct.slow_ns.replace(now_ns).is_none() {
+            conduct.set_points((conduct.points_at(now_ns) + SLOW_POINTS.0 * POINT).max(SLOW_POINTS.1 * POINT), now_ns);
+        }
+        self.judge(cs, conduct, |this| {
+            format!(
+                "it is slow: it held up the {what} of {}, the last by {lag_ms} ms",
+                health_events::requester(this.sessions, client)
+            )
+        });
+        true
+    }
+
+    /// See [`cairn_wire::mds::MdsRequest::ReadsSlow`].
+    pub(crate) fn reads_slow(&mut self, client: ClientId, cs: CsId, lag_ms: u32) -> Answer {
+        self.note_slowness(client, cs, ("reads", lag_ms));
+        Ok(MdsReply::Done)
+    }
+
+    /// See [`cairn_wire::mds::MdsRequest::ReplicaSlow`].
+    pub(crate) fn replica_slow(
+        &mut self,
+        (client, volume, epoch): (ClientId, VolumeId, Epoch),
+        (cs, index): (CsId, u64),
+        lag_ms: u32,
+    ) -> Answer {
+        let policy = leases::held_inode(self.tx, client, volume, epoch, true)?.policy;
+        if !self.note_slowness(client, cs, ("writes", lag_ms)) {
+            return Ok(MdsReply::Done);
+        }
+        let (first, end) = (keys::replica(cs, volume, 0), keys::replica(cs, VolumeId(volume.0 + 1), 0));
+        let (from, count_max) = (keys::replica(cs, volume, index), limit!(512, 2));
+        let mut rows = self.tx.kv().scan(&from, &end, count_max);
+        rows.extend(self.tx.kv().scan(&first, &from, count_max - rows.len()));
+        for index in rows.iter().map(|(key, _)| keys::number(key, 13)) {
+            if !config::on_hold(self.tx)
+                && self.tx.globals.brake.is_none()
+                && !chunks::dropping(self.tx, volume).contains(&index)
+            {
+                self.replace(cs, (volume, index), &policy);
+            }
+        }
+        Ok(MdsReply::Done)
+    }
+
+    /// Relieves a chunk of its replica on a slow server, if it lacks no other and a server can take a new one. The
+    /// replica leaves at once if that keeps the minimum and two copies. Otherwise it stays until the new one is
+    /// complete.
+    fn replace(&mut self, slow: CsId, (volume, index): (VolumeId, u64), policy: &Policy) {
+        let old = chunks::chunk(self.tx, volume, index).expect("the index by server names chunks that exist");
+        let Some(role) = old.replica(slow).map(|replica| replica.role) else { return };
+        let others: Vec<CsId> = old.currents().filter(|cs| *cs != slow).collect();
+        let is_sound = |cs: &CsId| {
+            repair::standing(self.fleet, *cs) == Standing::Good && !damaged::is_marked(&self.upkeep, &old, *cs)
+        };
+        if others.len() + 1 < usize::from(old.replicas_normal) || !others.iter().all(is_sound) {
+            return;
+        }
+        let Some(spare) = spare_for(self.tx, self.fleet, &old, slow, &others, policy) else { return };
+        let prompt_count = others.iter().filter(|cs| !self.fleet.probation.has(**cs)).count();
+        if role == ReplicaRole::Rebuilding || prompt_count >= usize::from(old.minimum).max(2) {
+            let mut new = old.clone();
+            new.bump();
+            new.take_out(slow, false);
+            self.chunks().change_chunk(volume, index, &old, &mut new);
+        } else if !old.is_replicating()
+            && !old.has_stale(spare)
+            && self.fleet.servers[&spare].rebuilding < repair::copies_max(self.tx, PRIORITY_MOVE)
+        {
+            self.redundancy().add_copy(volume, index, &old, spare);
+        }
+    }
+
+    /// Ends the terms that are over, and forgets points that have faded and servers that have left.
+    pub(crate) fn tick(&mut self) {
+        let (now_ns, term_max_ns) = (self.tx.globals.clock_ns, term_max_ns(self.tx));
+        for (cs, conduct) in self.fleet.probation.0.clone() {
+            let server = &self.fleet.servers[&cs];
+            if server.dropped || (conduct.term_ns == 0 && conduct.points_at(now_ns) < POINT / 8) {
+                self.store(cs, None);
+            } else if conduct.term_ns > 0 && now_ns >= conduct.imposed_ns + conduct.term_ns.min(term_max_ns) {
+                let text = format!("the probation of {cs} on {} has ended", server.location.host_name);
+                self.tx.event(Severity::Info, "MDS-4016", text);
+                self.store(cs, Some(Conduct { term_ns: 0, slow_ns: None, ..conduct }));
+            }
+        }
     }
 }
 
 /// A server in the tier of `slow` that could take its replica.
 pub(crate) fn spare_for<K: Kv>(
-    meta: &Meta<K>,
+    tx: &Tx<K>,
+    fleet: &Fleet,
     chunk: &Chunk,
     slow: CsId,
     members: &[CsId],
     policy: &Policy,
 ) -> Option<CsId> {
-    let excluded: Vec<CsId> = meta.probation.servers().chain(meta.barred_for(chunk)).collect();
-    let (tier, usual) = (meta.servers[&slow].tier, meta.wish(chunk.id, policy, false));
+    let excluded: Vec<CsId> = fleet.probation.servers().chain(stripes::health::barred_for(tx, fleet, chunk)).collect();
+    let (tier, usual) = (fleet.servers[&slow].tier, chunks::wish(tx, chunk.id, policy, false));
     let request = PlacementRequest { count: 1, tier, strict_tier: true, strict_domain: true, members, ..usual };
-    placement::choose(&PlacementRequest { excluded: &excluded, ..request }, meta.slots()).pop()
+    placement::choose(&PlacementRequest { excluded: &excluded, ..request }, servers::slots(tx, fleet)).pop()
 }
 
 /// As [`placement::choose`]. A server on probation is chosen only if no other keeps the tier and the failure domains.
-pub(crate) fn choose<K: Kv>(meta: &Meta<K>, request: &PlacementRequest<'_>) -> Vec<CsId> {
-    if meta.probation.servers().next().is_none() {
-        return placement::choose(request, meta.slots());
+pub(crate) fn choose<K: Kv>(tx: &Tx<K>, fleet: &Fleet, request: &PlacementRequest<'_>) -> Vec<CsId> {
+    if fleet.probation.servers().next().is_none() {
+        return placement::choose(request, servers::slots(tx, fleet));
     }
-    let excluded: Vec<CsId> = meta.probation.servers().chain(request.excluded.iter().copied()).collect();
+    let excluded: Vec<CsId> = fleet.probation.servers().chain(request.excluded.iter().copied()).collect();
     let preferred = PlacementRequest { excluded: &excluded, strict_tier: true, strict_domain: true, ..*request };
-    let mut chosen = placement::choose(&preferred, meta.slots());
+    let mut chosen = placement::choose(&preferred, servers::slots(tx, fleet));
     let members = [request.members, &chosen].concat();
     let rest = PlacementRequest { count: request.count - chosen.len(), members: &members, ..*request };
-    chosen.extend(placement::choose(&rest, meta.slots()));
+    chosen.extend(placement::choose(&rest, servers::slots(tx, fleet)));
     chosen
-}
-
-/// Ends the terms that are over, and forgets points that have faded and servers that have left.
-pub(crate) fn tick<K: Kv>(meta: &mut Meta<K>) {
-    let (now_ns, term_max_ns) = (meta.globals.clock_ns, term_max_ns(meta));
-    for (cs, conduct) in meta.probation.0.clone() {
-        let server = &meta.servers[&cs];
-        if server.dropped || (conduct.term_ns == 0 && conduct.points_at(now_ns) < POINT / 8) {
-            store(meta, cs, None);
-        } else if conduct.term_ns > 0 && now_ns >= conduct.imposed_ns + conduct.term_ns.min(term_max_ns) {
-            let text = format!("the probation of {cs} on {} has ended", server.location.host_name);
-            meta.event(Severity::Info, "MDS-4016", text);
-            store(meta, cs, Some(Conduct { term_ns: 0, slow_ns: None, ..conduct }));
-        }
-    }
 }

@@ -4,14 +4,18 @@
 //! thousands of such chunks could starve all other work. So each priority has its own share of a tick's budget, and the
 //! retry delay grows with the number of waiting chunks.
 
-use crate::redundancy::placement;
+use crate::handlers::RedundancyHandler;
+use crate::nodes::fleet::Fleet;
 use crate::redundancy::repair::{
     PRIORITY_DEGRADED, PRIORITY_MOVE, PRIORITY_TIDY, PRIORITY_URGENT, RETRY_NO_TARGET_NS, SECOND_NS,
 };
-use crate::state::Meta;
+use crate::redundancy::upkeep::Upkeep;
+use crate::redundancy::{background, placement, repair};
 use crate::storage::keys;
 use crate::storage::kv::Kv;
 use crate::storage::record::{Server, Standing};
+use crate::tx::Tx;
+use crate::volume::chunks;
 use cairn_types::{ChunkId, CsId, VolumeId};
 use cairn_wire::mds::{PRIORITY_BLOCKED, ReplicaRole};
 use std::cell::Cell;
@@ -48,41 +52,29 @@ impl QueueHeads {
     }
 }
 
-impl<K: Kv> Meta<K> {
-    /// The first `limit` chunks of a line that are due before `until_ns`.
-    fn line(&self, priority: u8, until_ns: u64, limit: usize) -> Vec<(VolumeId, u64)> {
-        let head = &self.queue_heads.0[usize::from(priority)];
-        let (due_ns, volume, index) = head.get();
-        let from = keys::queue(priority, due_ns, VolumeId(volume), index);
-        let line = self.kv.scan(&from, &keys::queue(priority, until_ns, VolumeId(0), 0), limit);
-        let place = |key: &[u8]| (keys::number(key, 2), keys::number(key, 10), keys::number(key, 18));
-        match line.first() {
-            Some((first, _)) => head.set(place(first)),
-            None if limit > 0 => head.set(head.get().max((until_ns, 0, 0))),
-            None => {}
-        }
-        line.iter().map(|(key, _)| place(key)).map(|(_, volume, index)| (VolumeId(volume), index)).collect()
-    }
-
-    /// True when a chunk is to be looked at now.
-    pub(crate) fn is_queue_due(&self) -> bool {
-        let until_ns = self.globals.clock_ns.saturating_add(1);
-        (PRIORITY_BLOCKED..=PRIORITY_TIDY).any(|priority| !self.line(priority, until_ns, 1).is_empty())
-    }
-
+impl<K: Kv> RedundancyHandler<'_, K> {
     /// Looks at up to `budget` chunks that are due.
     pub(crate) fn run_queue(&mut self, mut budget: usize) {
-        if !self.is_queue_due() {
+        if !is_queue_due(self.tx, &self.upkeep) {
             return self.look_early();
         }
         let share = looks_reserved(budget);
         for priority in PRIORITY_BLOCKED..=PRIORITY_TIDY {
             let reserved = share * usize::from(PRIORITY_TIDY - priority);
-            let due = self.line(priority, self.globals.clock_ns.saturating_add(1), budget.saturating_sub(reserved));
+            let due = line(
+                self.tx,
+                &self.upkeep,
+                priority,
+                self.tx.globals.clock_ns.saturating_add(1),
+                budget.saturating_sub(reserved),
+            );
             for (looks, (volume, index)) in due.into_iter().enumerate() {
                 // With all servers at their limit most of the line stays where it is, and is first in line when one of
                 // them has ended a copy; tidying needs no room at a server.
-                if looks >= IDLE_LOOKS && priority != PRIORITY_TIDY && !self.any_takes_copies(priority) {
+                if looks >= IDLE_LOOKS
+                    && priority != PRIORITY_TIDY
+                    && !background::any_takes_copies(self.tx, self.fleet, priority)
+                {
                     break;
                 }
                 self.plan(volume, index);
@@ -91,9 +83,11 @@ impl<K: Kv> Meta<K> {
         }
     }
 
-    /// As [`Meta::run_queue`], only for the chunks for which writes wait.
+    /// As [`RedundancyHandler::run_queue`], only for the chunks for which writes wait.
     pub(crate) fn run_blocked(&mut self, budget: usize) {
-        for (volume, index) in self.line(PRIORITY_BLOCKED, self.globals.clock_ns.saturating_add(1), budget) {
+        for (volume, index) in
+            line(self.tx, &self.upkeep, PRIORITY_BLOCKED, self.tx.globals.clock_ns.saturating_add(1), budget)
+        {
             self.plan(volume, index);
         }
     }
@@ -101,55 +95,13 @@ impl<K: Kv> Meta<K> {
     /// Nothing is due: where servers take copies, chunks that wait long only because many did have their turn.
     fn look_early(&mut self) {
         for priority in PRIORITY_BLOCKED..=PRIORITY_MOVE {
-            if !self.any_takes_copies(priority) {
+            if !background::any_takes_copies(self.tx, self.fleet, priority) {
                 return;
             }
-            for (volume, index) in self.long_waiting(priority) {
+            for (volume, index) in long_waiting(self.tx, priority) {
                 self.plan(volume, index);
             }
         }
-    }
-
-    /// The first chunks of a line that wait for longer than one for which there is no server.
-    fn long_waiting(&self, priority: u8) -> Vec<(VolumeId, u64)> {
-        let usual_ns = self.globals.clock_ns.saturating_add(RETRY_NO_TARGET_NS + 1);
-        let [from, to] = [usual_ns, u64::MAX].map(|due_ns| keys::queue(priority, due_ns, VolumeId(0), 0));
-        let waiting = self.kv.scan(&from, &to, EARLY_LOOKS);
-        waiting.iter().map(|(key, _)| (VolumeId(keys::number(key, 10)), keys::number(key, 18))).collect()
-    }
-
-    /// Why chunks that lack copies get none, if only an operator can change that. The first ones of each line speak for
-    /// the others.
-    pub(crate) fn stuck(&self) -> Option<String> {
-        let counts = &self.globals.counts;
-        if counts.blocked + counts.urgent + counts.degraded == 0 {
-            return None;
-        }
-        if let Some(brake) = &self.globals.brake {
-            return Some(format!("automatic repair is suspended: {brake}"));
-        }
-        // One that has just become silent may be the one that is missing.
-        let is_silent = |server: &Server| matches!(server.standing(), Standing::Silent | Standing::SilentLeaving);
-        if self.servers.values().any(is_silent) {
-            return None;
-        }
-        (PRIORITY_BLOCKED..=PRIORITY_DEGRADED).find_map(|priority| {
-            let waiting = self.line(priority, u64::MAX, STUCK_LOOKS);
-            waiting.into_iter().find_map(|(volume, index)| self.why_no_copy(volume, index))
-        })
-    }
-
-    /// By how much longer than usual a chunk waits for its next look because so many have to. Drawn anew each time, so
-    /// that those that were looked at together do not come back together.
-    pub(crate) fn backlog_delay_ns(&self, priority: u8, chunk: ChunkId) -> u64 {
-        let counts = self.globals.counts;
-        let waiting = match priority {
-            PRIORITY_BLOCKED => counts.blocked,
-            PRIORITY_URGENT => counts.blocked + counts.urgent,
-            _ => counts.blocked + counts.urgent + counts.degraded,
-        };
-        let mean_ns = waiting / RETRIES_PER_SECOND * SECOND_NS;
-        placement::scramble(chunk.0 ^ self.globals.clock_ns) % (2 * mean_ns + 1)
     }
 
     /// A server has ended a copy: the next of those that only it can freshen has its turn, without waiting for the time
@@ -157,8 +109,8 @@ impl<K: Kv> Meta<K> {
     pub(crate) fn next_for(&mut self, cs: CsId) {
         // A degraded chunk has no stale copy, or it would be urgent.
         for priority in [PRIORITY_BLOCKED, PRIORITY_URGENT, PRIORITY_MOVE] {
-            for (volume, index) in self.line(priority, u64::MAX, NEXT_LOOKS) {
-                let chunk = self.chunk(volume, index).expect("the queue names chunks that exist");
+            for (volume, index) in line(self.tx, &self.upkeep, priority, u64::MAX, NEXT_LOOKS) {
+                let chunk = chunks::chunk(self.tx, volume, index).expect("the queue names chunks that exist");
                 if chunk.has_stale(cs) && chunk.replicas.iter().all(|replica| replica.role == ReplicaRole::Current) {
                     return self.plan(volume, index);
                 }
@@ -167,10 +119,74 @@ impl<K: Kv> Meta<K> {
     }
 }
 
+/// The first `limit` chunks of a line that are due before `until_ns`.
+fn line<K: Kv>(tx: &Tx<K>, upkeep: &Upkeep, priority: u8, until_ns: u64, limit: usize) -> Vec<(VolumeId, u64)> {
+    let head = &upkeep.queue_heads.0[usize::from(priority)];
+    let (due_ns, volume, index) = head.get();
+    let from = keys::queue(priority, due_ns, VolumeId(volume), index);
+    let line = tx.kv().scan(&from, &keys::queue(priority, until_ns, VolumeId(0), 0), limit);
+    let place = |key: &[u8]| (keys::number(key, 2), keys::number(key, 10), keys::number(key, 18));
+    match line.first() {
+        Some((first, _)) => head.set(place(first)),
+        None if limit > 0 => head.set(head.get().max((until_ns, 0, 0))),
+        None => {}
+    }
+    line.iter().map(|(key, _)| place(key)).map(|(_, volume, index)| (VolumeId(volume), index)).collect()
+}
+
+/// True when a chunk is to be looked at now.
+pub(crate) fn is_queue_due<K: Kv>(tx: &Tx<K>, upkeep: &Upkeep) -> bool {
+    let until_ns = tx.globals.clock_ns.saturating_add(1);
+    (PRIORITY_BLOCKED..=PRIORITY_TIDY).any(|priority| !line(tx, upkeep, priority, until_ns, 1).is_empty())
+}
+
+/// The first chunks of a line that wait for longer than one for which there is no server.
+fn long_waiting<K: Kv>(tx: &Tx<K>, priority: u8) -> Vec<(VolumeId, u64)> {
+    let usual_ns = tx.globals.clock_ns.saturating_add(RETRY_NO_TARGET_NS + 1);
+    let [from, to] = [usual_ns, u64::MAX].map(|due_ns| keys::queue(priority, due_ns, VolumeId(0), 0));
+    let waiting = tx.kv().scan(&from, &to, EARLY_LOOKS);
+    waiting.iter().map(|(key, _)| (VolumeId(keys::number(key, 10)), keys::number(key, 18))).collect()
+}
+
+/// Why chunks that lack copies get none, if only an operator can change that. The first ones of each line speak for
+/// the others.
+pub(crate) fn stuck<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep) -> Option<String> {
+    let counts = &tx.globals.counts;
+    if counts.blocked + counts.urgent + counts.degraded == 0 {
+        return None;
+    }
+    if let Some(brake) = &tx.globals.brake {
+        return Some(format!("automatic repair is suspended: {brake}"));
+    }
+    // One that has just become silent may be the one that is missing.
+    let is_silent = |server: &Server| matches!(server.standing(), Standing::Silent | Standing::SilentLeaving);
+    if fleet.servers.values().any(is_silent) {
+        return None;
+    }
+    (PRIORITY_BLOCKED..=PRIORITY_DEGRADED).find_map(|priority| {
+        let waiting = line(tx, upkeep, priority, u64::MAX, STUCK_LOOKS);
+        waiting.into_iter().find_map(|(volume, index)| repair::why_no_copy(tx, fleet, upkeep, volume, index))
+    })
+}
+
+/// By how much longer than usual a chunk waits for its next look because so many have to. Drawn anew each time, so
+/// that those that were looked at together do not come back together.
+pub(crate) fn backlog_delay_ns<K: Kv>(tx: &Tx<K>, priority: u8, chunk: ChunkId) -> u64 {
+    let counts = tx.globals.counts;
+    let waiting = match priority {
+        PRIORITY_BLOCKED => counts.blocked,
+        PRIORITY_URGENT => counts.blocked + counts.urgent,
+        _ => counts.blocked + counts.urgent + counts.degraded,
+    };
+    let mean_ns = waiting / RETRIES_PER_SECOND * SECOND_NS;
+    placement::scramble(chunk.0 ^ tx.globals.clock_ns) % (2 * mean_ns + 1)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::MemKv;
+    use crate::state::Meta;
     use crate::storage::kv::{BaseKv, Pairs};
     use std::cell::RefCell;
 
@@ -178,11 +194,13 @@ mod tests {
     fn the_more_chunks_wait_the_later_each_is_looked_at_again() {
         let mut meta = Meta::open(MemKv::new());
         let mean = |meta: &Meta<MemKv>, priority| {
-            (0..1000).map(|chunk| meta.backlog_delay_ns(priority, ChunkId(chunk))).sum::<u64>() / 1000 / SECOND_NS
+            (0..1000).map(|chunk| super::backlog_delay_ns(&meta.tx, priority, ChunkId(chunk))).sum::<u64>()
+                / 1000
+                / SECOND_NS
         };
-        meta.globals.counts.blocked = 900;
+        meta.tx.globals.counts.blocked = 900;
         assert_eq!(mean(&meta, PRIORITY_BLOCKED), 0);
-        meta.globals.counts.urgent = 50_000;
+        meta.tx.globals.counts.urgent = 50_000;
         assert_eq!(mean(&meta, PRIORITY_BLOCKED), 0, "those that are worse off do not wait for the others");
         assert!((45..55).contains(&mean(&meta, PRIORITY_URGENT)));
         assert!((45..55).contains(&mean(&meta, PRIORITY_TIDY)));
@@ -191,12 +209,14 @@ mod tests {
     #[test]
     fn only_those_that_wait_longer_than_usual_are_looked_at_early() {
         let mut meta = Meta::open(MemKv::new());
-        meta.globals.clock_ns = 100 * SECOND_NS;
+        meta.tx.globals.clock_ns = 100 * SECOND_NS;
         for (index, due_s) in [90, 130, 131, 1900].into_iter().enumerate() {
-            meta.kv.put(&keys::queue(PRIORITY_URGENT, due_s * SECOND_NS, VolumeId(1), index as u64), Vec::new());
+            meta.tx
+                .kv_mut()
+                .put(&keys::queue(PRIORITY_URGENT, due_s * SECOND_NS, VolumeId(1), index as u64), Vec::new());
         }
-        assert_eq!(meta.long_waiting(PRIORITY_URGENT), [(VolumeId(1), 2), (VolumeId(1), 3)]);
-        assert_eq!(meta.long_waiting(PRIORITY_BLOCKED), []);
+        assert_eq!(super::long_waiting(&meta.tx, PRIORITY_URGENT), [(VolumeId(1), 2), (VolumeId(1), 3)]);
+        assert_eq!(super::long_waiting(&meta.tx, PRIORITY_BLOCKED), []);
     }
 
     /// A store that remembers where it was last read from.
@@ -233,17 +253,17 @@ mod tests {
         let key = |index| keys::queue(PRIORITY_URGENT, 7, VolumeId(1), index);
         (0..100).for_each(|index| kv.put(&key(index), Vec::new()));
         let mut meta = Meta::open(kv);
-        let line = |meta: &Meta<Watched>| meta.line(PRIORITY_URGENT, 8, 2);
+        let line = |meta: &Meta<Watched>| super::line(&meta.tx, &meta.upkeep, PRIORITY_URGENT, 8, 2);
         assert_eq!(line(&meta), [(VolumeId(1), 0), (VolumeId(1), 1)]);
-        (0..50).for_each(|index| meta.kv.delete(&key(index)));
+        (0..50).for_each(|index| meta.tx.kv_mut().delete(&key(index)));
         for _ in 0..2 {
             assert_eq!(line(&meta), [(VolumeId(1), 50), (VolumeId(1), 51)]);
         }
-        assert_eq!(*meta.kv.from.borrow(), key(50));
+        assert_eq!(*meta.tx.kv().from.borrow(), key(50));
         // Whoever joins in front of them is found.
-        meta.kv.put(&keys::queue(PRIORITY_URGENT, 6, VolumeId(9), 3), Vec::new());
-        meta.queue_heads.joined(PRIORITY_URGENT, (6, 9, 3));
+        meta.tx.kv_mut().put(&keys::queue(PRIORITY_URGENT, 6, VolumeId(9), 3), Vec::new());
+        meta.upkeep.queue_heads.joined(PRIORITY_URGENT, (6, 9, 3));
         assert_eq!(line(&meta), [(VolumeId(9), 3), (VolumeId(1), 50)]);
-        assert_eq!(meta.line(PRIORITY_BLOCKED, 8, 2), []);
+        assert_eq!(super::line(&meta.tx, &meta.upkeep, PRIORITY_BLOCKED, 8, 2), []);
     }
 }

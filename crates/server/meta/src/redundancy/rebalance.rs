@@ -4,12 +4,20 @@
 //! replicas are removed, starting with the one on the fullest server (`repair.rs`). So a move never reduces redundancy,
 //! and an interrupted move wastes only the copying.
 
+use crate::config;
+use crate::handlers::RedundancyHandler;
+use crate::nodes::fleet::Fleet;
+use crate::nodes::servers;
+use crate::nodes::sessions::Sessions;
 use crate::redundancy::locality::{self, Home};
-use crate::redundancy::{placement, reserve};
-use crate::state::{Meta, decode_record};
+use crate::redundancy::{placement, repair, reserve};
+use crate::state::decode_record;
 use crate::storage::keys;
 use crate::storage::kv::Kv;
 use crate::storage::record::{Balance, Chunk, ChunkState, Inode, Policy, Server, Standing};
+use crate::stripes;
+use crate::tx::Tx;
+use crate::volume::chunks;
 use cairn_types::{CsId, InodeId, VolumeId};
 pub(crate) use cairn_wire::mds::parameters::{REBALANCE_GAP as GAP, REBALANCE_MOVES as MOVES};
 use cairn_wire::mds::{CsStats, Replica, ReplicaRole, Severity};
@@ -62,18 +70,18 @@ struct Round {
     has_source: bool,
 }
 
-impl<K: Kv> Meta<K> {
+impl<K: Kv> RedundancyHandler<'_, K> {
     /// Begins, goes on with or ends the moving of copies for balance.
     pub(crate) fn run_balance(&mut self) {
-        if !self.may_balance() {
+        if !may_balance(self.tx, self.fleet) {
             return;
         }
-        let counts = self.globals.counts;
-        let now = self.globals.clock_ns;
-        let limit = self.config(GAP) * WHOLE / 100;
-        let spread = self.spreads().into_iter().max_by_key(Spread::gap);
+        let counts = self.tx.globals.counts;
+        let now = self.tx.globals.clock_ns;
+        let limit = self.tx.config(GAP) * WHOLE / 100;
+        let spread = spreads(self.fleet).into_iter().max_by_key(Spread::gap);
         let gap = spread.as_ref().map_or(0, Spread::gap);
-        let state: Option<Balance> = self.record(&[keys::BALANCE]);
+        let state: Option<Balance> = self.tx.record(&[keys::BALANCE]);
         let (mut moved, mut last_ns) = match state {
             Some(Balance::Resting { until_ns }) if until_ns > now => return,
             Some(Balance::Moving { moved, last_ns }) => (moved, last_ns),
@@ -82,7 +90,7 @@ impl<K: Kv> Meta<K> {
                     let ((full, from), (empty, to)) = (spread.fullest, spread.emptiest);
                     let (full, empty) = (full / 100, empty / 100);
                     let text = format!("rebalancing started: {from} is {full} % full, {to} {empty} %");
-                    self.event(Severity::Info, "MDS-5040", text);
+                    self.tx.event(Severity::Info, "MDS-5040", text);
                     (0, now)
                 }
                 _ => return self.note_balance(state, None),
@@ -92,7 +100,7 @@ impl<K: Kv> Meta<K> {
         // Disks that hold only local replicas may stay ahead of the others.
         if gap <= limit / 2 || (gap <= limit && !round.has_source) {
             let text = format!("the servers are balanced, {moved} replicas were moved");
-            self.event(Severity::Info, "MDS-5041", text);
+            self.tx.event(Severity::Info, "MDS-5041", text);
             return self.note_balance(state, None);
         }
         if round.begun > 0 {
@@ -101,11 +109,11 @@ impl<K: Kv> Meta<K> {
             (moved, last_ns) = (moved + round.begun, now - stalled_ns);
         }
         if now - last_ns > FRUITLESS_NS && counts.replicating == 0 {
-            let or_local = if locality::is_enabled(self) { " or local replicas" } else { "" };
+            let or_local = if locality::is_enabled(self.tx) { " or local replicas" } else { "" };
             let text = format!(
                 "{moved} replicas were moved; failure domains{or_local} prevent further moves to emptier servers"
             );
-            self.event(Severity::Info, "MDS-5042", text);
+            self.tx.event(Severity::Info, "MDS-5042", text);
             return self.note_balance(state, Some(Balance::Resting { until_ns: now + REST_NS }));
         }
         self.note_balance(state, Some(Balance::Moving { moved, last_ns }));
@@ -113,65 +121,28 @@ impl<K: Kv> Meta<K> {
 
     /// A new server may take what could not be moved before.
     pub(crate) fn end_balance_rest(&mut self) {
-        let state: Option<Balance> = self.record(&[keys::BALANCE]);
-        if self.level() >= cairn_types::Level::BRAKES && matches!(state, Some(Balance::Resting { .. })) {
+        let state: Option<Balance> = self.tx.record(&[keys::BALANCE]);
+        if self.tx.level() >= cairn_types::Level::BRAKES && matches!(state, Some(Balance::Resting { .. })) {
             self.note_balance(state, None);
         }
-    }
-
-    /// True while no chunk needs repair and nothing holds it up.
-    pub(crate) fn may_balance(&self) -> bool {
-        let counts = self.globals.counts;
-        let needed = counts.blocked + counts.urgent + counts.degraded + counts.pending;
-        // With all servers there, what has no copy in reach was given up with one that was removed.
-        let may_return = |server: &Server| !server.dropped && !server.standing().answers();
-        let is_awaited = counts.offline > 0 && self.servers.values().any(may_return);
-        !self.on_hold() && self.globals.brake.is_none() && needed == 0 && !is_awaited
-    }
-
-    /// By how much, in basis points, one server may be fuller than another without anything moving.
-    pub(crate) fn balance_slack(&self) -> u64 {
-        self.config(GAP) * WHOLE / 200
     }
 
     fn note_balance(&mut self, old: Option<Balance>, new: Option<Balance>) {
         match new {
             _ if old == new => {}
-            Some(new) => self.put_record(&[keys::BALANCE], &new),
-            None => self.delete(&[keys::BALANCE]),
+            Some(new) => self.tx.put_record(&[keys::BALANCE], &new),
+            None => self.tx.delete(&[keys::BALANCE]),
         }
-    }
-
-    /// The servers that take part, with how full they are.
-    fn filled_servers(&self) -> impl Iterator<Item = (u64, CsId, u8)> {
-        let part = self.servers.iter().filter(|(_, server)| server.standing() == Standing::Good);
-        part.filter(|(cs, server)| server.stats.capacity > 0 && !self.probation.has(**cs))
-            .map(|(cs, server)| (filled(&server.stats), *cs, server.tier))
-    }
-
-    /// One for each tier with several servers.
-    fn spreads(&self) -> Vec<Spread> {
-        let mut spreads: Vec<Spread> = Vec::new();
-        for (fill, cs, tier) in self.filled_servers() {
-            match spreads.iter_mut().find(|spread| spread.tier == tier) {
-                Some(spread) => {
-                    spread.fullest = spread.fullest.max((fill, cs));
-                    spread.emptiest = spread.emptiest.min((fill, cs));
-                }
-                None => spreads.push(Spread { tier, fullest: (fill, cs), emptiest: (fill, cs) }),
-            }
-        }
-        spreads
     }
 
     /// Begins what moves may run now, from servers that are `limit` fuller than the emptiest of their tier. Local
     /// replicas leave their host only when balancing `is_stalled` otherwise, or their disk is filling up.
     fn begin_moves(&mut self, limit: u64, is_stalled: bool) -> Round {
-        let per_cs = self.config(MOVES);
+        let per_cs = self.tx.config(MOVES);
         let mut copies_left = STEP_COPIES;
         let mut round = Round::default();
-        for spread in self.spreads().into_iter().filter(|spread| spread.gap() > limit) {
-            let in_tier = self.filled_servers().filter(|(_, _, tier)| *tier == spread.tier);
+        for spread in spreads(self.fleet).into_iter().filter(|spread| spread.gap() > limit) {
+            let in_tier = filled_servers(self.fleet).filter(|(_, _, tier)| *tier == spread.tier);
             let mut by_fill: Vec<(u64, CsId)> = in_tier.map(|(fill, cs, _)| (fill, cs)).collect();
             by_fill.sort_unstable();
             let full = by_fill.iter().rev().take_while(|(fill, _)| fill - spread.emptiest.0 > limit);
@@ -179,23 +150,24 @@ impl<K: Kv> Meta<K> {
                 if copies_left == 0 {
                     return round;
                 }
-                let host = self.servers[&source].location.host;
+                let host = self.fleet.servers[&source].location.host;
                 let siblings: Vec<_> =
-                    by_fill.iter().copied().filter(|(_, cs)| self.servers[cs].location.host == host).collect();
-                let is_local =
-                    |(volume, _): &(VolumeId, u64)| Home::of(self, *volume).is_some_and(|it| it.has(self, source));
+                    by_fill.iter().copied().filter(|(_, cs)| self.fleet.servers[cs].location.host == host).collect();
+                let is_local = |(volume, _): &(VolumeId, u64)| {
+                    Home::of(self.tx, self.sessions, *volume).is_some_and(|it| it.has(self.fleet, source))
+                };
                 // A disk that has nothing to give does not use up the looks of the next ones.
-                let probe = self.some_copies(source, &mut { PROBE_COPIES });
-                let is_overfull = locality::is_overfull(self, source);
+                let probe = some_copies(self.tx, source, &mut { PROBE_COPIES });
+                let is_overfull = locality::is_overfull(self.tx, self.fleet, source);
                 let is_pinned = !probe.is_empty() && probe.iter().all(is_local) && source_fill - siblings[0].0 <= limit;
                 round.has_source |= !is_pinned || is_overfull;
-                let is_urgent = is_overfull && locality::is_filling_up(self, source);
+                let is_urgent = is_overfull && locality::is_filling_up(self.tx, self.fleet, source);
                 let may_evict = is_urgent || (is_overfull && is_stalled);
                 if is_pinned && !may_evict {
                     continue;
                 }
                 let (local, others): (Vec<_>, Vec<_>) =
-                    self.some_copies(source, &mut copies_left).into_iter().partition(is_local);
+                    some_copies(self.tx, source, &mut copies_left).into_iter().partition(is_local);
                 let evicted = if may_evict { &local[..] } else { &[] };
                 for (copies, targets, evicts) in
                     [(&others[..], &by_fill, false), (&local, &siblings, false), (evicted, &by_fill, true)]
@@ -204,7 +176,7 @@ impl<K: Kv> Meta<K> {
                         break;
                     }
                     for &(volume, index) in copies {
-                        let under_way = self.globals.counts.replicating;
+                        let under_way = self.tx.globals.counts.replicating;
                         if round.begun as usize == STEP_MOVES || under_way >= per_cs * by_fill.len() as u64 {
                             return round;
                         }
@@ -218,38 +190,20 @@ impl<K: Kv> Meta<K> {
         round
     }
 
-    /// Places of copies on a server, from one on that differs with each tick.
-    fn some_copies(&self, cs: CsId, left: &mut usize) -> Vec<(VolumeId, u64)> {
-        let chance = placement::scramble(self.globals.clock_ns ^ u64::from(cs.0));
-        let start = cairn_types::ChunkId(chance % self.globals.next_chunk.max(1));
-        let (from, end) = (keys::copy(cs, start), keys::after(&keys::server(keys::COPY, cs)));
-        let mut copies = self.kv.scan(&from, &end, *left);
-        if copies.len() < *left {
-            copies.extend(self.kv.scan(&keys::server(keys::COPY, cs), &from, *left - copies.len()));
-        }
-        *left -= copies.len();
-        copies.iter().map(|(_, place)| decode_record(place)).collect()
-    }
-
     /// Gives a chunk a copy on an emptier server than `source`, if there is one and the chunk lacks nothing.
     fn move_copy(&mut self, volume: VolumeId, index: u64, source: CsId, by_fill: &[(u64, CsId)]) -> bool {
-        let old = self.chunk(volume, index).expect("the index by server names chunks that exist");
+        let old = chunks::chunk(self.tx, volume, index).expect("the index by server names chunks that exist");
         let whole = old.state == ChunkState::Healthy && old.queued.is_none() && old.stale.is_empty();
         if !whole || old.is_replicating() || old.replica(source).is_none() {
             return false;
         }
-        let inode: Inode = self.record(&keys::inode(InodeId(volume.0))).expect("a chunk has a volume");
-        let Some(target) = self.other_place(&old, source, &inode.policy, by_fill, 0) else { return false };
+        let inode: Inode = self.tx.record(&keys::inode(InodeId(volume.0))).expect("a chunk has a volume");
+        let Some(target) = other_place(self.tx, self.sessions, self.fleet, (&old, source), &inode.policy, by_fill, 0)
+        else {
+            return false;
+        };
         self.add_copy(volume, index, &old, target);
         true
-    }
-
-    /// True when the copy on `source` is the one that goes once `target` has its own, and is as full as it is then.
-    /// Else the new copy would go, and all begin anew.
-    fn goes_for(&self, chunk: &Chunk, source: CsId, target: CsId, policy: &Policy) -> bool {
-        let after: Vec<CsId> = chunk.servers().chain([target]).collect();
-        let coming = policy.chunk_size().saturating_mul(u64::from(self.servers[&target].rebuilding) + 1);
-        self.least_wanted(chunk, &after, policy, Some((target, coming))) == source
     }
 
     /// Has one copy more made of a chunk; another goes when it is current.
@@ -257,42 +211,109 @@ impl<K: Kv> Meta<K> {
         let mut new = old.clone();
         new.bump();
         new.replicas.push(Replica { cs: target, role: ReplicaRole::Rebuilding, since: new.version });
-        self.change_chunk(volume, index, old, &mut new);
+        self.chunks().change_chunk(volume, index, old, &mut new);
     }
+}
 
-    /// The first of `candidates` that may have the copy of `source`, and is the emptier of both also afterwards, or
-    /// fuller by no more than `slack` basis points. Copies that are under way count as full ones, away from the source
-    /// and onto the target: so nothing moves back and forth. A replica that stays at its volume's home moves only
-    /// between the disks there.
-    pub(crate) fn other_place(
-        &self,
-        chunk: &Chunk,
-        source: CsId,
-        policy: &Policy,
-        candidates: &[(u64, CsId)],
-        slack: u64,
-    ) -> Option<CsId> {
-        let (level, size) = (policy.domain as usize, policy.chunk_size());
-        let slots = self.slots();
-        let domain = |cs: CsId| placement::domain_of(slots, cs, level);
-        let per_cs = self.config(MOVES);
-        let (from, limit) = (self.servers[&source].stats, WHOLE / 100 * reserve::upkeep_percent(self));
-        let leaving = size.saturating_mul(self.globals.counts.replicating + 1);
-        let source_after = fill(from.used.saturating_sub(leaving), from.capacity);
-        let stays = |cs: &CsId| *cs != source;
-        let barred = self.barred_for(chunk);
-        let home = Home::of_chunk(self, chunk)
-            .filter(|home| home.kept(self, &chunk.servers().collect::<Vec<_>>()) == Some(source));
-        let is_allowed =
-            |cs: &CsId| !barred.contains(cs) && !self.probation.has(*cs) && home.is_none_or(|home| home.has(self, *cs));
-        let place = candidates.iter().map(|(_, cs)| *cs).filter(is_allowed).find(|target| {
-            let server = &self.servers[target];
-            let coming = size.saturating_mul(u64::from(server.rebuilding) + 1);
-            let target_after = fill(server.stats.used.saturating_add(coming), server.stats.capacity);
-            let apart = chunk.servers().filter(stays).all(|cs| domain(cs) != domain(*target));
-            let room = target_after <= source_after + slack && target_after < limit;
-            room && apart && chunk.replica(*target).is_none() && u64::from(server.rebuilding) < per_cs
-        });
-        place.filter(|target| self.goes_for(chunk, source, *target, policy))
+/// True while no chunk needs repair and nothing holds it up.
+pub(crate) fn may_balance<K: Kv>(tx: &Tx<K>, fleet: &Fleet) -> bool {
+    let counts = tx.globals.counts;
+    let needed = counts.blocked + counts.urgent + counts.degraded + counts.pending;
+    // With all servers there, what has no copy in reach was given up with one that was removed.
+    let may_return = |server: &Server| !server.dropped && !server.standing().answers();
+    let is_awaited = counts.offline > 0 && fleet.servers.values().any(may_return);
+    !config::on_hold(tx) && tx.globals.brake.is_none() && needed == 0 && !is_awaited
+}
+
+/// By how much, in basis points, one server may be fuller than another without anything moving.
+pub(crate) fn balance_slack<K: Kv>(tx: &Tx<K>) -> u64 {
+    tx.config(GAP) * WHOLE / 200
+}
+
+/// The servers that take part, with how full they are.
+fn filled_servers(fleet: &Fleet) -> impl Iterator<Item = (u64, CsId, u8)> {
+    let part = fleet.servers.iter().filter(|(_, server)| server.standing() == Standing::Good);
+    part.filter(|(cs, server)| server.stats.capacity > 0 && !fleet.probation.has(**cs))
+        .map(|(cs, server)| (filled(&server.stats), *cs, server.tier))
+}
+
+/// One for each tier with several servers.
+fn spreads(fleet: &Fleet) -> Vec<Spread> {
+    let mut spreads: Vec<Spread> = Vec::new();
+    for (fill, cs, tier) in filled_servers(fleet) {
+        match spreads.iter_mut().find(|spread| spread.tier == tier) {
+            Some(spread) => {
+                spread.fullest = spread.fullest.max((fill, cs));
+                spread.emptiest = spread.emptiest.min((fill, cs));
+            }
+            None => spreads.push(Spread { tier, fullest: (fill, cs), emptiest: (fill, cs) }),
+        }
     }
+    spreads
+}
+
+/// Places of copies on a server, from one on that differs with each tick.
+fn some_copies<K: Kv>(tx: &Tx<K>, cs: CsId, left: &mut usize) -> Vec<(VolumeId, u64)> {
+    let chance = placement::scramble(tx.globals.clock_ns ^ u64::from(cs.0));
+    let start = cairn_types::ChunkId(chance % tx.globals.next_chunk.max(1));
+    let (from, end) = (keys::copy(cs, start), keys::after(&keys::server(keys::COPY, cs)));
+    let mut copies = tx.kv().scan(&from, &end, *left);
+    if copies.len() < *left {
+        copies.extend(tx.kv().scan(&keys::server(keys::COPY, cs), &from, *left - copies.len()));
+    }
+    *left -= copies.len();
+    copies.iter().map(|(_, place)| decode_record(place)).collect()
+}
+
+/// True when the copy on `source` is the one that goes once `target` has its own, and is as full as it is then.
+/// Else the new copy would go, and all begin anew.
+fn goes_for<K: Kv>(
+    tx: &Tx<K>,
+    sessions: &Sessions,
+    fleet: &Fleet,
+    chunk: &Chunk,
+    source: CsId,
+    target: CsId,
+    policy: &Policy,
+) -> bool {
+    let after: Vec<CsId> = chunk.servers().chain([target]).collect();
+    let coming = policy.chunk_size().saturating_mul(u64::from(fleet.servers[&target].rebuilding) + 1);
+    repair::least_wanted(tx, sessions, fleet, chunk, &after, policy, Some((target, coming))) == source
+}
+
+/// The first of `candidates` that may have the copy of `source`, and is the emptier of both also afterwards, or
+/// fuller by no more than `slack` basis points. Copies that are under way count as full ones, away from the source
+/// and onto the target: so nothing moves back and forth. A replica that stays at its volume's home moves only
+/// between the disks there.
+pub(crate) fn other_place<K: Kv>(
+    tx: &Tx<K>,
+    sessions: &Sessions,
+    fleet: &Fleet,
+    (chunk, source): (&Chunk, CsId),
+    policy: &Policy,
+    candidates: &[(u64, CsId)],
+    slack: u64,
+) -> Option<CsId> {
+    let (level, size) = (policy.domain as usize, policy.chunk_size());
+    let slots = servers::slots(tx, fleet);
+    let domain = |cs: CsId| placement::domain_of(slots, cs, level);
+    let per_cs = tx.config(MOVES);
+    let (from, limit) = (fleet.servers[&source].stats, WHOLE / 100 * reserve::upkeep_percent(tx));
+    let leaving = size.saturating_mul(tx.globals.counts.replicating + 1);
+    let source_after = fill(from.used.saturating_sub(leaving), from.capacity);
+    let stays = |cs: &CsId| *cs != source;
+    let barred = stripes::health::barred_for(tx, fleet, chunk);
+    let home = Home::of_chunk(tx, sessions, chunk)
+        .filter(|home| home.kept(tx, fleet, &chunk.servers().collect::<Vec<_>>()) == Some(source));
+    let is_allowed =
+        |cs: &CsId| !barred.contains(cs) && !fleet.probation.has(*cs) && home.is_none_or(|home| home.has(fleet, *cs));
+    let place = candidates.iter().map(|(_, cs)| *cs).filter(is_allowed).find(|target| {
+        let server = &fleet.servers[target];
+        let coming = size.saturating_mul(u64::from(server.rebuilding) + 1);
+        let target_after = fill(server.stats.used.saturating_add(coming), server.stats.capacity);
+        let apart = chunk.servers().filter(stays).all(|cs| domain(cs) != domain(*target));
+        let room = target_after <= source_after + slack && target_after < limit;
+        room && apart && chunk.replica(*target).is_none() && u64::from(server.rebuilding) < per_cs
+    });
+    place.filter(|target| goes_for(tx, sessions, fleet, chunk, source, *target, policy))
 }

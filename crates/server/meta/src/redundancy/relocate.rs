@@ -4,13 +4,18 @@
 //! placement was changed is scanned until nothing is misplaced. Where servers have different tiers, all chunks are also
 //! scanned in turn, so that those that spilled to another tier return.
 
+use crate::handlers::RedundancyHandler;
+use crate::nodes::fleet::Fleet;
+use crate::nodes::servers;
 use crate::redundancy::placement::{self, PlacementRequest};
-use crate::redundancy::rebalance::MOVES;
-use crate::state::Meta;
+use crate::redundancy::rebalance::{self, MOVES};
 use crate::storage::keys;
 use crate::storage::kv::Kv;
 use crate::storage::record::{Chunk, ChunkState, Inode, Policy};
 use crate::storage::versioned::decode_row;
+use crate::stripes;
+use crate::tx::Tx;
+use crate::volume::chunks;
 use cairn_types::{CsId, InodeId, Level, VolumeId};
 
 /// Chunks looked at by one scan in one tick.
@@ -33,47 +38,42 @@ enum Step {
     Busy,
 }
 
-impl<K: Kv> Meta<K> {
+impl<K: Kv> RedundancyHandler<'_, K> {
     pub(crate) fn relocate_start(&mut self, volume: VolumeId) {
-        if self.level() >= Level::SERVICES {
-            self.put_row(&keys::one(keys::RELOCATE, volume.0), &(volume, 0u64, false));
+        if self.tx.level() >= Level::SERVICES {
+            self.tx.put_row(&keys::one(keys::RELOCATE, volume.0), &(volume, 0u64, false));
         }
     }
 
-    /// True for a replica that is dropped before those on the tier of the policy.
-    pub(crate) fn is_off_tier(&self, cs: CsId, policy: &Policy) -> bool {
-        self.level() >= Level::SERVICES && self.servers[&cs].tier != policy.tier
-    }
-
     pub(crate) fn run_relocation(&mut self) {
-        if self.level() < Level::SERVICES || !self.may_balance() {
+        if self.tx.level() < Level::SERVICES || !rebalance::may_balance(self.tx, self.fleet) {
             return;
         }
         // Scans take turns, so that one that can never finish does not hold up the others.
         let turn_key = keys::two(keys::RELOCATE, 0, 0);
-        let turn: u64 = self.row(&turn_key).unwrap_or(0);
-        let scans = self.kv.scan(&keys::one(keys::RELOCATE, turn + 1), &[keys::RELOCATE + 1], STEP_SCANS);
+        let turn: u64 = self.tx.row(&turn_key).unwrap_or(0);
+        let scans = self.tx.kv().scan(&keys::one(keys::RELOCATE, turn + 1), &[keys::RELOCATE + 1], STEP_SCANS);
         let next = scans.get(STEP_SCANS - 1).map_or(0, |(key, _)| keys::number(key, 1));
         if next != turn {
-            self.put_row(&turn_key, &next);
+            self.tx.put_row(&turn_key, &next);
         }
         for (key, value) in scans {
             self.relocate_some(VolumeId(keys::number(&key, 1)), decode_row(&value));
         }
-        let mut tiers = self.servers.values().filter(|server| !server.dropped).map(|server| server.tier);
+        let mut tiers = self.fleet.servers.values().filter(|server| !server.dropped).map(|server| server.tier);
         if tiers.next().is_some_and(|first| tiers.any(|tier| tier != first)) {
-            self.relocate_some(ALL, self.row(&keys::one(keys::RELOCATE, ALL.0)).unwrap_or_default());
+            self.relocate_some(ALL, self.tx.row(&keys::one(keys::RELOCATE, ALL.0)).unwrap_or_default());
         }
     }
 
     fn relocate_some(&mut self, scan: VolumeId, before: Cursor) {
         let end = if scan == ALL { vec![keys::CHUNK + 1] } else { keys::after(&keys::one(keys::CHUNK, scan.0)) };
-        let chunks = self.kv.scan(&keys::chunk(before.0, before.1), &end, STEP_CHUNKS + 1);
+        let chunks = self.tx.kv().scan(&keys::chunk(before.0, before.1), &end, STEP_CHUNKS + 1);
         let (mut unsettled, mut stop) = (before.2, None);
         for (position, (key, _)) in chunks.iter().enumerate() {
             let (volume, index) = (VolumeId(keys::number(key, 1)), keys::number(key, 9));
             // It is read again because moving a shard may change the records of its group.
-            let chunk = self.chunk(volume, index).expect("a move deletes no chunk");
+            let chunk = chunks::chunk(self.tx, volume, index).expect("a move deletes no chunk");
             let step = if position < STEP_CHUNKS { self.relocate(volume, index, &chunk) } else { Step::Busy };
             if step == Step::Busy {
                 stop = Some((volume, index, unsettled));
@@ -83,42 +83,54 @@ impl<K: Kv> Meta<K> {
         }
         let key = keys::one(keys::RELOCATE, scan.0);
         match stop.unwrap_or((scan, 0, false)) {
-            _ if stop.is_none() && !unsettled && scan != ALL => self.delete(&key),
-            cursor if cursor != before => self.put_row(&key, &cursor),
+            _ if stop.is_none() && !unsettled && scan != ALL => self.tx.delete(&key),
+            cursor if cursor != before => self.tx.put_row(&key, &cursor),
             _ => {}
         }
     }
 
     fn relocate(&mut self, volume: VolumeId, index: u64, chunk: &Chunk) -> Step {
-        let inode: Inode = self.record(&keys::inode(InodeId(volume.0))).expect("a chunk has a volume");
+        let inode: Inode = self.tx.record(&keys::inode(InodeId(volume.0))).expect("a chunk has a volume");
         let (policy, servers) = (inode.policy, chunk.currents().collect::<Vec<_>>());
-        let domain = |cs: CsId| placement::domain_of(self.slots(), cs, policy.domain as usize);
+        let domain = |cs: CsId| placement::domain_of(servers::slots(self.tx, self.fleet), cs, policy.domain as usize);
         let shares = |cs: CsId| servers.iter().any(|other| *other != cs && domain(*other) == domain(cs));
-        let misplaced: Vec<CsId> =
-            servers.iter().copied().filter(|cs| shares(*cs) || self.is_off_tier(*cs, &policy)).collect();
-        if misplaced.is_empty() || inode.nlink == 0 {
+        let misplaced: Vec<CsId> = servers
+            .iter()
+            .copied()
+            .filter(|cs| shares(*cs) || is_off_tier(self.tx, self.fleet, *cs, &policy))
+            .collect();
+        let is_going = inode.nlink == 0 && !crate::directory_snapshots::has_borrowers(self.tx, InodeId(volume.0));
+        if misplaced.is_empty() || is_going {
             return Step::InPlace;
         }
         if chunk.state != ChunkState::Healthy || chunk.queued.is_some() || chunk.is_replicating() {
             return Step::Unsettled;
         }
-        let too_full = super::reserve::too_full(self, super::reserve::replica_size(self, chunk, &policy), true);
-        let holders: Vec<CsId> = chunk.servers().chain(self.barred_for(chunk)).chain(too_full).collect();
-        let moves_max = self.config(MOVES).max(1);
-        let is_busy = |cs: &&CsId| u64::from(self.servers[*cs].rebuilding) >= moves_max || self.probation.has(**cs);
-        let unavailable: Vec<CsId> = self.servers.keys().filter(is_busy).chain(&holders).copied().collect();
+        let too_full = super::reserve::too_full(
+            self.tx,
+            self.fleet,
+            super::reserve::replica_size(self.fleet, chunk, &policy),
+            true,
+        );
+        let holders: Vec<CsId> =
+            chunk.servers().chain(stripes::health::barred_for(self.tx, self.fleet, chunk)).chain(too_full).collect();
+        let moves_max = self.tx.config(MOVES).max(1);
+        let is_busy =
+            |cs: &&CsId| u64::from(self.fleet.servers[*cs].rebuilding) >= moves_max || self.fleet.probation.has(**cs);
+        let unavailable: Vec<CsId> = self.fleet.servers.keys().filter(is_busy).chain(&holders).copied().collect();
         let target = |excluded: &[CsId]| {
             misplaced.iter().find_map(|source| {
                 let members: Vec<CsId> = servers.iter().copied().filter(|cs| cs != source).collect();
-                let usual = self.wish(chunk.id, &policy, false);
+                let usual = chunks::wish(self.tx, chunk.id, &policy, false);
                 // Separate domains matter more than the tier.
                 let strict_tier = usual.strict_tier || !shares(*source);
                 let request =
                     PlacementRequest { strict_domain: true, strict_tier, members: &members, excluded, ..usual };
                 // Where domains may be shared, a replica that shares one already can still change its tier.
-                let may_share = !usual.strict_domain && shares(*source) && self.is_off_tier(*source, &policy);
+                let may_share =
+                    !usual.strict_domain && shares(*source) && is_off_tier(self.tx, self.fleet, *source, &policy);
                 let sharing = PlacementRequest { strict_domain: false, strict_tier: true, ..request };
-                let choose = |request| placement::choose(request, self.slots()).pop();
+                let choose = |request| placement::choose(request, servers::slots(self.tx, self.fleet)).pop();
                 choose(&request).or_else(|| may_share.then(|| choose(&sharing))?)
             })
         };
@@ -129,4 +141,9 @@ impl<K: Kv> Meta<K> {
         }
         Step::Unsettled
     }
+}
+
+/// True for a replica that is dropped before those on the tier of the policy.
+pub(crate) fn is_off_tier<K: Kv>(tx: &Tx<K>, fleet: &Fleet, cs: CsId, policy: &Policy) -> bool {
+    tx.level() >= Level::SERVICES && fleet.servers[&cs].tier != policy.tier
 }

@@ -6,14 +6,24 @@
 //! on returning servers are resynchronized in preference to building new ones. Surplus and damaged replicas are removed
 //! only after the others are current.
 
+use crate::config;
 use crate::damage::{losses, witness};
+use crate::handlers::RedundancyHandler;
+use crate::monitor::health_events;
+use crate::nodes::fleet::Fleet;
+use crate::nodes::servers;
+use crate::nodes::sessions::Sessions;
 use crate::redundancy::locality::Home;
 use crate::redundancy::placement::{self, PlacementRequest};
-use crate::redundancy::{probation, reserve};
-use crate::state::{Meta, short};
+use crate::redundancy::upkeep::Upkeep;
+use crate::redundancy::{damaged, out_of_space, probation, queue, rebalance, relocate, reserve};
+use crate::state::short;
 use crate::storage::keys;
 use crate::storage::kv::Kv;
 use crate::storage::record::{Chunk, ChunkState, Inode, Order, Policy, Standing};
+use crate::stripes;
+use crate::tx::Tx;
+use crate::volume::chunks;
 use cairn_stdx::planted;
 use cairn_types::{CsId, InodeId, VolumeId};
 use cairn_wire::mds::{BLOCKED_COPIES_EXTRA, OrderDone, PRIORITY_BLOCKED, Replica, ReplicaRole, Severity};
@@ -89,146 +99,33 @@ struct Census {
     rebuilding_lost: usize,
 }
 
-impl<K: Kv> Meta<K> {
-    pub(crate) fn standing(&self, cs: CsId) -> Standing {
-        self.servers.get(&cs).map_or(Standing::Gone, |server| server.standing())
-    }
-
-    /// True for a copy with a bad block that is to be replaced: a whole one is in reach.
-    pub(crate) fn is_damaged(&self, chunk: &Chunk, cs: CsId) -> bool {
-        self.is_marked(chunk, cs) && !self.is_torn(chunk)
-    }
-
-    /// True when a torn chunk has more copies in reach than it should.
-    pub(crate) fn has_extra(&self, chunk: &Chunk) -> bool {
-        self.is_torn(chunk) && self.census(chunk).online > usize::from(chunk.replicas_normal)
-    }
-
-    /// True for a copy that is being made and will not be needed, or never come.
-    fn is_lost(&self, chunk: &Chunk, cs: CsId) -> bool {
-        let standing = self.standing(cs);
-        !standing.stays() && (standing == Standing::Gone || self.may_go(chunk, cs))
-    }
-
-    fn census(&self, chunk: &Chunk) -> Census {
-        let mut census = Census::default();
-        for replica in &chunk.replicas {
-            let standing = self.standing(replica.cs);
-            if replica.role == ReplicaRole::Rebuilding {
-                census.rebuilding += usize::from(standing.stays());
-                census.rebuilding_lost += usize::from(self.is_lost(chunk, replica.cs));
-                continue;
-            }
-            census.online += usize::from(standing.answers());
-            census.silent += usize::from(matches!(standing, Standing::Silent | Standing::SilentLeaving));
-            let damaged = self.is_damaged(chunk, replica.cs);
-            census.damaged += usize::from(damaged && standing != Standing::Gone);
-            if standing.stays() && !damaged {
-                census.staying += 1;
-            } else {
-                census.departing += 1;
-            }
-        }
-        census
-    }
-
-    /// The state of a chunk, and the priority with which it needs work, if it does.
-    ///
-    /// A chunk below its minimum only because servers have just become silent is blocked, but nothing is copied for it:
-    /// as long as nobody writes, they are expected back; who writes takes them out of the set, and then it is.
-    pub(crate) fn evaluate(&self, chunk: &Chunk) -> (ChunkState, Option<u8>) {
-        if witness::is_lacking(self, chunk) {
-            return (ChunkState::Offline, None);
-        }
-        let census = self.census(chunk);
-        let (normal, minimum) = (usize::from(chunk.replicas_normal), usize::from(chunk.minimum));
-        let stale = chunk.stale.iter().any(|stale| !stale.deleting);
-        let is_torn = self.is_torn(chunk);
-        let lacks_block = self.is_scattered(chunk) || !self.returning(chunk).is_empty();
-        let is_short = lacks_block || census.online + census.silent < normal + census.damaged;
-        let current = if is_torn { 0 } else { chunk.current() };
-        let state = state_of([current, census.online, census.silent], [normal, minimum], is_short, stale);
-        let missing = self.missing(chunk, &census) > 0;
-        let surplus = match is_torn {
-            true => self.next_covered(chunk, 1).is_some(),
-            false => census.staying >= normal && (census.departing > 0 || census.staying > normal),
-        };
-        let work = if census.online == 0 {
-            // Nothing to copy from; the sweep after a server's return looks again. Copies that were being made end, and
-            // what nobody will ever complete does not hold up a drain.
-            let ends = census.silent == 0 && census.rebuilding + census.rebuilding_lost > 0;
-            let hinders = chunk.stale.iter().any(|stale| !stale.deleting && self.is_draining(stale.cs));
-            if ends { Some(PRIORITY_MOVE) } else { (hinders && self.is_given_up(chunk)).then_some(PRIORITY_TIDY) }
-        } else if missing {
-            Some(priority_of(state))
-        } else if surplus || census.rebuilding_lost > 0 {
-            Some(PRIORITY_MOVE)
-        } else if is_torn || (stale && census.staying >= normal && census.rebuilding == 0) {
-            Some(PRIORITY_TIDY)
-        } else {
-            None
-        };
-        (self.state_in_group(chunk, state), work)
-    }
-
-    /// How many copies are to be begun.
-    fn missing(&self, chunk: &Chunk, census: &Census) -> usize {
-        let below = usize::from(chunk.replicas_normal).saturating_sub(census.staying + census.rebuilding);
-        let returning = self.returning(chunk).len();
-        let gathers = returning == 0 && !chunk.is_replicating() && self.is_scattered(chunk);
-        below.max(returning).max(usize::from(gathers))
-    }
-
-    /// How many copies are to be begun even if all is well with those that are in doubt.
-    fn missing_for_certain(&self, chunk: &Chunk, census: &Census) -> usize {
-        let is_good = |cs: &CsId| !self.is_damaged(chunk, *cs) || self.is_in_doubt(chunk, *cs);
-        let staying = chunk.currents().filter(|cs| self.standing(*cs).stays() && is_good(cs)).count();
-        let below = usize::from(chunk.replicas_normal).saturating_sub(staying + census.rebuilding);
-        below.max(self.returning(chunk).len())
-    }
-
-    fn is_draining(&self, cs: CsId) -> bool {
-        self.servers.get(&cs).is_some_and(|server| server.draining)
-    }
-
-    /// True when every server with a current copy was removed from the cluster.
-    pub(crate) fn is_given_up(&self, chunk: &Chunk) -> bool {
-        chunk.currents().all(|cs| self.servers.get(&cs).is_none_or(|server| server.dropped))
-    }
-
-    /// Has the copies outside the set deleted. Those of a chunk that was given up are all that is left of it, and go
-    /// only where they hold up a drain.
-    fn tidy(&self, chunk: &mut Chunk) {
-        let is_given_up = self.is_given_up(chunk);
-        let goes = |cs| !is_given_up || self.is_draining(cs);
-        chunk.stale.iter_mut().filter(|stale| goes(stale.cs)).for_each(|stale| stale.deleting = true);
-    }
-
+impl<K: Kv> RedundancyHandler<'_, K> {
     /// Looks at a chunk of the queue and does the next thing for it.
     pub(crate) fn plan(&mut self, volume: VolumeId, index: u64) {
-        let old = self.chunk(volume, index).expect("the queue names chunks that exist");
+        let old = chunks::chunk(self.tx, volume, index).expect("the queue names chunks that exist");
         let Some((priority, _)) = old.queued else { return };
-        let inode: Inode = self.record(&keys::inode(InodeId(volume.0))).expect("a chunk has a volume");
+        let inode: Inode = self.tx.record(&keys::inode(InodeId(volume.0))).expect("a chunk has a volume");
         let mut new = old.clone();
-        let (_, work) = self.evaluate(&new);
+        let (_, work) = evaluate(self.tx, self.fleet, &self.upkeep, &new);
         // A server may have failed since it was queued: then its stale copies are needed.
         let priority = work.unwrap_or(priority);
         let mut retry_ns = RETRY_NO_TARGET_NS;
         if work.is_some() {
             match priority {
-                PRIORITY_TIDY if self.on_hold() => {}
-                PRIORITY_TIDY if self.is_torn(&new) && !self.is_given_up(&new) => {
+                PRIORITY_TIDY if config::on_hold(self.tx) => {}
+                PRIORITY_TIDY if damaged::is_torn(self.fleet, &self.upkeep, &new) && !is_given_up(self.fleet, &new) => {
                     new.stale.iter_mut().for_each(|stale| stale.failed = false);
                     retry_ns = RETRY_OLD_NS;
                 }
-                PRIORITY_TIDY => self.tidy(&mut new),
+                PRIORITY_TIDY => tidy(self.fleet, &mut new),
                 _ => retry_ns = self.plan_copies((volume, index), &mut new, &inode.policy),
             }
         }
-        new.queued = Some((priority, self.globals.clock_ns + retry_ns + self.backlog_delay_ns(priority, new.id)));
-        self.change_chunk(volume, index, &old, &mut new);
-        self.check_copies(volume, index, &new);
-        losses::review(self, (volume, index), None);
+        new.queued =
+            Some((priority, self.tx.globals.clock_ns + retry_ns + queue::backlog_delay_ns(self.tx, priority, new.id)));
+        self.chunks().change_chunk(volume, index, &old, &mut new);
+        self.damage().check_copies(volume, index, &new);
+        self.damage().review((volume, index), None);
     }
 
     /// Adds rebuilding replicas where copies are missing, and takes out what is lost or too much. All of it is one
@@ -236,10 +133,13 @@ impl<K: Kv> Meta<K> {
     fn plan_copies(&mut self, place: (VolumeId, u64), chunk: &mut Chunk, policy: &Policy) -> u64 {
         let being_made = chunk.replicas.iter().filter(|replica| replica.role == ReplicaRole::Rebuilding);
         let mut lost: Vec<CsId> = being_made.map(|replica| replica.cs).collect();
-        let census = self.census(chunk);
+        let census = self::census(self.tx, self.fleet, &self.upkeep, chunk);
         if census.online == 0 {
             let count = lost.len();
-            lost.retain(|cs| !losses::is_refilling(self, place, chunk, *cs) || self.is_lost(chunk, *cs));
+            lost.retain(|cs| {
+                !losses::is_refilling(self.tx, &self.upkeep, place, chunk, *cs)
+                    || is_lost(self.tx, self.fleet, &self.upkeep, chunk, *cs)
+            });
             if count > 0 && lost.is_empty() {
                 return RETRY_WAIT_NS;
             }
@@ -248,23 +148,24 @@ impl<K: Kv> Meta<K> {
             lost.into_iter().for_each(|cs| chunk.take_out(cs, false));
             return RETRY_WAIT_NS;
         }
-        lost.retain(|cs| self.is_lost(chunk, *cs));
-        let mut missing = self.missing(chunk, &census);
+        lost.retain(|cs| is_lost(self.tx, self.fleet, &self.upkeep, chunk, *cs));
+        let mut missing = self::missing(self.tx, self.fleet, &self.upkeep, chunk, &census);
         // Copies that are read through answer one by one. Before all have, their marks are no reason to copy or delete.
-        let in_doubt = missing > 0 && chunk.currents().any(|cs| self.is_in_doubt(chunk, cs));
+        let in_doubt = missing > 0
+            && chunk.currents().any(|cs| damaged::is_in_doubt(self.tx, self.fleet, &self.upkeep, chunk, cs));
         if in_doubt {
-            missing = missing.min(self.missing_for_certain(chunk, &census));
+            missing = missing.min(missing_for_certain(self.tx, self.fleet, &self.upkeep, chunk, &census));
         }
         let (targets, retry_ns) = match missing {
             0 => (Vec::new(), if in_doubt { RETRY_WAIT_NS } else { RETRY_BUSY_NS }),
-            _ => self.targets(chunk, policy, missing),
+            _ => self::targets(self.tx, self.fleet, &self.upkeep, chunk, policy, missing),
         };
         let alone = missing > 0 && !in_doubt && targets.is_empty() && census.rebuilding == 0;
-        let stuck = alone && retry_ns == RETRY_NO_TARGET_NS && !self.on_hold();
+        let stuck = alone && retry_ns == RETRY_NO_TARGET_NS && !config::on_hold(self.tx);
         if !lost.is_empty() || !targets.is_empty() {
             chunk.bump();
             for cs in lost {
-                let may_go = self.may_go(chunk, cs);
+                let may_go = damaged::may_go(self.tx, self.fleet, &self.upkeep, chunk, cs);
                 chunk.take_out(cs, may_go);
             }
             for cs in targets {
@@ -278,336 +179,485 @@ impl<K: Kv> Meta<K> {
                 chunk.replicas.push(Replica { cs, role, since: chunk.version });
             }
         }
-        if stuck && losses::is_mended(self, place, chunk) && !planted!("repair_in_place_deletes_first") {
-            let damaged = chunk.currents().filter(|cs| self.standing(*cs).answers() && self.is_damaged(chunk, *cs));
-            damaged.collect::<Vec<_>>().into_iter().for_each(|cs| losses::order_mend(self, place, chunk, cs));
-        } else if stuck && let Some(cs) = self.replaceable_in_place(chunk) {
+        if stuck && losses::is_mended(self.tx, place, chunk) && !planted!("repair_in_place_deletes_first") {
+            let damaged = chunk
+                .currents()
+                .filter(|cs| standing(self.fleet, *cs).answers() && is_damaged(self.fleet, &self.upkeep, chunk, *cs));
+            damaged.collect::<Vec<_>>().into_iter().for_each(|cs| self.damage().order_mend(place, chunk, cs));
+        } else if stuck && let Some(cs) = replaceable_in_place(self.tx, self.fleet, &self.upkeep, chunk) {
             chunk.bump();
             chunk.take_out(cs, true);
             return RETRY_BUSY_NS;
         }
-        self.drop_surplus(chunk, policy);
+        drop_surplus(self.tx, self.sessions, self.fleet, &self.upkeep, chunk, policy);
         retry_ns
     }
 
-    /// A copy that makes room for another one on its own server, because no other server can take it: a damaged one
-    /// beside a whole one, which has all its blocks, or one that is covered.
-    fn replaceable_in_place(&self, chunk: &Chunk) -> Option<CsId> {
-        let damaged = |cs: &CsId| self.standing(*cs) == Standing::Good && self.is_damaged(chunk, *cs);
-        chunk.currents().find(damaged).or_else(|| self.next_covered(chunk, 0))
-    }
-
-    /// How many copies a server makes at a time. One for which writes wait does not wait itself until one of the others
-    /// is done.
-    pub(crate) fn copies_max(&self, priority: u8) -> u32 {
-        let extra = if priority == PRIORITY_BLOCKED { BLOCKED_COPIES_EXTRA } else { 0 };
-        self.config("mds.wd.rebuilds_per_cs") as u32 + extra
-    }
-
-    /// Where to make `missing` copies.
-    pub(crate) fn targets(&self, chunk: &Chunk, policy: &Policy, missing: usize) -> (Vec<CsId>, u64) {
-        let priority = priority_of(self.evaluate(chunk).0);
-        let busy_at = self.copies_max(priority);
-        let strict = self.config("mds.alloc.strict_failure_domain") != 0;
-        let is_member = |replica: &&Replica| self.standing(replica.cs).stays() && !self.is_damaged(chunk, replica.cs);
-        let mut members: Vec<CsId> = chunk.replicas.iter().filter(is_member).map(|replica| replica.cs).collect();
-        let mut targets = Vec::new();
-        let mut busy = false;
-        let slots = self.slots();
-        let domain = |cs: CsId| placement::domain_of(slots, cs, policy.domain as usize);
-        let is_busy = |cs: &CsId| self.servers[cs].rebuilding >= busy_at;
-        let barred = self.barred_for(chunk);
-        let may_return = |cs: CsId, members: &[CsId]| {
-            let conflict = strict && members.iter().any(|member| domain(*member) == domain(cs));
-            !conflict && self.standing(cs) == Standing::Good && !barred.contains(&cs)
-        };
-        // Freshening takes room as well. But what no copy in reach has only an old one may have, wherever it is.
-        let mut returning = self.returning(chunk);
-        returning.retain(|cs| !barred.contains(cs));
-        let full_ones_last = priority == PRIORITY_BLOCKED || returning.is_empty();
-        // A server on probation is passed over only for one that is as good, and for which it is worth waiting.
-        let may_shun =
-            |cs: &CsId| priority != PRIORITY_BLOCKED && self.globals.brake.is_none() && !returning.contains(cs);
-        let has_spare = |cs: &CsId| probation::spare_for(self, chunk, *cs, &members, policy).is_some();
-        let shunned: Vec<CsId> = self.probation.servers().filter(may_shun).filter(has_spare).collect();
-        let is_shunned = |cs: CsId| shunned.contains(&cs);
-        // A returned server needs only what changed since it went.
-        let mut last_ones = Vec::new();
-        for stale in chunk.stale.iter().filter(|stale| !stale.deleting && !self.on_hold()) {
-            if stale.failed || is_shunned(stale.cs) || (full_ones_last && !self.has_room(stale.cs)) {
-                last_ones.push(stale.cs);
-                continue;
-            }
-            if targets.len() == missing || !(returning.contains(&stale.cs) || may_return(stale.cs, &members)) {
-                continue;
-            }
-            if is_busy(&stale.cs) {
-                busy = true;
-                continue;
-            }
-            members.push(stale.cs);
-            targets.push(stale.cs);
-        }
-        if targets.len() == missing || busy {
-            return (targets, RETRY_BUSY_NS);
-        }
-        let may_come = |cs: CsId| self.standing(cs) == Standing::Silent && !is_shunned(cs);
-        let is_awaited = chunk.stale.iter().any(|stale| !stale.deleting && may_come(stale.cs));
-        if self.globals.brake.is_some() || (is_awaited && priority != PRIORITY_BLOCKED) {
-            return (targets, RETRY_WAIT_NS);
-        }
-        let mut excluded: Vec<CsId> = chunk.servers().chain(barred.iter().copied()).collect();
-        // The last free space goes only to a drain, or to a chunk that waits for a copy or could lose data without it.
-        let may_wait =
-            matches!(priority, PRIORITY_URGENT | PRIORITY_DEGRADED) && members.len() > 1 && !self.is_torn(chunk);
-        let size = may_wait.then(|| reserve::replica_size(self, chunk, policy));
-        excluded.extend(size.into_iter().flat_map(|size| reserve::too_full(self, size, false)));
-        let unavailable = excluded.len();
-        let is_copying = |cs: &CsId| self.servers[cs].rebuilding > 0;
-        excluded.extend(size.into_iter().flat_map(|size| reserve::too_full(self, size, true)).filter(is_copying));
-        excluded.extend(self.servers.iter().filter(|(_, server)| server.rebuilding >= busy_at).map(|(cs, _)| cs));
-        let any_busy = excluded.len() > unavailable;
-        if any_busy {
-            // Waiting for a busy server is better than a replica that would hold up writes again.
-            excluded.extend(&shunned);
-            last_ones.retain(|cs| !is_shunned(*cs));
-        }
-        // An old copy needs room for what changed only: it comes before new ones that may not fit, and fail in turn.
-        if last_ones.iter().any(|cs| !chunk.has_failed(*cs) && !is_shunned(*cs) && may_return(*cs, &members)) {
-            excluded.extend(self.servers.keys().filter(|cs| self.is_tight(**cs, policy)));
-        }
-        let count = missing - targets.len();
-        let wish =
-            PlacementRequest { count, members: &members, excluded: &excluded, ..self.wish(chunk.id, policy, true) };
-        let found = probation::choose(self, &wish);
-        targets.extend(&found);
-        members.extend(&found);
-        // With nowhere else to go a full server is tried, and one that failed before: below the minimum nobody could
-        // even trim, and what was trimmed meanwhile frees what its old copy takes, which nothing else would ever do.
-        for cs in last_ones.into_iter().filter(|_| !planted!("full_copy_never_freshened")) {
-            if targets.len() < missing && may_return(cs, &members) && !is_busy(&cs) {
-                members.push(cs);
-                targets.push(cs);
-            }
-        }
-        let retry_ns = if any_busy { RETRY_BUSY_NS } else { RETRY_NO_TARGET_NS };
-        (targets, retry_ns)
-    }
-
-    /// Why a chunk gets no further copy, if it lacks one and no server can take it.
-    pub(crate) fn why_no_copy(&self, volume: VolumeId, index: u64) -> Option<String> {
-        let chunk = self.chunk(volume, index)?;
-        let Inode { policy, .. } = self.record(&keys::inode(InodeId(volume.0)))?;
-        let (census, normal) = (self.census(&chunk), usize::from(chunk.replicas_normal));
-        let missing = self.missing(&chunk, &census);
-        if missing == 0 || census.online == 0 || self.replaceable_in_place(&chunk).is_some() {
-            return None;
-        }
-        let (targets, retry_ns) = self.targets(&chunk, &policy, missing);
-        (targets.is_empty() && retry_ns == RETRY_NO_TARGET_NS).then(|| {
-            let wish = self.wish(chunk.id, &policy, true);
-            let why = reserve::explain(self, &wish, normal, normal.saturating_sub(missing));
-            format!("{}: {why}", self.what_is(volume))
-        })
-    }
-
-    /// Takes out the current replicas beyond the normal number: those on departing servers first, then those that share
-    /// a domain, then those on another tier, on silent servers, on those on probation and on the fullest. Does
-    /// nothing until enough others are current.
-    fn drop_surplus(&self, chunk: &mut Chunk, policy: &Policy) {
-        if self.is_torn(chunk) {
-            return self.drop_covered(chunk);
-        }
-        let normal = usize::from(chunk.replicas_normal);
-        let census = self.census(chunk);
-        let is_complete = census.staying >= normal && census.staying + census.departing != normal;
-        if !is_complete || self.on_hold() {
-            return;
-        }
-        let mut drop: Vec<CsId> = Vec::new();
-        let mut kept: Vec<CsId> = Vec::new();
-        for cs in chunk.currents() {
-            let stays = self.standing(cs).stays() && !self.is_damaged(chunk, cs);
-            if stays { &mut kept } else { &mut drop }.push(cs);
-        }
-        while kept.len() > normal {
-            let worst = self.least_wanted(chunk, &kept, policy, None);
-            kept.retain(|cs| *cs != worst);
-            drop.push(worst);
-        }
-        // Reads need one that answers.
-        if drop.is_empty() || !kept.iter().any(|cs| self.standing(*cs) == Standing::Good) {
-            return;
-        }
-        chunk.bump();
-        for cs in drop {
-            chunk.take_out(cs, true);
-        }
-    }
-
-    fn drop_covered(&self, chunk: &mut Chunk) {
-        let Some(first) = self.next_covered(chunk, 1) else { return };
-        chunk.bump();
-        chunk.take_out(first, true);
-        while let Some(next) = self.next_covered(chunk, 1) {
-            chunk.take_out(next, true);
-        }
-    }
-
-    /// The server whose copy goes first of those on `kept`. Differences in fill that balance of space allows do not
-    /// count before load does. `coming`: bytes of copies that one of them does not have yet. The replica at the
-    /// volume's home goes only for its failure domain, its tier or its server's state.
-    pub(crate) fn least_wanted(
-        &self,
-        chunk: &Chunk,
-        kept: &[CsId],
-        policy: &Policy,
-        coming: Option<(CsId, u64)>,
-    ) -> CsId {
-        let (level, slack) = (policy.domain as usize, self.balance_slack().max(1));
-        let slots = self.slots();
-        let domain = |cs: CsId| placement::domain_of(slots, cs, level);
-        let local = Home::of_chunk(self, chunk).and_then(|home| home.kept(self, kept));
-        let rank = |cs: &CsId| {
-            let shares = kept.iter().any(|other| other != cs && domain(*other) == domain(*cs));
-            let server = &self.servers[cs];
-            let coming = coming.filter(|(target, _)| target == cs).map_or(0, |(_, bytes)| bytes);
-            let used = u128::from(server.stats.used) + u128::from(coming);
-            let fill = (used * 10_000 / u128::from(server.stats.capacity.max(1))) as u64;
-            (
-                shares,
-                self.standing(*cs) == Standing::Silent,
-                self.probation.has(*cs),
-                self.is_off_tier(*cs, policy),
-                Some(*cs) != local,
-                fill / slack,
-                server.busy,
-                fill,
-                *cs,
-            )
-        };
-        kept.iter().copied().max_by_key(rank).expect("a chunk has copies")
-    }
-
     pub(crate) fn rebuild_done(&mut self, cs: CsId, done: &OrderDone) {
-        let Some((volume, index)) = self.place(cs, done.chunk) else { return };
-        let old = self.chunk(volume, index).expect("the index by server names chunks that exist");
+        let Some((volume, index)) = chunks::place(self.tx, cs, done.chunk) else { return };
+        let old = chunks::chunk(self.tx, volume, index).expect("the index by server names chunks that exist");
         // A rebuild at an earlier version may lack writes of this one; the order is repeated with the new version.
         if old.version != done.version || old.replica(cs).is_none_or(|replica| replica.role != ReplicaRole::Rebuilding)
         {
             return;
         }
-        if done.error.is_none() && witness::is_lacking(self, &old) {
+        if done.error.is_none() && witness::is_lacking(self.tx, self.fleet, &self.upkeep, &old) {
             return;
         }
-        let inode: Inode = self.record(&keys::inode(InodeId(volume.0))).expect("a chunk has a volume");
+        let inode: Inode = self.tx.record(&keys::inode(InodeId(volume.0))).expect("a chunk has a volume");
         let mut new = old.clone();
         new.bump();
         if let Some(error) = &done.error {
-            let has_source = self.census(&old).online > 0;
+            let has_source = census(self.tx, self.fleet, &self.upkeep, &old).online > 0;
             let next = if has_source { "another server is tried" } else { "none of the source servers is reachable" };
             let text = format!("{cs} could not rebuild {}: {}; {next}", old.id, short(error));
-            self.tell_of_copy(Severity::Warning, "MDS-5010", cs, text);
+            health_events::tell_of_copy(self.tx, Severity::Warning, "MDS-5010", cs, text);
             // Without a source it is nobody's fault here: the old copy is good for a start when one returns.
-            self.take_out_unfinished(&mut new, cs, has_source);
+            take_out_unfinished(self.tx, self.fleet, &self.upkeep, &mut new, cs, has_source);
         } else {
             let replica = new.replicas.iter_mut().find(|replica| replica.cs == cs).expect("found above");
             *replica = Replica { cs, role: ReplicaRole::Current, since: done.version };
             new.is_held_by(cs);
-            witness::tell_of_rebuild(self, volume, &old);
-            losses::note_rebuilt(self, (volume, index), old.id, cs);
-            let is_refilled = losses::is_refilling(self, (volume, index), &old, cs);
-            if is_refilled && self.is_given_up(&old) {
+            witness::tell_of_rebuild(self.tx, self.fleet, &self.upkeep, volume, &old);
+            self.damage().note_rebuilt((volume, index), old.id, cs);
+            let is_refilled = losses::is_refilling(self.tx, &self.upkeep, (volume, index), &old, cs);
+            if is_refilled && is_given_up(self.fleet, &old) {
                 new.replicas.retain(|replica| old.currents().all(|removed| removed != replica.cs));
                 new.holders.retain(|holder| *holder == cs);
             }
             match done.lost {
-                Some(block) if is_refilled => self.mark(&old, cs, block, true),
-                Some(block) => self.note_lost((volume, index), &old, &mut new, cs, done, block),
+                Some(block) if is_refilled => self.damage().mark(&old, cs, block, true),
+                Some(block) => self.damage().note_lost((volume, index), &old, &mut new, cs, done, block),
                 None => {
                     new.gathered.clear();
-                    if self.is_marked(&old, cs) {
+                    if damaged::is_marked(&self.upkeep, &old, cs) {
                         // What was damaged may have been written since.
-                        self.mark(&old, cs, 0, true);
+                        self.damage().mark(&old, cs, 0, true);
                     }
                 }
             }
-            self.drop_surplus(&mut new, &inode.policy);
+            drop_surplus(self.tx, self.sessions, self.fleet, &self.upkeep, &mut new, &inode.policy);
         }
-        self.change_chunk(volume, index, &old, &mut new);
-        done.lost.into_iter().for_each(|block| losses::note_first(self, (volume, index), &new, block));
+        self.chunks().change_chunk(volume, index, &old, &mut new);
+        done.lost.into_iter().for_each(|block| self.damage().note_first((volume, index), &new, block));
         self.next_for(cs);
     }
 
-    /// Takes out a copy that could not be completed. It is deleted, unless it may have what no copy in reach has: then
-    /// it is tried again, but after a pause and after other servers.
-    pub(crate) fn take_out_unfinished(&self, chunk: &mut Chunk, cs: CsId, may_delete: bool) {
-        let is_kept = may_delete && !self.may_go(chunk, cs);
-        chunk.take_out(cs, may_delete && !is_kept);
-        chunk.stale.iter_mut().filter(|stale| stale.cs == cs).for_each(|stale| stale.failed = is_kept);
-        let priority = self.evaluate(chunk).1.unwrap_or(PRIORITY_DEGRADED);
-        let wait_ns = match priority {
-            PRIORITY_TIDY if is_kept => RETRY_OLD_NS,
-            _ if is_kept => RETRY_NO_TARGET_NS,
-            _ => RETRY_WAIT_NS,
-        };
-        chunk.queued = Some((priority, self.globals.clock_ns + wait_ns));
-    }
-
-    /// True for a server that answers and takes copies.
-    fn has_room(&self, cs: CsId) -> bool {
-        let slots = self.slots();
-        slots.binary_search_by_key(&cs, |slot| slot.cs).is_ok_and(|at| slots[at].repair_weight > 0)
-    }
-
     pub(crate) fn raise_done(&mut self, cs: CsId, done: &OrderDone, order: Order) {
-        let old = self.chunk(order.volume, order.index).expect("a raise order has a chunk");
+        let old = chunks::chunk(self.tx, order.volume, order.index).expect("a raise order has a chunk");
         if done.error.is_none() {
             if done.version == old.version {
-                self.set_order(cs, done.chunk, Some(order), None);
+                self.chunks().set_order(cs, done.chunk, Some(order), None);
             }
             let mut new = old.clone();
             new.is_held_by(cs);
             if new != old {
-                self.change_chunk(order.volume, order.index, &old, &mut new);
+                self.chunks().change_chunk(order.volume, order.index, &old, &mut new);
             }
-            return losses::review(self, (order.volume, order.index), None);
+            return self.damage().review((order.volume, order.index), None);
         }
-        self.set_order(cs, done.chunk, Some(order), None);
+        self.chunks().set_order(cs, done.chunk, Some(order), None);
         // The server does not have what it should: the copy is stale, unless nothing was ever written there. A server
         // whose disk failed keeps its place until it is replaced or comes back.
-        let failed = self.servers.get(&cs).is_none_or(|server| server.failed.is_some());
-        if done.version == old.version && !failed && self.has_better(&old, cs) && old.replica(cs).is_some() {
+        let failed = self.fleet.servers.get(&cs).is_none_or(|server| server.failed.is_some());
+        if done.version == old.version && !failed && has_better(self.fleet, &old, cs) && old.replica(cs).is_some() {
             let mut new = old.clone();
             new.bump();
             new.take_out(cs, false);
-            self.change_chunk(order.volume, order.index, &old, &mut new);
+            self.chunks().change_chunk(order.volume, order.index, &old, &mut new);
         }
     }
 
-    /// True when the set has a current copy to rely on in place of the one on `cs`, which is missing or stale. A chunk
-    /// that nobody is known to have created is missing everywhere: it is made where a server answers, so one such place
-    /// stays.
-    fn has_better(&self, chunk: &Chunk, cs: CsId) -> bool {
-        let is_created = chunk.currents().any(|cs| chunk.holders.contains(&cs));
-        chunk.currents().any(|other| other != cs && (is_created || self.standing(other).answers()))
-    }
-
     pub(crate) fn delete_done(&mut self, cs: CsId, done: &OrderDone, order: Order) {
-        self.set_order(cs, done.chunk, Some(order), None);
-        let Some((volume, index)) = self.place(cs, done.chunk) else { return };
-        let old = self.chunk(volume, index).expect("the index by server names chunks that exist");
+        self.chunks().set_order(cs, done.chunk, Some(order), None);
+        let Some((volume, index)) = chunks::place(self.tx, cs, done.chunk) else { return };
+        let old = chunks::chunk(self.tx, volume, index).expect("the index by server names chunks that exist");
         let mut new = old.clone();
         match &done.error {
             None => new.stale.retain(|stale| stale.cs != cs),
             Some(_) => {
                 // Try again later, with the version of then.
                 new.stale.iter_mut().filter(|stale| stale.cs == cs).for_each(|stale| stale.deleting = false);
-                if let Some(priority) = self.evaluate(&new).1 {
-                    new.queued = Some((priority, self.globals.clock_ns + RETRY_NO_TARGET_NS));
+                if let Some(priority) = evaluate(self.tx, self.fleet, &self.upkeep, &new).1 {
+                    new.queued = Some((priority, self.tx.globals.clock_ns + RETRY_NO_TARGET_NS));
                 }
             }
         }
-        self.change_chunk(volume, index, &old, &mut new);
+        self.chunks().change_chunk(volume, index, &old, &mut new);
     }
+}
+
+pub(crate) fn standing(fleet: &Fleet, cs: CsId) -> Standing {
+    fleet.servers.get(&cs).map_or(Standing::Gone, |server| server.standing())
+}
+
+/// True for a copy with a bad block that is to be replaced: a whole one is in reach.
+pub(crate) fn is_damaged(fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk, cs: CsId) -> bool {
+    damaged::is_marked(upkeep, chunk, cs) && !damaged::is_torn(fleet, upkeep, chunk)
+}
+
+/// True when a torn chunk has more copies in reach than it should.
+pub(crate) fn has_extra<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk) -> bool {
+    damaged::is_torn(fleet, upkeep, chunk)
+        && census(tx, fleet, upkeep, chunk).online > usize::from(chunk.replicas_normal)
+}
+
+/// True for a copy that is being made and will not be needed, or never come.
+fn is_lost<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk, cs: CsId) -> bool {
+    let standing = self::standing(fleet, cs);
+    !standing.stays() && (standing == Standing::Gone || damaged::may_go(tx, fleet, upkeep, chunk, cs))
+}
+
+fn census<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk) -> Census {
+    let mut census = Census::default();
+    for replica in &chunk.replicas {
+        let standing = self::standing(fleet, replica.cs);
+        if replica.role == ReplicaRole::Rebuilding {
+            census.rebuilding += usize::from(standing.stays());
+            census.rebuilding_lost += usize::from(is_lost(tx, fleet, upkeep, chunk, replica.cs));
+            continue;
+        }
+        census.online += usize::from(standing.answers());
+        census.silent += usize::from(matches!(standing, Standing::Silent | Standing::SilentLeaving));
+        let damaged = is_damaged(fleet, upkeep, chunk, replica.cs);
+        census.damaged += usize::from(damaged && standing != Standing::Gone);
+        if standing.stays() && !damaged {
+            census.staying += 1;
+        } else {
+            census.departing += 1;
+        }
+    }
+    census
+}
+
+/// The state of a chunk, and the priority with which it needs work, if it does.
+///
+/// A chunk below its minimum only because servers have just become silent is blocked, but nothing is copied for it:
+/// as long as nobody writes, they are expected back; who writes takes them out of the set, and then it is.
+pub(crate) fn evaluate<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk) -> (ChunkState, Option<u8>) {
+    if witness::is_lacking(tx, fleet, upkeep, chunk) {
+        return (ChunkState::Offline, None);
+    }
+    let census = self::census(tx, fleet, upkeep, chunk);
+    let (normal, minimum) = (usize::from(chunk.replicas_normal), usize::from(chunk.minimum));
+    let stale = chunk.stale.iter().any(|stale| !stale.deleting);
+    let is_torn = damaged::is_torn(fleet, upkeep, chunk);
+    let lacks_block =
+        damaged::is_scattered(tx, fleet, upkeep, chunk) || !damaged::returning(tx, fleet, upkeep, chunk).is_empty();
+    let is_short = lacks_block || census.online + census.silent < normal + census.damaged;
+    let current = if is_torn { 0 } else { chunk.current() };
+    let state = state_of([current, census.online, census.silent], [normal, minimum], is_short, stale);
+    let missing = self::missing(tx, fleet, upkeep, chunk, &census) > 0;
+    let surplus = match is_torn {
+        true => damaged::next_covered(tx, fleet, upkeep, chunk, 1).is_some(),
+        false => census.staying >= normal && (census.departing > 0 || census.staying > normal),
+    };
+    let work = if census.online == 0 {
+        // Nothing to copy from; the sweep after a server's return looks again. Copies that were being made end, and
+        // what nobody will ever complete does not hold up a drain.
+        let ends = census.silent == 0 && census.rebuilding + census.rebuilding_lost > 0;
+        let hinders = chunk.stale.iter().any(|stale| !stale.deleting && is_draining(fleet, stale.cs));
+        if ends { Some(PRIORITY_MOVE) } else { (hinders && is_given_up(fleet, chunk)).then_some(PRIORITY_TIDY) }
+    } else if missing {
+        Some(priority_of(state))
+    } else if surplus || census.rebuilding_lost > 0 {
+        Some(PRIORITY_MOVE)
+    } else if is_torn || (stale && census.staying >= normal && census.rebuilding == 0) {
+        Some(PRIORITY_TIDY)
+    } else {
+        None
+    };
+    (stripes::health::state_in_group(tx, fleet, upkeep, chunk, state), work)
+}
+
+/// How many copies are to be begun.
+fn missing<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk, census: &Census) -> usize {
+    let below = usize::from(chunk.replicas_normal).saturating_sub(census.staying + census.rebuilding);
+    let returning = damaged::returning(tx, fleet, upkeep, chunk).len();
+    let gathers = returning == 0 && !chunk.is_replicating() && damaged::is_scattered(tx, fleet, upkeep, chunk);
+    below.max(returning).max(usize::from(gathers))
+}
+
+/// How many copies are to be begun even if all is well with those that are in doubt.
+fn missing_for_certain<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk, census: &Census) -> usize {
+    let is_good =
+        |cs: &CsId| !is_damaged(fleet, upkeep, chunk, *cs) || damaged::is_in_doubt(tx, fleet, upkeep, chunk, *cs);
+    let staying = chunk.currents().filter(|cs| standing(fleet, *cs).stays() && is_good(cs)).count();
+    let below = usize::from(chunk.replicas_normal).saturating_sub(staying + census.rebuilding);
+    below.max(damaged::returning(tx, fleet, upkeep, chunk).len())
+}
+
+fn is_draining(fleet: &Fleet, cs: CsId) -> bool {
+    fleet.servers.get(&cs).is_some_and(|server| server.draining)
+}
+
+/// True when every server with a current copy was removed from the cluster.
+pub(crate) fn is_given_up(fleet: &Fleet, chunk: &Chunk) -> bool {
+    chunk.currents().all(|cs| fleet.servers.get(&cs).is_none_or(|server| server.dropped))
+}
+
+/// Has the copies outside the set deleted. Those of a chunk that was given up are all that is left of it, and go
+/// only where they hold up a drain.
+fn tidy(fleet: &Fleet, chunk: &mut Chunk) {
+    let is_given_up = self::is_given_up(fleet, chunk);
+    let goes = |cs| !is_given_up || is_draining(fleet, cs);
+    chunk.stale.iter_mut().filter(|stale| goes(stale.cs)).for_each(|stale| stale.deleting = true);
+}
+
+/// A copy that makes room for another one on its own server, because no other server can take it: a damaged one
+/// beside a whole one, which has all its blocks, or one that is covered.
+fn replaceable_in_place<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk) -> Option<CsId> {
+    let damaged = |cs: &CsId| standing(fleet, *cs) == Standing::Good && is_damaged(fleet, upkeep, chunk, *cs);
+    chunk.currents().find(damaged).or_else(|| damaged::next_covered(tx, fleet, upkeep, chunk, 0))
+}
+
+/// How many copies a server makes at a time. One for which writes wait does not wait itself until one of the others
+/// is done.
+pub(crate) fn copies_max<K: Kv>(tx: &Tx<K>, priority: u8) -> u32 {
+    let extra = if priority == PRIORITY_BLOCKED { BLOCKED_COPIES_EXTRA } else { 0 };
+    tx.config("mds.wd.rebuilds_per_cs") as u32 + extra
+}
+
+/// Where to make `missing` copies.
+pub(crate) fn targets<K: Kv>(
+    tx: &Tx<K>,
+    fleet: &Fleet,
+    upkeep: &Upkeep,
+    chunk: &Chunk,
+    policy: &Policy,
+    missing: usize,
+) -> (Vec<CsId>, u64) {
+    let priority = priority_of(evaluate(tx, fleet, upkeep, chunk).0);
+    let busy_at = copies_max(tx, priority);
+    let strict = tx.config("mds.alloc.strict_failure_domain") != 0;
+    let is_member =
+        |replica: &&Replica| standing(fleet, replica.cs).stays() && !is_damaged(fleet, upkeep, chunk, replica.cs);
+    let mut members: Vec<CsId> = chunk.replicas.iter().filter(is_member).map(|replica| replica.cs).collect();
+    let mut targets = Vec::new();
+    let mut busy = false;
+    let slots = servers::slots(tx, fleet);
+    let domain = |cs: CsId| placement::domain_of(slots, cs, policy.domain as usize);
+    let is_busy = |cs: &CsId| fleet.servers[cs].rebuilding >= busy_at;
+    let barred = stripes::health::barred_for(tx, fleet, chunk);
+    let may_return = |cs: CsId, members: &[CsId]| {
+        let conflict = strict && members.iter().any(|member| domain(*member) == domain(cs));
+        !conflict && standing(fleet, cs) == Standing::Good && !barred.contains(&cs)
+    };
+    // Freshening takes room as well. But what no copy in reach has only an old one may have, wherever it is.
+    let mut returning = damaged::returning(tx, fleet, upkeep, chunk);
+    returning.retain(|cs| !barred.contains(cs));
+    let full_ones_last = priority == PRIORITY_BLOCKED || returning.is_empty();
+    // A server on probation is passed over only for one that is as good, and for which it is worth waiting.
+    let may_shun = |cs: &CsId| priority != PRIORITY_BLOCKED && tx.globals.brake.is_none() && !returning.contains(cs);
+    let has_spare = |cs: &CsId| probation::spare_for(tx, fleet, chunk, *cs, &members, policy).is_some();
+    let shunned: Vec<CsId> = fleet.probation.servers().filter(may_shun).filter(has_spare).collect();
+    let is_shunned = |cs: CsId| shunned.contains(&cs);
+    // A returned server needs only what changed since it went.
+    let mut last_ones = Vec::new();
+    for stale in chunk.stale.iter().filter(|stale| !stale.deleting && !config::on_hold(tx)) {
+        if stale.failed || is_shunned(stale.cs) || (full_ones_last && !has_room(tx, fleet, stale.cs)) {
+            last_ones.push(stale.cs);
+            continue;
+        }
+        if targets.len() == missing || !(returning.contains(&stale.cs) || may_return(stale.cs, &members)) {
+            continue;
+        }
+        if is_busy(&stale.cs) {
+            busy = true;
+            continue;
+        }
+        members.push(stale.cs);
+        targets.push(stale.cs);
+    }
+    if targets.len() == missing || busy {
+        return (targets, RETRY_BUSY_NS);
+    }
+    let may_come = |cs: CsId| standing(fleet, cs) == Standing::Silent && !is_shunned(cs);
+    let is_awaited = chunk.stale.iter().any(|stale| !stale.deleting && may_come(stale.cs));
+    if tx.globals.brake.is_some() || (is_awaited && priority != PRIORITY_BLOCKED) {
+        return (targets, RETRY_WAIT_NS);
+    }
+    let mut excluded: Vec<CsId> = chunk.servers().chain(barred.iter().copied()).collect();
+    // The last free space goes only to a drain, or to a chunk that waits for a copy or could lose data without it.
+    let may_wait = matches!(priority, PRIORITY_URGENT | PRIORITY_DEGRADED)
+        && members.len() > 1
+        && !damaged::is_torn(fleet, upkeep, chunk);
+    let size = may_wait.then(|| reserve::replica_size(fleet, chunk, policy));
+    excluded.extend(size.into_iter().flat_map(|size| reserve::too_full(tx, fleet, size, false)));
+    let unavailable = excluded.len();
+    let is_copying = |cs: &CsId| fleet.servers[cs].rebuilding > 0;
+    excluded.extend(size.into_iter().flat_map(|size| reserve::too_full(tx, fleet, size, true)).filter(is_copying));
+    excluded.extend(fleet.servers.iter().filter(|(_, server)| server.rebuilding >= busy_at).map(|(cs, _)| cs));
+    let any_busy = excluded.len() > unavailable;
+    if any_busy {
+        // Waiting for a busy server is better than a replica that would hold up writes again.
+        excluded.extend(&shunned);
+        last_ones.retain(|cs| !is_shunned(*cs));
+    }
+    // An old copy needs room for what changed only: it comes before new ones that may not fit, and fail in turn.
+    if last_ones.iter().any(|cs| !chunk.has_failed(*cs) && !is_shunned(*cs) && may_return(*cs, &members)) {
+        excluded.extend(fleet.servers.keys().filter(|cs| out_of_space::is_tight(fleet, **cs, policy)));
+    }
+    let count = missing - targets.len();
+    let wish =
+        PlacementRequest { count, members: &members, excluded: &excluded, ..chunks::wish(tx, chunk.id, policy, true) };
+    let found = probation::choose(tx, fleet, &wish);
+    targets.extend(&found);
+    members.extend(&found);
+    // With nowhere else to go a full server is tried, and one that failed before: below the minimum nobody could
+    // even trim, and what was trimmed meanwhile frees what its old copy takes, which nothing else would ever do.
+    for cs in last_ones.into_iter().filter(|_| !planted!("full_copy_never_freshened")) {
+        if targets.len() < missing && may_return(cs, &members) && !is_busy(&cs) {
+            members.push(cs);
+            targets.push(cs);
+        }
+    }
+    let retry_ns = if any_busy { RETRY_BUSY_NS } else { RETRY_NO_TARGET_NS };
+    (targets, retry_ns)
+}
+
+/// Why a chunk gets no further copy, if it lacks one and no server can take it.
+pub(crate) fn why_no_copy<K: Kv>(
+    tx: &Tx<K>,
+    fleet: &Fleet,
+    upkeep: &Upkeep,
+    volume: VolumeId,
+    index: u64,
+) -> Option<String> {
+    let chunk = chunks::chunk(tx, volume, index)?;
+    let Inode { policy, .. } = tx.record(&keys::inode(InodeId(volume.0)))?;
+    let (census, normal) = (self::census(tx, fleet, upkeep, &chunk), usize::from(chunk.replicas_normal));
+    let missing = self::missing(tx, fleet, upkeep, &chunk, &census);
+    if missing == 0 || census.online == 0 || replaceable_in_place(tx, fleet, upkeep, &chunk).is_some() {
+        return None;
+    }
+    let (targets, retry_ns) = self::targets(tx, fleet, upkeep, &chunk, &policy, missing);
+    (targets.is_empty() && retry_ns == RETRY_NO_TARGET_NS).then(|| {
+        let wish = chunks::wish(tx, chunk.id, &policy, true);
+        let why = reserve::explain(tx, fleet, &wish, normal, normal.saturating_sub(missing));
+        format!("{}: {why}", health_events::what_is(tx, volume))
+    })
+}
+
+/// Takes out the current replicas beyond the normal number: those on departing servers first, then those that share
+/// a domain, then those on another tier, on silent servers, on those on probation and on the fullest. Does
+/// nothing until enough others are current.
+fn drop_surplus<K: Kv>(
+    tx: &Tx<K>,
+    sessions: &Sessions,
+    fleet: &Fleet,
+    upkeep: &Upkeep,
+    chunk: &mut Chunk,
+    policy: &Policy,
+) {
+    if damaged::is_torn(fleet, upkeep, chunk) {
+        return drop_covered(tx, fleet, upkeep, chunk);
+    }
+    let normal = usize::from(chunk.replicas_normal);
+    let census = self::census(tx, fleet, upkeep, chunk);
+    let is_complete = census.staying >= normal && census.staying + census.departing != normal;
+    if !is_complete || config::on_hold(tx) {
+        return;
+    }
+    let mut drop: Vec<CsId> = Vec::new();
+    let mut kept: Vec<CsId> = Vec::new();
+    for cs in chunk.currents() {
+        let stays = standing(fleet, cs).stays() && !is_damaged(fleet, upkeep, chunk, cs);
+        if stays { &mut kept } else { &mut drop }.push(cs);
+    }
+    while kept.len() > normal {
+        let worst = least_wanted(tx, sessions, fleet, chunk, &kept, policy, None);
+        kept.retain(|cs| *cs != worst);
+        drop.push(worst);
+    }
+    // Reads need one that answers.
+    if drop.is_empty() || !kept.iter().any(|cs| standing(fleet, *cs) == Standing::Good) {
+        return;
+    }
+    chunk.bump();
+    for cs in drop {
+        chunk.take_out(cs, true);
+    }
+}
+
+fn drop_covered<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, chunk: &mut Chunk) {
+    let Some(first) = damaged::next_covered(tx, fleet, upkeep, chunk, 1) else { return };
+    chunk.bump();
+    chunk.take_out(first, true);
+    while let Some(next) = damaged::next_covered(tx, fleet, upkeep, chunk, 1) {
+        chunk.take_out(next, true);
+    }
+}
+
+/// The server whose copy goes first of those on `kept`. Differences in fill that balance of space allows do not
+/// count before load does. `coming`: bytes of copies that one of them does not have yet. The replica at the
+/// volume's home goes only for its failure domain, its tier or its server's state.
+pub(crate) fn least_wanted<K: Kv>(
+    tx: &Tx<K>,
+    sessions: &Sessions,
+    fleet: &Fleet,
+    chunk: &Chunk,
+    kept: &[CsId],
+    policy: &Policy,
+    coming: Option<(CsId, u64)>,
+) -> CsId {
+    let (level, slack) = (policy.domain as usize, rebalance::balance_slack(tx).max(1));
+    let slots = servers::slots(tx, fleet);
+    let domain = |cs: CsId| placement::domain_of(slots, cs, level);
+    let local = Home::of_chunk(tx, sessions, chunk).and_then(|home| home.kept(tx, fleet, kept));
+    let rank = |cs: &CsId| {
+        let shares = kept.iter().any(|other| other != cs && domain(*other) == domain(*cs));
+        let server = &fleet.servers[cs];
+        let coming = coming.filter(|(target, _)| target == cs).map_or(0, |(_, bytes)| bytes);
+        let used = u128::from(server.stats.used) + u128::from(coming);
+        let fill = (used * 10_000 / u128::from(server.stats.capacity.max(1))) as u64;
+        (
+            shares,
+            standing(fleet, *cs) == Standing::Silent,
+            fleet.probation.has(*cs),
+            relocate::is_off_tier(tx, fleet, *cs, policy),
+            Some(*cs) != local,
+            fill / slack,
+            server.busy,
+            fill,
+            *cs,
+        )
+    };
+    kept.iter().copied().max_by_key(rank).expect("a chunk has copies")
+}
+
+/// Takes out a copy that could not be completed. It is deleted, unless it may have what no copy in reach has: then
+/// it is tried again, but after a pause and after other servers.
+pub(crate) fn take_out_unfinished<K: Kv>(
+    tx: &Tx<K>,
+    fleet: &Fleet,
+    upkeep: &Upkeep,
+    chunk: &mut Chunk,
+    cs: CsId,
+    may_delete: bool,
+) {
+    let is_kept = may_delete && !damaged::may_go(tx, fleet, upkeep, chunk, cs);
+    chunk.take_out(cs, may_delete && !is_kept);
+    chunk.stale.iter_mut().filter(|stale| stale.cs == cs).for_each(|stale| stale.failed = is_kept);
+    let priority = evaluate(tx, fleet, upkeep, chunk).1.unwrap_or(PRIORITY_DEGRADED);
+    let wait_ns = match priority {
+        PRIORITY_TIDY if is_kept => RETRY_OLD_NS,
+        _ if is_kept => RETRY_NO_TARGET_NS,
+        _ => RETRY_WAIT_NS,
+    };
+    chunk.queued = Some((priority, tx.globals.clock_ns + wait_ns));
+}
+
+/// True for a server that answers and takes copies.
+fn has_room<K: Kv>(tx: &Tx<K>, fleet: &Fleet, cs: CsId) -> bool {
+    let slots = servers::slots(tx, fleet);
+    slots.binary_search_by_key(&cs, |slot| slot.cs).is_ok_and(|at| slots[at].repair_weight > 0)
+}
+
+/// True when the set has a current copy to rely on in place of the one on `cs`, which is missing or stale. A chunk
+/// that nobody is known to have created is missing everywhere: it is made where a server answers, so one such place
+/// stays.
+fn has_better(fleet: &Fleet, chunk: &Chunk, cs: CsId) -> bool {
+    let is_created = chunk.currents().any(|cs| chunk.holders.contains(&cs));
+    chunk.currents().any(|other| other != cs && (is_created || standing(fleet, other).answers()))
 }

@@ -1,28 +1,36 @@
 //! Who may fill a chunk server how far. Design: `docs/design/space.md`.
 
+use crate::jobs;
+use crate::layers;
+use crate::nodes::fleet::Fleet;
+use crate::nodes::servers;
+use crate::nodes::sessions::Sessions;
 use crate::redundancy::placement::{self, PlacementRequest, REPAIR_FILL_PER_CENT, Slot};
-use crate::state::Meta;
+use crate::redundancy::upkeep::Upkeep;
+use crate::redundancy::{damaged, repair};
 use crate::storage::kv::Kv;
 use crate::storage::record::{Chunk, Policy, Standing};
 use crate::storage::versioned::DataRole;
+use crate::tx::Tx;
+use crate::volume::chunks;
 use cairn_types::reserve::upkeep_fill_percent;
 use cairn_types::{ChunkId, CsId, Level, VolumeId};
 use cairn_wire::mds::layers::{LAYER_HEADER_OFFSET, LayerState};
 
-pub(crate) fn is_enabled<K: Kv>(meta: &Meta<K>) -> bool {
-    meta.level() >= Level::RESERVE
+pub(crate) fn is_enabled<K: Kv>(tx: &Tx<K>) -> bool {
+    tx.level() >= Level::RESERVE
 }
 
 /// The percentage of a server that moves may fill, and repair unless it is urgent.
-pub(crate) fn upkeep_percent<K: Kv>(meta: &Meta<K>) -> u64 {
-    if is_enabled(meta) { upkeep_fill_percent(meta.config("mds.alloc.fill_margin")) } else { REPAIR_FILL_PER_CENT }
+pub(crate) fn upkeep_percent<K: Kv>(tx: &Tx<K>) -> u64 {
+    if is_enabled(tx) { upkeep_fill_percent(tx.config("mds.alloc.fill_margin")) } else { REPAIR_FILL_PER_CENT }
 }
 
 /// The servers that a further replica of `size` bytes would fill beyond that. `with_coming`: together with the replicas
 /// that they are making.
-pub(crate) fn too_full<K: Kv>(meta: &Meta<K>, size: u64, with_coming: bool) -> impl Iterator<Item = CsId> {
-    let (percent, is_enabled) = (upkeep_percent(meta), is_enabled(meta));
-    meta.servers.iter().filter(move |_| is_enabled).filter_map(move |(cs, server)| {
+pub(crate) fn too_full<K: Kv>(tx: &Tx<K>, fleet: &Fleet, size: u64, with_coming: bool) -> impl Iterator<Item = CsId> {
+    let (percent, is_enabled) = (upkeep_percent(tx), is_enabled(tx));
+    fleet.servers.iter().filter(move |_| is_enabled).filter_map(move |(cs, server)| {
         let count = 1 + if with_coming { u64::from(server.rebuilding) } else { 0 };
         let after = server.stats.used.saturating_add(size.saturating_mul(count));
         (after > server.stats.capacity / 100 * percent).then_some(*cs)
@@ -30,63 +38,82 @@ pub(crate) fn too_full<K: Kv>(meta: &Meta<K>, size: u64, with_coming: bool) -> i
 }
 
 /// True when servers that are too full keep `count` replicas or shards from being placed.
-pub(crate) fn is_tight<K: Kv>(meta: &Meta<K>, policy: &Policy, count: usize) -> bool {
-    let full: Vec<CsId> = too_full(meta, 0, false).filter(|cs| meta.standing(*cs).answers()).collect();
-    let request = PlacementRequest { count, excluded: &full, ..meta.wish(ChunkId(0), policy, false) };
-    !full.is_empty() && placement::choose(&request, meta.slots()).len() < count
+pub(crate) fn is_tight<K: Kv>(tx: &Tx<K>, fleet: &Fleet, policy: &Policy, count: usize) -> bool {
+    let full: Vec<CsId> = too_full(tx, fleet, 0, false).filter(|cs| repair::standing(fleet, *cs).answers()).collect();
+    let request = PlacementRequest { count, excluded: &full, ..chunks::wish(tx, ChunkId(0), policy, false) };
+    !full.is_empty() && placement::choose(&request, servers::slots(tx, fleet)).len() < count
 }
 
 /// An estimate of the bytes in a replica: twice the average on its servers. Only they know the true size.
-pub(crate) fn replica_size<K: Kv>(meta: &Meta<K>, chunk: &Chunk, policy: &Policy) -> u64 {
-    let stats = chunk.currents().filter_map(|cs| meta.servers.get(&cs)).map(|server| &server.stats);
+pub(crate) fn replica_size(fleet: &Fleet, chunk: &Chunk, policy: &Policy) -> u64 {
+    let stats = chunk.currents().filter_map(|cs| fleet.servers.get(&cs)).map(|server| &server.stats);
     let estimates = stats.map(|stats| (stats.used / stats.chunks.max(1)).saturating_mul(2).min(stats.used));
     estimates.max().unwrap_or(0).min(policy.chunk_size())
 }
 
 /// True for a chunk that is placed on full servers unasked, because deleting data needs it.
-pub(crate) fn is_entitled<K: Kv>(meta: &Meta<K>, volume: VolumeId, index: u64, policy: &Policy) -> bool {
+pub(crate) fn is_entitled<K: Kv>(
+    tx: &Tx<K>,
+    sessions: &Sessions,
+    volume: VolumeId,
+    index: u64,
+    policy: &Policy,
+) -> bool {
     let is_header = index >= LAYER_HEADER_OFFSET >> policy.chunk_shift;
-    let is_unpacked = || index == 0 && crate::packs::source_of(meta, volume).is_some();
-    is_enabled(meta) && (is_header || is_written_by_job(meta, volume) || is_unpacked())
+    let is_unpacked = || index == 0 && crate::packs::source_of(tx, volume).is_some();
+    is_enabled(tx) && (is_header || is_written_by_job(tx, sessions, volume) || is_unpacked())
 }
 
-fn is_written_by_job<K: Kv>(meta: &Meta<K>, volume: VolumeId) -> bool {
-    meta.role(volume) == Some(DataRole::Draft) || merged_into(meta, volume).is_some()
+fn is_written_by_job<K: Kv>(tx: &Tx<K>, sessions: &Sessions, volume: VolumeId) -> bool {
+    layers::role(tx, volume) == Some(DataRole::Draft) || merged_into(tx, sessions, volume).is_some()
 }
 
 /// The data volume of the layer that is being merged into this one.
-fn merged_into<K: Kv>(meta: &Meta<K>, data: VolumeId) -> Option<VolumeId> {
-    let DataRole::Layer(id) = meta.role(data)? else { return None };
-    let layer = meta.layer(id).ok().filter(|layer| layer.state == LayerState::Frozen)?;
-    layer.job.filter(|job| meta.is_unfinished(*job))?;
-    Some(meta.layer(*meta.children(id, 1).first()?).ok()?.data)
+fn merged_into<K: Kv>(tx: &Tx<K>, sessions: &Sessions, data: VolumeId) -> Option<VolumeId> {
+    let DataRole::Layer(id) = layers::role(tx, data)? else { return None };
+    let layer = layers::layer(tx, id).ok().filter(|layer| layer.state == LayerState::Frozen)?;
+    layer.job.filter(|job| jobs::is_unfinished(tx, sessions, *job))?;
+    Some(layers::layer(tx, *layers::children(tx, id, 1).first()?).ok()?.data)
 }
 
 /// Places a chunk on servers that may be full. A merge gets those on which it is about to free as much.
-pub(crate) fn place<K: Kv>(meta: &Meta<K>, request: &PlacementRequest<'_>, volume: VolumeId, index: u64) -> Vec<CsId> {
-    let source = merged_into(meta, volume).and_then(|child| meta.chunk(child, index));
+pub(crate) fn place<K: Kv>(
+    tx: &Tx<K>,
+    sessions: &Sessions,
+    fleet: &Fleet,
+    request: &PlacementRequest<'_>,
+    volume: VolumeId,
+    index: u64,
+) -> Vec<CsId> {
+    let source = merged_into(tx, sessions, volume).and_then(|child| chunks::chunk(tx, child, index));
     let others: Vec<CsId> = match source {
-        Some(source) => meta.servers.keys().copied().filter(|cs| source.replica(*cs).is_none()).collect(),
-        None => return choose(meta, request),
+        Some(source) => fleet.servers.keys().copied().filter(|cs| source.replica(*cs).is_none()).collect(),
+        None => return choose(tx, fleet, request),
     };
-    let beside = choose(meta, &PlacementRequest { excluded: &others, ..*request });
-    if beside.len() == request.count { beside } else { choose(meta, request) }
+    let beside = choose(tx, fleet, &PlacementRequest { excluded: &others, ..*request });
+    if beside.len() == request.count { beside } else { choose(tx, fleet, request) }
 }
 
 /// As [`placement::choose`], also among servers that are full.
-pub(crate) fn choose<K: Kv>(meta: &Meta<K>, request: &PlacementRequest<'_>) -> Vec<CsId> {
+pub(crate) fn choose<K: Kv>(tx: &Tx<K>, fleet: &Fleet, request: &PlacementRequest<'_>) -> Vec<CsId> {
     let open = |slot: &Slot| {
-        let weight = slot.repair_weight.max(u64::from(meta.standing(slot.cs) == Standing::Good));
+        let weight = slot.repair_weight.max(u64::from(repair::standing(fleet, slot.cs) == Standing::Good));
         Slot { weight, repair_weight: weight, ..*slot }
     };
-    placement::choose(request, &meta.slots().iter().map(open).collect::<Vec<_>>())
+    placement::choose(request, &servers::slots(tx, fleet).iter().map(open).collect::<Vec<_>>())
 }
 
 /// Says why only `found` of `needed` replicas were placed, and what helps.
-pub(crate) fn explain<K: Kv>(meta: &Meta<K>, request: &PlacementRequest<'_>, needed: usize, found: usize) -> String {
+pub(crate) fn explain<K: Kv>(
+    tx: &Tx<K>,
+    fleet: &Fleet,
+    request: &PlacementRequest<'_>,
+    needed: usize,
+    found: usize,
+) -> String {
     let anywhere = PlacementRequest { count: needed, members: &[], excluded: &[], ..*request };
-    if !is_enabled(meta) || choose(meta, &anywhere).len() < needed {
-        return placement::explain(request, needed, found, meta.slots());
+    if !is_enabled(tx) || choose(tx, fleet, &anywhere).len() < needed {
+        return placement::explain(request, needed, found, servers::slots(tx, fleet));
     }
     format!(
         "{needed} replicas are needed on different {}s, but only {found} can be placed, because the other servers are \
@@ -97,12 +124,21 @@ pub(crate) fn explain<K: Kv>(meta: &Meta<K>, request: &PlacementRequest<'_>, nee
 
 /// True when the chunk keeps its minimum without the replica on `full`, on servers that take new data. A job can wait,
 /// so it costs no replica.
-pub(crate) fn may_leave_behind<K: Kv>(meta: &Meta<K>, volume: VolumeId, chunk: &Chunk, full: CsId) -> bool {
-    let has_space = |cs: &CsId| *cs != full && meta.slots().iter().any(|slot| slot.cs == *cs && slot.weight > 0);
-    let is_sound = |cs: &CsId| !meta.is_marked(chunk, *cs);
-    let is_frozen = |id| meta.layer(id).is_ok_and(|layer| layer.state == LayerState::Frozen);
-    is_enabled(meta)
-        && !is_written_by_job(meta, volume)
-        && !matches!(meta.role(volume), Some(DataRole::Layer(id)) if is_frozen(id))
+pub(crate) fn may_leave_behind<K: Kv>(
+    tx: &Tx<K>,
+    sessions: &Sessions,
+    fleet: &Fleet,
+    upkeep: &Upkeep,
+    volume: VolumeId,
+    chunk: &Chunk,
+    full: CsId,
+) -> bool {
+    let has_space =
+        |cs: &CsId| *cs != full && servers::slots(tx, fleet).iter().any(|slot| slot.cs == *cs && slot.weight > 0);
+    let is_sound = |cs: &CsId| !damaged::is_marked(upkeep, chunk, *cs);
+    let is_frozen = |id| layers::layer(tx, id).is_ok_and(|layer| layer.state == LayerState::Frozen);
+    is_enabled(tx)
+        && !is_written_by_job(tx, sessions, volume)
+        && !matches!(layers::role(tx, volume), Some(DataRole::Layer(id)) if is_frozen(id))
         && chunk.currents().filter(has_space).filter(is_sound).count() >= usize::from(chunk.minimum)
 }

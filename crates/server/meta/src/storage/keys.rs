@@ -147,6 +147,28 @@ pub const DROPPED_LOG: u8 = b',';
 pub const UNCOMPARED: u8 = b'-';
 /// Lost blocks of a chunk: volume, index.
 pub const LOSS: u8 = b'.';
+/// Snapshot of a directory: snapshot.
+pub const DIRECTORY_SNAPSHOT: u8 = b':';
+/// Snapshot of a root: root, snapshot.
+pub const ROOT_SNAPSHOT: u8 = b'/';
+/// Snapshot of a root by name: root, name.
+pub const ROOT_SNAPSHOT_NAME: u8 = b']';
+/// Attempt to take a snapshot of a directory: attempt.
+pub const SNAPSHOT_ATTEMPT: u8 = b';';
+/// What an entry or inode was: root, its key, a zero byte, snapshot.
+pub const SAVED: u8 = b'<';
+/// Saved row of a snapshot: snapshot, the key of the entry or inode.
+pub const SAVED_BY: u8 = b'=';
+/// Root and original of a saved inode: saved inode.
+pub const SAVED_INODE: u8 = b'_';
+/// Saved inode that reads the chunks of a file: file, saved inode.
+pub const BORROWED: u8 = b'?';
+/// Session that preserves borrowed files before it writes: session.
+pub const JOINED: u8 = b'@';
+/// Session that has had an exclusive lease below a directory with a quota: session, directory or 0 for any.
+pub const WRITER: u8 = b'&';
+/// Root of a deleted snapshot that still has rows: snapshot.
+pub const DELETED_SNAPSHOT: u8 = b'[';
 
 /// A snapshot by its name.
 pub fn snapshot(volume: VolumeId, name: &str) -> Vec<u8> {

@@ -4,6 +4,7 @@ use super::record::{Balance, Chunk, Damage, Dentry, Globals, Inode, Order, Serve
 use super::versioned::{Cut, DataRole, Draft, Job, Layer, Sealed, ServiceValue, StripeGroup, VolumeExtras};
 use crate::damage::losses::LostBlocks;
 use crate::directory_quotas::{Charge, Quota, QuotaId};
+use crate::directory_snapshots::{Attempt, Saved};
 use crate::monitor::health_events::{FlapCounter, OutOfReach, Told};
 use crate::moves::Move;
 use crate::nodes::{lineage::Known, removal::Survey};
@@ -11,8 +12,9 @@ use crate::packs::{Pack, PackSums};
 use crate::redundancy::out_of_space::Usage;
 use crate::redundancy::probation::Conduct;
 use crate::volume::exclusion::Exclusion;
-use cairn_types::{ChunkId, ChunkVersion, ClientId, LayerId, MdsId, VolumeId};
+use cairn_types::{ChunkId, ChunkVersion, ClientId, InodeId, LayerId, MdsId, VolumeId};
 use cairn_wire::mds::catalog::Settings;
+use cairn_wire::mds::directory_snapshots::DirectorySnapshot;
 use cairn_wire::mds::facts::EventFact;
 use cairn_wire::mds::layers::Continuity;
 use cairn_wire::mds::small_files::Pointer;
@@ -102,4 +104,9 @@ records! {
     EventFact,
     Conduct,
     LostBlocks,
+    Attempt,
+    DirectorySnapshot,
+    Saved,
+    // The root and the original of a saved inode.
+    (InodeId, InodeId),
 }

@@ -1,9 +1,10 @@
 //! Records of level 3: a version byte, then postcard. Tables: `docs/formats/layers.md`.
 
-use crate::state::{Meta, decode_record};
+use crate::state::decode_record;
 use crate::storage::keys;
 use crate::storage::kv::Kv;
 use crate::storage::schema::Record;
+use crate::tx::Tx;
 use cairn_types::{ClientId, LayerId, VolumeId};
 use cairn_wire::mds::catalog::Limits;
 use cairn_wire::mds::jobs::JobInfo;
@@ -109,6 +110,19 @@ pub struct Cut {
     pub members: Vec<CutMember>,
 }
 
+/// The stage of an attempt to take a snapshot of a directory.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum AttemptStage {
+    /// Waits for the first count of the root.
+    Counting,
+    /// Waits for the writers to flush.
+    Preparing,
+    /// Waits for the writers to pause.
+    Pausing,
+    /// Abandoned for this reason. It stays for a while, so that the next attempt need not count the root again.
+    Aborted(String),
+}
+
 /// A job of the agents.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Job {
@@ -181,16 +195,16 @@ pub struct ServiceValue {
     pub owner: Option<ClientId>,
 }
 
-/// Decodes a record that [`Meta::put_row`] wrote.
+/// Decodes a record that [`Tx::put_row`] wrote.
 pub(crate) fn decode_row<T: DeserializeOwned>(bytes: &[u8]) -> T {
     let (version, body) = bytes.split_first().expect("a record of the metadata state is damaged");
     assert_eq!(*version, VERSION, "I15: a record of an unknown version");
     decode_record(body)
 }
 
-impl<K: Kv> Meta<K> {
+impl<K: Kv> Tx<K> {
     pub(crate) fn row<T: DeserializeOwned>(&self, key: &[u8]) -> Option<T> {
-        self.kv.view(key, |bytes| bytes.map(decode_row))
+        self.kv().view(key, |bytes| bytes.map(decode_row))
     }
 
     pub(crate) fn put_row<T: Record>(&mut self, key: &[u8], row: &T) {
@@ -201,6 +215,6 @@ impl<K: Kv> Meta<K> {
     /// The second numbers above `after` of the keys `table, owner, number`.
     pub(crate) fn index_of(&self, table: u8, owner: u64, after: u64, limit: usize) -> Vec<u64> {
         let (from, to) = (keys::two(table, owner, after.saturating_add(1)), keys::after(&keys::one(table, owner)));
-        self.kv.scan(&from, &to, limit).iter().map(|(key, _)| keys::number(key, 9)).collect()
+        self.kv().scan(&from, &to, limit).iter().map(|(key, _)| keys::number(key, 9)).collect()
     }
 }

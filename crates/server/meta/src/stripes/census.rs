@@ -6,12 +6,16 @@
 use super::health::{LoadedGroup, Member};
 use super::{GroupId, group_id, group_key};
 use crate::monitor::census::{ONLINE, SILENT, Tally, step_records};
-use crate::redundancy::placement;
-use crate::state::Meta;
+use crate::nodes::fleet::Fleet;
+use crate::nodes::servers;
+use crate::redundancy::upkeep::Upkeep;
+use crate::redundancy::{damaged, placement, repair};
 use crate::storage::keys;
 use crate::storage::kv::Kv;
 use crate::storage::record::ChunkState;
 use crate::storage::versioned::GroupHealth;
+use crate::tx::Tx;
+use crate::volume::chunks;
 use cairn_types::{CsId, VolumeId};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -166,43 +170,52 @@ impl GroupCensus {
 }
 
 /// Lists a step of groups, beginning at `from`, to be read by [`read_changed`]. Returns the next group.
-pub(crate) fn list_from<K: Kv>(meta: &mut Meta<K>, from: GroupId) -> Option<GroupId> {
-    let mut page = meta.kv.scan(&group_key(keys::GROUP, from), &[keys::GROUP + 1], step_groups() + 1);
+pub(crate) fn list_from<K: Kv>(tx: &mut Tx<K>, upkeep: &mut Upkeep, from: GroupId) -> Option<GroupId> {
+    let mut page = tx.kv().scan(&group_key(keys::GROUP, from), &[keys::GROUP + 1], step_groups() + 1);
     let next = (page.len() > step_groups()).then(|| page.pop()).flatten();
-    page.iter().for_each(|(key, _)| meta.census.groups.forget(group_id(key)));
+    page.iter().for_each(|(key, _)| upkeep.census.groups.forget(group_id(key)));
     next.map(|(key, _)| group_id(&key))
 }
 
 /// Reads a step of the groups that have changed. True while there are more.
-pub(crate) fn read_changed<K: Kv>(meta: &mut Meta<K>) -> bool {
+pub(crate) fn read_changed<K: Kv>(tx: &mut Tx<K>, fleet: &Fleet, upkeep: &mut Upkeep) -> bool {
     for _ in 0..step_groups() {
-        let Some(id) = meta.census.groups.changed.pop_first() else { break };
-        if let Some(group) = meta.load_group(id) {
-            let Some(servers) = plain_servers(meta, &group).filter(|_| id.1 < NUMBER_MAX) else { continue };
-            meta.census.groups.insert(id, &group, &servers);
+        let Some(id) = upkeep.census.groups.changed.pop_first() else { break };
+        if let Some(group) = super::health::load_group(tx, id) {
+            let Some(servers) = plain_servers(tx, fleet, upkeep, &group).filter(|_| id.1 < NUMBER_MAX) else {
+                continue;
+            };
+            upkeep.census.groups.insert(id, &group, &servers);
         }
-        meta.census.groups.listed.remove(&id);
+        upkeep.census.groups.listed.remove(&id);
     }
-    !meta.census.groups.changed.is_empty()
+    !upkeep.census.groups.changed.is_empty()
 }
 
 /// The correction for servers of these weights, and how many shards on the `swept` ones it covers.
-pub(crate) fn correction<K: Kv>(meta: &Meta<K>, weights: &[u32], swept: &[CsId]) -> Option<(Correction, u64)> {
-    let census = &meta.census.groups;
+pub(crate) fn correction<K: Kv>(
+    tx: &Tx<K>,
+    fleet: &Fleet,
+    upkeep: &Upkeep,
+    weights: &[u32],
+    swept: &[CsId],
+) -> Option<(Correction, u64)> {
+    let census = &upkeep.census.groups;
     let group_of = |(id, cs): &(_, CsId)| {
-        let (volume, index) = meta.place(*cs, *id)?;
-        meta.group_of(volume, &meta.chunk(volume, index)?)
+        let (volume, index) = chunks::place(tx, *cs, *id)?;
+        super::health::group_of(tx, volume, &chunks::chunk(tx, volume, index)?)
     };
     // Damage to a shard that was not healthy anyway changes no record, so its group may still have a row.
-    if census.listed.len() > LISTED_MAX || meta.damaged.iter().filter_map(group_of).any(|id| census.row(id).is_some()) {
+    if census.listed.len() > LISTED_MAX || upkeep.damaged.iter().filter_map(group_of).any(|id| census.row(id).is_some())
+    {
         return None;
     }
     let mut correction = census.correct_rows(weights);
     let mut covered: u64 = swept.iter().filter_map(|cs| census.shards_on.get(cs)).sum();
-    for group in census.listed.iter().filter_map(|id| meta.load_group(*id)) {
-        correction.group(group.record.health, meta.health_of(&group), 1);
+    for group in census.listed.iter().filter_map(|id| super::health::load_group(tx, *id)) {
+        correction.group(group.record.health, super::health::health_of(tx, fleet, upkeep, &group), 1);
         for Member { chunk, .. } in &group.members {
-            correction.shard(chunk.state, meta.evaluate(chunk).0, 1);
+            correction.shard(chunk.state, repair::evaluate(tx, fleet, upkeep, chunk).0, 1);
             covered += chunk.servers().filter(|cs| swept.contains(cs)).count() as u64;
         }
     }
@@ -215,7 +228,7 @@ fn step_groups() -> usize {
 }
 
 /// The server of each shard, if the group is plain.
-fn plain_servers<K: Kv>(meta: &Meta<K>, group: &LoadedGroup) -> Option<Vec<u16>> {
+fn plain_servers<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, group: &LoadedGroup) -> Option<Vec<u16>> {
     if !group.record.spares.is_empty() || group.record.shards.contains(&None) {
         return None;
     }
@@ -223,8 +236,8 @@ fn plain_servers<K: Kv>(meta: &Meta<K>, group: &LoadedGroup) -> Option<Vec<u16>>
     let server = |Member { chunk, .. }: &Member| {
         let [replica] = &chunk.replicas[..] else { return None };
         let is_plain = chunk.stale.is_empty()
-            && !meta.is_marked(chunk, replica.cs)
-            && domains.insert(placement::domain_of(meta.slots(), replica.cs, level));
+            && !damaged::is_marked(upkeep, chunk, replica.cs)
+            && domains.insert(placement::domain_of(servers::slots(tx, fleet), replica.cs, level));
         u16::try_from(replica.cs.0).ok().filter(|_| is_plain)
     };
     group.members.iter().map(server).collect()

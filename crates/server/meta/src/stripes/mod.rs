@@ -6,19 +6,27 @@
 //! Invariant I9: any M shards of a group decode to the same data, and no two are placed in one failure domain.
 
 pub(crate) mod census;
-mod check;
+pub(crate) mod check;
 mod draft;
-mod health;
+pub(crate) mod health;
 pub(crate) mod pruning;
-mod repair;
-mod sealing;
+pub(crate) mod repair;
+pub(crate) mod sealing;
 
 use crate::command::Answer;
+use crate::config;
+use crate::handlers::{ChunkHandler, StripeHandler};
+use crate::layers::{self, merge};
+use crate::nodes::fleet::Fleet;
+use crate::nodes::sessions::Sessions;
+use crate::redundancy::upkeep::Upkeep;
 use crate::state::Meta;
 use crate::storage::keys;
 use crate::storage::kv::Kv;
 use crate::storage::record::{Chunk, ChunkState, Policy};
 use crate::storage::versioned::{DataRole, GroupHealth, Sealed, StripeGroup, decode_row};
+use crate::tx::Tx;
+use crate::volume::chunks;
 use cairn_types::{ChunkId, ChunkVersion, ClientId, CsId, Epoch, InodeId, VolumeId};
 use cairn_wire::mds::layers::{LAYER_HEADER_OFFSET, Marker};
 use cairn_wire::mds::stripes::{ShardEntry, StripeCounts, StripeReply, StripeRequest};
@@ -90,6 +98,13 @@ impl StripeGroup {
 }
 
 impl<K: Kv> Meta<K> {
+    /// Sums over all sealed layers, including those that are being written or freed.
+    pub fn stripe_counts(&self) -> StripeCounts {
+        stripe_counts(&self.tx)
+    }
+}
+
+impl<K: Kv> StripeHandler<'_, K> {
     pub(crate) fn stripe_call(&mut self, client: ClientId, request: StripeRequest) -> Answer {
         use StripeRequest::*;
         match request {
@@ -99,128 +114,53 @@ impl<K: Kv> Meta<K> {
             DraftCommit { data, blocks } => self.draft_commit(client, data, blocks),
             RepairBegin { job, group } => self.repair_begin(client, job, group),
             RepairCommit { job, group, shards } => self.repair_commit(client, job, group, &shards),
-            Pruned { data, blocks } => pruning::note(self, client, data, blocks),
+            Pruned { data, blocks } => pruning::note(self.tx, &self.sessions, client, data, blocks),
             // The answer to a logged call is the same on all servers, so it does not come from the census.
-            Counts => reply(StripeReply::Counts(self.stripe_counts())),
-            Group { .. } | Volumes { .. } | Plan { .. } => self.stripe_query(&request),
-        }
-    }
-
-    pub(crate) fn stripe_query(&self, request: &StripeRequest) -> Answer {
-        match *request {
-            StripeRequest::Counts => {
-                let (recorded, correction) = (self.stripe_counts(), crate::monitor::census::group_correction(self));
-                let degraded = correction.groups(GroupHealth::Degraded, recorded.degraded);
-                let unreadable = correction.groups(GroupHealth::Unreadable, recorded.unreadable);
-                reply(StripeReply::Counts(StripeCounts { degraded, unreadable, ..recorded }))
+            Counts => reply(StripeReply::Counts(stripe_counts(self.tx))),
+            Group { .. } | Volumes { .. } | Plan { .. } => {
+                stripe_query(self.tx, &self.sessions, &self.fleet, &self.upkeep, &request)
             }
-            StripeRequest::Group { data, group } => reply(StripeReply::Group(self.shard_entries((data, group)))),
-            StripeRequest::Volumes { after } => reply(self.encoded_volumes(after)),
-            StripeRequest::Plan { volume } => reply(StripeReply::Plan(self.seal_plan(volume)?)),
-            _ => Err(MdsError::Invalid(format!("not a query: {request:?}"))),
         }
-    }
-
-    /// Sums over all sealed layers, including those that are being written or freed.
-    pub fn stripe_counts(&self) -> StripeCounts {
-        self.row(&[keys::STRIPE_COUNTS]).unwrap_or_default()
-    }
-
-    fn change_stripe_counts(&mut self, change: impl FnOnce(&mut StripeCounts)) {
-        let old = self.stripe_counts();
-        let mut new = old;
-        change(&mut new);
-        if new != old {
-            self.put_row(&[keys::STRIPE_COUNTS], &new);
-        }
-    }
-
-    pub(crate) fn sealed(&self, data: VolumeId) -> Option<Sealed> {
-        self.row(&keys::one(keys::SEALED, data.0))
-    }
-
-    /// The record of a sealed layer that readers may use: it is neither a draft nor dropped.
-    fn sealed_in_use(&self, data: VolumeId) -> Option<Sealed> {
-        self.sealed(data).filter(|_| matches!(self.role(data), Some(DataRole::Layer(_))))
     }
 
     pub(crate) fn set_sealed(&mut self, data: VolumeId, new: Option<&Sealed>) {
         let sizes = |sealed: Option<&Sealed>| {
-            sealed.map(|it| pruning::counted(self, data, it)).map_or((0, 0), |info| (info.data_size(), info.raw_size()))
+            sealed
+                .map(|it| pruning::counted(self.tx, data, it))
+                .map_or((0, 0), |info| (info.data_size(), info.raw_size()))
         };
-        let (before, after) = (sizes(self.sealed(data).as_ref()), sizes(new));
-        self.change_stripe_counts(|counts| {
+        let (before, after) = (sizes(self::sealed(self.tx, data).as_ref()), sizes(new));
+        change_stripe_counts(self.tx, |counts| {
             counts.data_size = counts.data_size - before.0 + after.0;
             counts.raw_size = counts.raw_size - before.1 + after.1;
         });
         match new {
-            Some(sealed) => self.put_row(&keys::one(keys::SEALED, data.0), sealed),
+            Some(sealed) => self.tx.put_row(&keys::one(keys::SEALED, data.0), sealed),
             None => {
-                self.delete(&keys::one(keys::SEALED, data.0));
-                pruning::forget(self, data);
+                self.tx.delete(&keys::one(keys::SEALED, data.0));
+                pruning::forget(self.tx, data);
             }
-        }
-    }
-
-    fn group(&self, id: GroupId) -> Option<StripeGroup> {
-        self.row(&group_key(keys::GROUP, id))
-    }
-
-    /// Replaces the record of a group, or removes it. The caller sees to the roles of its shards.
-    pub(crate) fn set_group(&mut self, id: GroupId, new: Option<&StripeGroup>) {
-        let old = self.group(id);
-        self.census.group_changed(id);
-        self.change_stripe_counts(|counts| {
-            old.iter().for_each(|group| group.tally(counts, -1));
-            new.iter().for_each(|group| group.tally(counts, 1));
-        });
-        match (old.is_some_and(|old| old.needs_attention()), new.is_some_and(StripeGroup::needs_attention)) {
-            (false, true) => self.put(&group_key(keys::UNHEALTHY, id), Vec::new()),
-            (true, false) => self.delete(&group_key(keys::UNHEALTHY, id)),
-            _ => {}
-        }
-        match new {
-            Some(group) => self.put_row(&group_key(keys::GROUP, id), group),
-            None => self.delete(&group_key(keys::GROUP, id)),
         }
     }
 
     /// Stores a group with new members, and evaluates it.
     pub(crate) fn install_group(&mut self, id: GroupId, group: &StripeGroup) {
         for (_, shard) in group.members() {
-            self.put_row(&keys::one(keys::DATA_ROLE, shard.0), &DataRole::Shard(id.0, id.1));
+            self.tx.put_row(&keys::one(keys::DATA_ROLE, shard.0), &DataRole::Shard(id.0, id.1));
         }
-        self.set_group(id, Some(group));
-        self.refresh_group(id);
-    }
-
-    fn shard_chunk(&self, sealed: &Sealed, shard: VolumeId) -> Chunk {
-        self.chunk(shard, sealed.shard_index()).expect("a shard has its chunk")
-    }
-
-    fn shard_entries(&self, id: GroupId) -> Option<Vec<Option<ShardEntry>>> {
-        let sealed = self.sealed_in_use(id.0)?;
-        let entry = |volume: VolumeId| {
-            let chunk = self.shard_chunk(&sealed, volume);
-            ShardEntry {
-                volume,
-                epoch: self.data_inode(volume).lease.epoch,
-                is_reachable: self.is_reachable(&chunk),
-                chunk: self.map_entry(volume, sealed.shard_index(), &chunk),
-            }
-        };
-        Some(self.group(id)?.shards.into_iter().map(|shard| shard.map(entry)).collect())
+        self.chunks().set_group(id, Some(group));
+        self.chunks().refresh_group(id);
     }
 
     /// Makes an empty shard on a server. The caller adds it to a group.
     fn create_shard(&mut self, sealed: &Sealed, cs: CsId) -> VolumeId {
-        let volume = self.create_data(sealed.shard_policy());
-        let mut inode = self.data_inode(volume);
+        let volume = self.layers().create_data(sealed.shard_policy());
+        let mut inode = layers::data_inode(self.tx, &self.sessions, volume);
         // It ends with its chunk, so that its writer allocates none ahead.
         (inode.size, inode.chunks) = (LAYER_HEADER_OFFSET + inode.policy.chunk_size(), 1);
-        self.put_inode(InodeId(volume.0), &inode);
-        let (id, version) = (ChunkId(self.globals.next_chunk), ChunkVersion(1));
-        self.globals.next_chunk += 1;
+        self.tx.put_inode(InodeId(volume.0), &inode);
+        let (id, version) = (ChunkId(self.tx.globals.next_chunk), ChunkVersion(1));
+        self.tx.globals.next_chunk += 1;
         let mut chunk = Chunk {
             id,
             version,
@@ -235,56 +175,48 @@ impl<K: Kv> Meta<K> {
             state: ChunkState::Healthy,
             queued: None,
         };
-        self.set_chunk(volume, sealed.shard_index(), None, Some(&mut chunk), false);
+        self.chunks().set_chunk(volume, sealed.shard_index(), None, Some(&mut chunk), false);
         volume
-    }
-
-    /// Refuses unless each of these shards was released by its writer and is intact.
-    fn check_written(&self, sealed: &Sealed, shards: &[Option<VolumeId>]) -> Result<(), MdsError> {
-        shards.iter().try_for_each(|shard| match shard.filter(|it| self.is_intact(&self.shard_chunk(sealed, *it))) {
-            Some(shard) => self.check_released(shard, Epoch(1)),
-            None => Err(server_failed()),
-        })
     }
 
     /// From now on, a server that does not report one of these shards has lost it.
     fn note_written(&mut self, sealed: &Sealed, shards: &[Option<VolumeId>]) {
         for shard in shards.iter().flatten() {
-            let old = self.shard_chunk(sealed, *shard);
+            let old = shard_chunk(self.tx, sealed, *shard);
             let mut new = old.clone();
             old.currents().for_each(|cs| new.is_held_by(cs));
-            self.change_chunk(*shard, sealed.shard_index(), &old, &mut new);
+            self.chunks().change_chunk(*shard, sealed.shard_index(), &old, &mut new);
         }
     }
 
     /// Frees a shard that has left its group, or the data volume of a draft. A writer may wait for a dead server
     /// forever, so its lease is taken away.
     fn discard(&mut self, volume: VolumeId) {
-        let is_shard = matches!(self.role(volume), Some(DataRole::Shard(..)));
-        self.delete(&keys::one(keys::DATA_ROLE, volume.0));
-        let lease = self.data_inode(volume).lease;
+        let is_shard = matches!(layers::role(self.tx, volume), Some(DataRole::Shard(..)));
+        self.tx.delete(&keys::one(keys::DATA_ROLE, volume.0));
+        let lease = layers::data_inode(self.tx, &self.sessions, volume).lease;
         if let Some(holder) = lease.exclusive {
-            self.lease_release(holder, &[(volume, lease.epoch)]).expect("a release is never refused");
+            self.leases().lease_release(holder, &[(volume, lease.epoch)]).expect("a release is never refused");
         }
         if is_shard {
-            let mut inode = self.data_inode(volume);
-            inode.chunks -= self.free_chunks(volume, 0, u64::MAX, 1) as u64;
-            self.put_inode(InodeId(volume.0), &inode);
+            let mut inode = layers::data_inode(self.tx, &self.sessions, volume);
+            inode.chunks -= self.chunks().free_chunks(volume, 0, u64::MAX, 1) as u64;
+            self.tx.put_inode(InodeId(volume.0), &inode);
         }
-        self.free_data(volume);
+        self.layers().free_data(volume);
     }
 
     /// A data volume is being freed. If it is that of a sealed layer, ticks free the groups.
     pub(crate) fn retire_groups(&mut self, data: VolumeId) {
-        if self.sealed(data).is_some() {
-            self.put(&keys::one(keys::RETIRED, data.0), Vec::new());
+        if sealed(self.tx, data).is_some() {
+            self.tx.put(&keys::one(keys::RETIRED, data.0), Vec::new());
         }
     }
 
     /// The work of a tick. Below level 3 the tables are empty.
     pub(crate) fn run_stripes(&mut self) {
         self.clear_abandoned_drafts();
-        if !self.on_hold() {
+        if !config::on_hold(self.tx) {
             self.free_retired_groups();
         }
         self.run_shard_repair();
@@ -292,12 +224,12 @@ impl<K: Kv> Meta<K> {
 
     fn free_retired_groups(&mut self) {
         let mut budget = step_groups();
-        for (key, _) in self.kv.scan(&[keys::RETIRED], &[keys::RETIRED + 1], budget) {
+        for (key, _) in self.tx.kv().scan(&[keys::RETIRED], &[keys::RETIRED + 1], budget) {
             let data = VolumeId(keys::number(&key, 1));
             let prefix = keys::one(keys::GROUP, data.0);
-            let groups = self.kv.scan(&prefix, &keys::after(&prefix), budget);
+            let groups = self.tx.kv().scan(&prefix, &keys::after(&prefix), budget);
             for (key, value) in &groups {
-                self.set_group(group_id(key), None);
+                self.chunks().set_group(group_id(key), None);
                 decode_row::<StripeGroup>(value).members().for_each(|(_, shard)| self.discard(shard));
             }
             budget -= groups.len();
@@ -305,9 +237,120 @@ impl<K: Kv> Meta<K> {
                 return;
             }
             self.set_sealed(data, None);
-            self.delete(&key);
+            self.tx.delete(&key);
         }
     }
+}
+
+impl<K: Kv> ChunkHandler<'_, K> {
+    /// Replaces the record of a group, or removes it. The caller sees to the roles of its shards.
+    pub(crate) fn set_group(&mut self, id: GroupId, new: Option<&StripeGroup>) {
+        let old = self::group(self.tx, id);
+        self.upkeep.census.group_changed(id);
+        change_stripe_counts(self.tx, |counts| {
+            old.iter().for_each(|group| group.tally(counts, -1));
+            new.iter().for_each(|group| group.tally(counts, 1));
+        });
+        match (old.is_some_and(|old| old.needs_attention()), new.is_some_and(StripeGroup::needs_attention)) {
+            (false, true) => self.tx.put(&group_key(keys::UNHEALTHY, id), Vec::new()),
+            (true, false) => self.tx.delete(&group_key(keys::UNHEALTHY, id)),
+            _ => {}
+        }
+        match new {
+            Some(group) => self.tx.put_row(&group_key(keys::GROUP, id), group),
+            None => self.tx.delete(&group_key(keys::GROUP, id)),
+        }
+    }
+}
+
+pub(crate) fn stripe_query<K: Kv>(
+    tx: &Tx<K>,
+    sessions: &Sessions,
+    fleet: &Fleet,
+    upkeep: &Upkeep,
+    request: &StripeRequest,
+) -> Answer {
+    match *request {
+        StripeRequest::Counts => {
+            let (recorded, correction) =
+                (stripe_counts(tx), crate::monitor::census::group_correction(tx, fleet, upkeep));
+            let degraded = correction.groups(GroupHealth::Degraded, recorded.degraded);
+            let unreadable = correction.groups(GroupHealth::Unreadable, recorded.unreadable);
+            reply(StripeReply::Counts(StripeCounts { degraded, unreadable, ..recorded }))
+        }
+        StripeRequest::Group { data, group } => {
+            reply(StripeReply::Group(shard_entries(tx, sessions, fleet, (data, group))))
+        }
+        StripeRequest::Volumes { after } => reply(sealing::encoded_volumes(tx, after)),
+        StripeRequest::Plan { volume } => reply(StripeReply::Plan(sealing::seal_plan(tx, fleet, volume)?)),
+        _ => Err(MdsError::Invalid(format!("not a query: {request:?}"))),
+    }
+}
+
+pub(crate) fn stripe_counts<K: Kv>(tx: &Tx<K>) -> StripeCounts {
+    tx.row(&[keys::STRIPE_COUNTS]).unwrap_or_default()
+}
+
+fn change_stripe_counts<K: Kv>(tx: &mut Tx<K>, change: impl FnOnce(&mut StripeCounts)) {
+    let old = stripe_counts(tx);
+    let mut new = old;
+    change(&mut new);
+    if new != old {
+        tx.put_row(&[keys::STRIPE_COUNTS], &new);
+    }
+}
+
+pub(crate) fn sealed<K: Kv>(tx: &Tx<K>, data: VolumeId) -> Option<Sealed> {
+    tx.row(&keys::one(keys::SEALED, data.0))
+}
+
+/// The record of a sealed layer that readers may use: it is neither a draft nor dropped.
+fn sealed_in_use<K: Kv>(tx: &Tx<K>, data: VolumeId) -> Option<Sealed> {
+    sealed(tx, data).filter(|_| matches!(layers::role(tx, data), Some(DataRole::Layer(_))))
+}
+
+fn group<K: Kv>(tx: &Tx<K>, id: GroupId) -> Option<StripeGroup> {
+    tx.row(&group_key(keys::GROUP, id))
+}
+
+fn shard_chunk<K: Kv>(tx: &Tx<K>, sealed: &Sealed, shard: VolumeId) -> Chunk {
+    chunks::chunk(tx, shard, sealed.shard_index()).expect("a shard has its chunk")
+}
+
+fn shard_entries<K: Kv>(
+    tx: &Tx<K>,
+    sessions: &Sessions,
+    fleet: &Fleet,
+    id: GroupId,
+) -> Option<Vec<Option<ShardEntry>>> {
+    let sealed = sealed_in_use(tx, id.0)?;
+    let entry = |volume: VolumeId| {
+        let chunk = shard_chunk(tx, &sealed, volume);
+        ShardEntry {
+            volume,
+            epoch: layers::data_inode(tx, sessions, volume).lease.epoch,
+            is_reachable: health::is_reachable(fleet, &chunk),
+            chunk: chunks::map_entry(fleet, volume, sealed.shard_index(), &chunk),
+        }
+    };
+    Some(group(tx, id)?.shards.into_iter().map(|shard| shard.map(entry)).collect())
+}
+
+/// Refuses unless each of these shards was released by its writer and is intact.
+fn check_written<K: Kv>(
+    tx: &Tx<K>,
+    sessions: &Sessions,
+    fleet: &Fleet,
+    upkeep: &Upkeep,
+    sealed: &Sealed,
+    shards: &[Option<VolumeId>],
+) -> Result<(), MdsError> {
+    shards.iter().try_for_each(|shard| {
+        match shard.filter(|it| health::is_intact(fleet, upkeep, &shard_chunk(tx, sealed, *it))) {
+            Some(shard) => merge::check_released(tx, sessions, shard, Epoch(1)),
+            None => Err(server_failed()),
+        }
+    })
 }
 
 fn server_failed() -> MdsError {

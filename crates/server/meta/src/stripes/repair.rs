@@ -3,13 +3,23 @@
 use super::health::LoadedGroup;
 use super::{GroupId, group_id, group_key, own_family, reply};
 use crate::command::Answer;
+use crate::config;
+use crate::handlers::StripeHandler;
+use crate::jobs;
+use crate::layers;
+use crate::monitor::health_events;
+use crate::nodes::fleet::Fleet;
+use crate::nodes::sessions::Sessions;
 use crate::redundancy::placement::PlacementRequest;
 use crate::redundancy::repair::SECOND_NS;
 use crate::redundancy::reserve;
-use crate::state::Meta;
+use crate::redundancy::upkeep::Upkeep;
 use crate::storage::keys;
 use crate::storage::kv::Kv;
 use crate::storage::versioned::{DataRole, Sealed};
+use crate::stripes::{self, draft};
+use crate::tx::Tx;
+use crate::volume::chunks;
 use cairn_types::{ChunkId, ClientId, CsId, InodeId, VolumeId};
 use cairn_wire::mds::jobs::{JobKind, JobState};
 use cairn_wire::mds::stripes::StripeReply;
@@ -22,128 +32,66 @@ fn step_looks() -> usize {
 /// Time between two repair jobs of a layer if the first one failed or was cancelled.
 const RETRY_FAILED_NS: u64 = 300 * SECOND_NS;
 
-impl<K: Kv> Meta<K> {
-    /// Chooses servers for as many of the bad shards of a group as possible. The error says why there are none.
-    fn replacements(&self, group: &LoadedGroup) -> Result<Vec<(u8, CsId)>, String> {
-        let (bad, form) = (self.bad_positions(group), group.sealed.info.form);
-        if bad.is_empty() || self.on_hold() || self.globals.brake.is_some() {
-            return Ok(Vec::new());
-        }
-        let reachable = group.shards().iter().filter(|shard| self.is_reachable(&shard.chunk)).count();
-        if reachable < group.needed() {
-            return Err(format!(
-                "only {reachable} shards of a {} stripe group are reachable, and {} are needed; bring chunk servers back",
-                form.encoding,
-                group.needed()
-            ));
-        }
-        let mut chosen: Vec<(u8, CsId)> = Vec::new();
-        for position in bad {
-            let mut excluded = self.barred_in(group, position);
-            excluded.extend(self.neighbors(&group.sealed, chosen.iter().map(|(_, cs)| *cs)));
-            if reachable + chosen.len() > group.needed() {
-                let size = group.sealed.info.data_size() / u64::from(form.encoding.data);
-                excluded.extend(reserve::too_full(self, size.min(1 << group.sealed.chunk_shift), false));
-            }
-            let chunk = ChunkId(self.globals.next_chunk + chosen.len() as u64);
-            let request =
-                PlacementRequest { excluded: &excluded, ..self.wish(chunk, &group.sealed.shard_policy(), true) };
-            chosen.extend(crate::redundancy::probation::choose(self, &request).pop().map(|cs| (position, cs)));
-        }
-        if chosen.is_empty() {
-            return Err(format!(
-                "a {} stripe group lacks a shard, and every {} with free space has one already; add chunk servers or \
-                 bring them back",
-                form.encoding, form.domain
-            ));
-        }
-        Ok(chosen)
-    }
-
-    fn unhealthy(&self, from: GroupId, end: &[u8]) -> Vec<GroupId> {
-        self.kv
-            .scan(&group_key(keys::UNHEALTHY, from), end, step_looks())
-            .iter()
-            .map(|(key, _)| group_id(key))
-            .collect()
-    }
-
-    /// Why a group is not repaired, if only an operator can change that. The first groups speak for the others.
-    pub(crate) fn why_no_repair(&self) -> Option<String> {
-        let groups = self.unhealthy((VolumeId(0), 0), &[keys::UNHEALTHY + 1]).into_iter();
-        groups.filter(|id| self.sealed_in_use(id.0).is_some()).find_map(|id| {
-            let why = self.replacements(&self.load_group(id)?).err()?;
-            Some(format!("{}: {why}", self.what_is(id.0)))
-        })
-    }
-
+impl<K: Kv> StripeHandler<'_, K> {
     /// Looks at the next unhealthy groups, and queues a job for those that can be repaired.
     pub(super) fn run_shard_repair(&mut self) {
-        let from: GroupId = self.row(&[keys::UNHEALTHY_CURSOR]).unwrap_or_default();
-        let groups = self.unhealthy(from, &[keys::UNHEALTHY + 1]);
+        let from: GroupId = self.tx.row(&[keys::UNHEALTHY_CURSOR]).unwrap_or_default();
+        let groups = unhealthy(self.tx, from, &[keys::UNHEALTHY + 1]);
         let next = groups.get(step_looks() - 1).map_or(GroupId::default(), |(data, group)| (*data, group + 1));
         if next != from {
-            self.put_row(&[keys::UNHEALTHY_CURSOR], &next);
+            self.tx.put_row(&[keys::UNHEALTHY_CURSOR], &next);
         }
         for id in groups {
-            let repairer = self.group(id).and_then(|group| group.repairer);
-            if repairer.is_some_and(|(job, owner)| self.owned_job(owner, job).is_err()) {
+            let repairer = stripes::group(self.tx, id).and_then(|group| group.repairer);
+            if repairer.is_some_and(|(job, owner)| jobs::owned_job(self.tx, &self.sessions, owner, job).is_err()) {
                 self.drop_spares(id);
             }
-            if self.sealed_in_use(id.0).is_some_and(|sealed| self.may_queue_repair(&sealed))
-                && self.load_group(id).is_some_and(|group| self.replacements(&group).is_ok_and(|it| !it.is_empty()))
+            if stripes::sealed_in_use(self.tx, id.0)
+                .is_some_and(|sealed| may_queue_repair(self.tx, &self.sessions, &sealed))
+                && super::health::load_group(self.tx, id).is_some_and(|group| {
+                    replacements(self.tx, &self.fleet, &self.upkeep, &group).is_ok_and(|it| !it.is_empty())
+                })
             {
                 self.queue_repair(id.0);
             }
         }
     }
 
-    fn may_queue_repair(&self, sealed: &Sealed) -> bool {
-        sealed.repair.is_none_or(|(job, queued_ns)| match self.job(job).map(|job| job.info.state) {
-            Ok(JobState::Failed | JobState::Cancelled) => self.globals.clock_ns >= queued_ns + RETRY_FAILED_NS,
-            Ok(state) => state.is_final(),
-            Err(_) => true,
-        })
-    }
-
     /// The unfinished repair job of a sealed layer, which is queued unless it exists.
     pub(crate) fn queue_repair(&mut self, data: VolumeId) -> Option<u64> {
-        let mut sealed = self.sealed_in_use(data)?;
-        if let Some((job, _)) = sealed.repair.filter(|(job, _)| self.is_unfinished(*job)) {
+        let mut sealed = stripes::sealed_in_use(self.tx, data)?;
+        if let Some((job, _)) = sealed.repair.filter(|(job, _)| jobs::is_unfinished(self.tx, &self.sessions, *job)) {
             return Some(job);
         }
-        let subject = self.shown_name(data, &self.inode(InodeId(data.0)).ok()?);
-        let job = self.queue_job(JobKind::Repair { data }, subject, own_family(data));
-        sealed.repair = Some((job, self.globals.clock_ns));
+        let subject = layers::shown_name(self.tx, data, &self.tx.inode(InodeId(data.0)).ok()?);
+        let job = self.jobs().queue_job(JobKind::Repair { data }, subject, own_family(data));
+        sealed.repair = Some((job, self.tx.globals.clock_ns));
         self.set_sealed(data, Some(&sealed));
         Some(job)
     }
 
     fn drop_spares(&mut self, id: GroupId) {
-        let Some(mut group) = self.group(id).filter(|group| group.repairer.is_some()) else { return };
+        let Some(mut group) = stripes::group(self.tx, id).filter(|group| group.repairer.is_some()) else { return };
         let spares = std::mem::take(&mut group.spares);
         group.repairer = None;
-        self.set_group(id, Some(&group));
+        self.chunks().set_group(id, Some(&group));
         spares.into_iter().for_each(|(_, spare)| self.discard(spare));
     }
 
-    fn repaired_layer(&self, client: ClientId, job: u64) -> Result<(VolumeId, Sealed), MdsError> {
-        let JobKind::Repair { data } = self.owned_job(client, job)?.info.kind else {
-            return Err(MdsError::Invalid(format!("job {job} is not a repair")));
-        };
-        Ok((data, self.sealed_in_use(data).ok_or_else(|| MdsError::NotFound("the sealed layer".into()))?))
-    }
-
     pub(super) fn repair_begin(&mut self, client: ClientId, job: u64, from: u64) -> Answer {
-        let (data, sealed) = self.repaired_layer(client, job)?;
+        let (data, sealed) = repaired_layer(self.tx, &self.sessions, client, job)?;
         let answer = |group, shards| {
             reply(StripeReply::Shards { group, shards, sealed: sealed.info, chunk_size: 1 << sealed.chunk_shift })
         };
-        let groups = self.unhealthy((data, from), &keys::after(&keys::one(keys::UNHEALTHY, data.0)));
+        let groups = unhealthy(self.tx, (data, from), &keys::after(&keys::one(keys::UNHEALTHY, data.0)));
         for id in groups.iter().copied() {
             self.drop_spares(id);
-            let group = self.load_group(id).expect("the index names groups that exist");
-            let Some(chosen) = self.replacements(&group).ok().filter(|chosen| !chosen.is_empty()) else { continue };
+            let group = super::health::load_group(self.tx, id).expect("the index names groups that exist");
+            let Some(chosen) =
+                replacements(self.tx, &self.fleet, &self.upkeep, &group).ok().filter(|chosen| !chosen.is_empty())
+            else {
+                continue;
+            };
             let mut record = group.record;
             record.spares =
                 chosen.into_iter().map(|(position, cs)| (position, self.create_shard(&sealed, cs))).collect();
@@ -161,29 +109,111 @@ impl<K: Kv> Meta<K> {
         group: u64,
         spares: &[(u8, VolumeId)],
     ) -> Answer {
-        let (data, sealed) = self.repaired_layer(client, job)?;
-        let record = self.group((data, group)).filter(|it| it.repairer == Some((job, client)) && it.spares == spares);
+        let (data, sealed) = repaired_layer(self.tx, &self.sessions, client, job)?;
+        let record = stripes::group(self.tx, (data, group))
+            .filter(|it| it.repairer == Some((job, client)) && it.spares == spares);
         let mut record = record.ok_or_else(super::server_failed)?;
         let written: Vec<_> = spares.iter().map(|(_, spare)| Some(*spare)).collect();
-        self.check_written(&sealed, &written)?;
+        stripes::check_written(self.tx, &self.sessions, &self.fleet, &self.upkeep, &sealed, &written)?;
         let swap = |(position, spare): &(u8, VolumeId)| record.shards[usize::from(*position)].replace(*spare);
         let replaced: Vec<VolumeId> = spares.iter().filter_map(swap).collect();
         (record.spares, record.repairer) = (Vec::new(), None);
-        self.set_group((data, group), Some(&record));
+        self.chunks().set_group((data, group), Some(&record));
         replaced.into_iter().for_each(|shard| self.discard(shard));
         self.note_written(&sealed, &written);
         Ok(MdsReply::Done)
     }
+}
 
-    /// True when `client` may open this shard or draft, which is written only once.
-    pub(crate) fn may_fill(&self, client: ClientId, volume: VolumeId, role: DataRole) -> bool {
-        let is_writer = match role {
-            DataRole::Shard(data, group) => {
-                let repairer = self.group((data, group)).and_then(|group| group.repairer);
-                repairer.is_some_and(|(_, owner)| owner == client) || self.owned_draft(client, data).is_ok()
-            }
-            _ => self.owned_draft(client, volume).is_ok(),
-        };
-        is_writer && self.data_inode(volume).lease.epoch.0 == 0
+/// Chooses servers for as many of the bad shards of a group as possible. The error says why there are none.
+fn replacements<K: Kv>(
+    tx: &Tx<K>,
+    fleet: &Fleet,
+    upkeep: &Upkeep,
+    group: &LoadedGroup,
+) -> Result<Vec<(u8, CsId)>, String> {
+    let (bad, form) = (super::health::bad_positions(tx, fleet, upkeep, group), group.sealed.info.form);
+    if bad.is_empty() || config::on_hold(tx) || tx.globals.brake.is_some() {
+        return Ok(Vec::new());
     }
+    let reachable = group.shards().iter().filter(|shard| super::health::is_reachable(fleet, &shard.chunk)).count();
+    if reachable < group.needed() {
+        return Err(format!(
+            "only {reachable} shards of a {} stripe group are reachable, and {} are needed; bring chunk servers back",
+            form.encoding,
+            group.needed()
+        ));
+    }
+    let mut chosen: Vec<(u8, CsId)> = Vec::new();
+    for position in bad {
+        let mut excluded = super::health::barred_in(tx, fleet, group, position);
+        excluded.extend(super::health::neighbors(tx, fleet, &group.sealed, chosen.iter().map(|(_, cs)| *cs)));
+        if reachable + chosen.len() > group.needed() {
+            let size = group.sealed.info.data_size() / u64::from(form.encoding.data);
+            excluded.extend(reserve::too_full(tx, fleet, size.min(1 << group.sealed.chunk_shift), false));
+        }
+        let chunk = ChunkId(tx.globals.next_chunk + chosen.len() as u64);
+        let request =
+            PlacementRequest { excluded: &excluded, ..chunks::wish(tx, chunk, &group.sealed.shard_policy(), true) };
+        chosen.extend(crate::redundancy::probation::choose(tx, fleet, &request).pop().map(|cs| (position, cs)));
+    }
+    if chosen.is_empty() {
+        return Err(format!(
+            "a {} stripe group lacks a shard, and every {} with free space has one already; add chunk servers or \
+             bring them back",
+            form.encoding, form.domain
+        ));
+    }
+    Ok(chosen)
+}
+
+fn unhealthy<K: Kv>(tx: &Tx<K>, from: GroupId, end: &[u8]) -> Vec<GroupId> {
+    tx.kv().scan(&group_key(keys::UNHEALTHY, from), end, step_looks()).iter().map(|(key, _)| group_id(key)).collect()
+}
+
+/// Why a group is not repaired, if only an operator can change that. The first groups speak for the others.
+pub(crate) fn why_no_repair<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep) -> Option<String> {
+    let groups = unhealthy(tx, (VolumeId(0), 0), &[keys::UNHEALTHY + 1]).into_iter();
+    groups.filter(|id| stripes::sealed_in_use(tx, id.0).is_some()).find_map(|id| {
+        let why = replacements(tx, fleet, upkeep, &super::health::load_group(tx, id)?).err()?;
+        Some(format!("{}: {why}", health_events::what_is(tx, id.0)))
+    })
+}
+
+fn may_queue_repair<K: Kv>(tx: &Tx<K>, sessions: &Sessions, sealed: &Sealed) -> bool {
+    sealed.repair.is_none_or(|(job, queued_ns)| match jobs::job(tx, sessions, job).map(|job| job.info.state) {
+        Ok(JobState::Failed | JobState::Cancelled) => tx.globals.clock_ns >= queued_ns + RETRY_FAILED_NS,
+        Ok(state) => state.is_final(),
+        Err(_) => true,
+    })
+}
+
+fn repaired_layer<K: Kv>(
+    tx: &Tx<K>,
+    sessions: &Sessions,
+    client: ClientId,
+    job: u64,
+) -> Result<(VolumeId, Sealed), MdsError> {
+    let JobKind::Repair { data } = jobs::owned_job(tx, sessions, client, job)?.info.kind else {
+        return Err(MdsError::Invalid(format!("job {job} is not a repair")));
+    };
+    Ok((data, stripes::sealed_in_use(tx, data).ok_or_else(|| MdsError::NotFound("the sealed layer".into()))?))
+}
+
+/// True when `client` may open this shard or draft, which is written only once.
+pub(crate) fn may_fill<K: Kv>(
+    tx: &Tx<K>,
+    sessions: &Sessions,
+    client: ClientId,
+    volume: VolumeId,
+    role: DataRole,
+) -> bool {
+    let is_writer = match role {
+        DataRole::Shard(data, group) => {
+            let repairer = stripes::group(tx, (data, group)).and_then(|group| group.repairer);
+            repairer.is_some_and(|(_, owner)| owner == client) || draft::owned_draft(tx, sessions, client, data).is_ok()
+        }
+        _ => draft::owned_draft(tx, sessions, client, volume).is_ok(),
+    };
+    is_writer && layers::data_inode(tx, sessions, volume).lease.epoch.0 == 0
 }

@@ -2,11 +2,18 @@
 
 use super::{own_family, reply};
 use crate::command::Answer;
-use crate::state::Meta;
+use crate::config;
+use crate::handlers::StripeHandler;
+use crate::jobs;
+use crate::layers::{self, files};
+use crate::nodes::fleet::Fleet;
+use crate::nodes::servers;
 use crate::storage::keys;
 use crate::storage::kv::Kv;
 use crate::storage::record::{Inode, Policy};
 use crate::storage::versioned::{Layer, VolumeExtras, decode_row};
+use crate::stripes::{self, draft};
+use crate::tx::Tx;
 use cairn_types::{InodeId, LayerId, VolumeId};
 use cairn_wire::mds::jobs::{JobKind, JobState};
 use cairn_wire::mds::layers::{LAYERED_SIZE_MAX, LayerState};
@@ -20,45 +27,7 @@ impl Policy {
     }
 }
 
-impl<K: Kv> Meta<K> {
-    /// The form that a volume wants for its frozen layers; none for replicas.
-    pub(crate) fn form_of(&self, volume: VolumeId) -> Option<SealedForm> {
-        self.layer_owner(volume).ok()?.policy.form(self.extras(volume).encoding).filter(|_| !self.is_small_file(volume))
-    }
-
-    fn is_in_form(&self, layer: &Layer, form: Option<SealedForm>) -> bool {
-        self.sealed(layer.data).map(|sealed| sealed.info.form) == form
-    }
-
-    /// Refuses a form for which the cluster has too few failure domains. A server that is down or full still counts.
-    pub(crate) fn check_form(&self, form: Option<SealedForm>, size: u64) -> Result<(), MdsError> {
-        let Some(SealedForm { encoding, domain, tier }) = form else { return Ok(()) };
-        if size > LAYERED_SIZE_MAX {
-            return Err(MdsError::Refused("a volume with an encoding has at most 1 PiB".into()));
-        }
-        let is_strict = self.config("mds.alloc.strict_tier") != 0;
-        let servers = self.slots().iter().zip(self.servers.values());
-        let usable = servers.filter(|(slot, it)| !it.dropped && !it.draining && (!is_strict || slot.tier == tier));
-        let found = usable.map(|(slot, _)| slot.domains[domain as usize]).collect::<BTreeSet<u32>>().len();
-        if found < encoding.shards() {
-            let in_tier = if is_strict { format!(" in tier {tier}") } else { String::new() };
-            return Err(MdsError::Refused(format!(
-                "encoding={encoding} needs {} failure domains ({domain}s){in_tier}, but the cluster has {found}; add \
-                 chunk servers, or choose fewer shards or a narrower failure-domain",
-                encoding.shards()
-            )));
-        }
-        Ok(())
-    }
-
-    /// Why no layer can be written in this form at present.
-    pub(super) fn obstacle(&self, form: Option<SealedForm>) -> Option<String> {
-        if self.on_hold() {
-            return Some(format!("nothing is sealed or merged while {} is set", crate::recover::HOLD));
-        }
-        self.place_group(form?).err()
-    }
-
+impl<K: Kv> StripeHandler<'_, K> {
     /// Gives a block volume another policy and other extras, and starts to convert its layers if their form changes.
     pub(crate) fn change_volume(
         &mut self,
@@ -67,14 +36,15 @@ impl<K: Kv> Meta<K> {
         (policy, extras): (Policy, VolumeExtras),
         now_ns: u64,
     ) -> Result<(), MdsError> {
-        let (before, after) = (inode.policy.form(self.extras(volume).encoding), policy.form(extras.encoding));
-        let has_data = (inode.chunks > 0 || extras.head.is_some()) && !self.is_small_file(volume);
+        let (before, after) =
+            (inode.policy.form(layers::extras(self.tx, volume).encoding), policy.form(extras.encoding));
+        let has_data = (inode.chunks > 0 || extras.head.is_some()) && !files::is_small_file(self.tx, volume);
         if before != after {
-            self.check_form(after, inode.size)?;
+            check_form(self.tx, &self.fleet, after, inode.size)?;
         }
-        self.set_policy(InodeId(volume.0), inode, policy, now_ns)?;
-        self.change_extras(volume, |old| *old = extras);
-        crate::packs::follow_class(self, InodeId(volume.0));
+        self.volumes().set_policy(InodeId(volume.0), inode, policy, now_ns)?;
+        self.layers().change_extras(volume, |old| *old = extras);
+        self.packs().follow_class(InodeId(volume.0));
         if before != after && has_data {
             self.queue_seal(volume, if after.is_some() { SealEffort::Full } else { SealEffort::Frozen }, true);
         }
@@ -82,9 +52,9 @@ impl<K: Kv> Meta<K> {
     }
 
     pub(crate) fn request_seal(&mut self, volume: VolumeId, effort: SealEffort) -> Answer {
-        self.layer_owner(volume)?;
-        let name = self.owner_name(volume);
-        if !self.needs_sealing_job(volume) {
+        files::layer_owner(self.tx, volume)?;
+        let name = files::owner_name(self.tx, volume);
+        if !needs_sealing_job(self.tx, volume) {
             return Err(MdsError::Refused(format!(
                 "volume `{name}` has no encoding; give it one with `cairn volume set`, such as encoding=3+2"
             )));
@@ -92,95 +62,143 @@ impl<K: Kv> Meta<K> {
         reply(StripeReply::Job(self.queue_seal(volume, effort, effort == SealEffort::Full)))
     }
 
-    /// True for a volume that has an encoding, or sealed layers from an earlier one.
-    pub(crate) fn needs_sealing_job(&self, volume: VolumeId) -> bool {
-        self.extras(volume).encoding.is_some() || self.layers_of(volume).any(|(_, it)| self.sealed(it.data).is_some())
-    }
-
     /// Makes sure that a volume has a sealing job. With `again`, one that is running makes another pass.
     pub(crate) fn queue_seal(&mut self, volume: VolumeId, effort: SealEffort, again: bool) -> u64 {
-        let found = self.unfinished_jobs().find_map(|job| match job.info.kind {
+        let found = jobs::unfinished_jobs(self.tx, &self.sessions).find_map(|job| match job.info.kind {
             JobKind::Seal { volume: of, effort } if of == volume && job.info.state != JobState::Cancelling => {
                 Some((job, effort))
             }
             _ => None,
         });
         let Some((mut job, before)) = found else {
-            let family = self.head(volume).map_or(own_family(volume), |(_, head)| head.marker);
-            let subject = self.owner_name(volume);
-            return self.queue_job(JobKind::Seal { volume, effort }, subject, family);
+            let family = layers::head(self.tx, volume).map_or(own_family(volume), |(_, head)| head.marker);
+            let subject = files::owner_name(self.tx, volume);
+            return self.jobs().queue_job(JobKind::Seal { volume, effort }, subject, family);
         };
         let is_running = job.info.state == JobState::Running;
         if again || !is_running {
             (job.info.kind, job.again) = (JobKind::Seal { volume, effort: effort.max(before) }, is_running);
-            self.put_job(&job);
+            self.jobs().put_job(&job);
         }
         job.info.id
     }
 
     /// A layer was frozen or received.
     pub(crate) fn seal_if_encoded(&mut self, volume: VolumeId) {
-        if self.form_of(volume).is_some() {
+        if form_of(self.tx, volume).is_some() {
             self.queue_seal(volume, SealEffort::Frozen, false);
         }
-    }
-
-    /// The only child of an unnamed frozen layer, through which alone that layer is read.
-    pub(super) fn sole_reader(&self, id: LayerId, layer: &Layer) -> Option<(LayerId, Layer)> {
-        let is_unnamed =
-            layer.snapshot.is_none() && layer.state == LayerState::Frozen && self.pinned_size(id).is_none();
-        let [child] = self.children(id, 2)[..] else { return None };
-        Some((child, self.layer(child).ok().filter(|_| is_unnamed)?))
-    }
-
-    /// The volume whose sealing job has this layer in a run.
-    pub(super) fn reading_volume(&self, id: LayerId, layer: &Layer) -> VolumeId {
-        let readers = std::iter::successors(Some((id, layer.clone())), |(id, it)| self.sole_reader(*id, it));
-        readers.last().map_or(layer.volume, |(_, layer)| layer.volume)
     }
 
     /// Leaves the merge of an unnamed layer to the sealing job if erasure coding is involved, and returns whether it
     /// did. `is_urgent`: an operator has asked for its space.
     pub(crate) fn merge_by_sealing(&mut self, parent: &Layer, child: (LayerId, &Layer), is_urgent: bool) -> bool {
-        let is_sealed = [parent, child.1].iter().any(|layer| self.sealed(layer.data).is_some());
-        if !is_sealed && self.form_of(child.1.volume).is_none() {
+        let is_sealed = [parent, child.1].iter().any(|layer| stripes::sealed(self.tx, layer.data).is_some());
+        if !is_sealed && form_of(self.tx, child.1.volume).is_none() {
             return false;
         }
-        let volume = self.reading_volume(child.0, child.1);
-        let form = self.form_of(volume);
-        let is_due = is_urgent || form.is_none() || !self.is_in_form(parent, form);
-        if is_due && self.layer_owner(volume).is_ok() {
+        let volume = reading_volume(self.tx, child.0, child.1);
+        let form = form_of(self.tx, volume);
+        let is_due = is_urgent || form.is_none() || !is_in_form(self.tx, parent, form);
+        if is_due && files::layer_owner(self.tx, volume).is_ok() {
             self.queue_seal(volume, SealEffort::Frozen, is_urgent || form.is_none());
         }
         true
     }
+}
 
-    pub(super) fn seal_plan(&self, volume: VolumeId) -> Result<SealPlan, MdsError> {
-        self.layer_owner(volume)?;
-        let (form, mut runs) = (self.form_of(volume), Vec::new());
-        for (id, layer) in self.layers_of(volume).filter(|(id, layer)| self.sole_reader(*id, layer).is_none()) {
-            let below = layer.parent.into_iter().flat_map(|parent| self.ancestry(parent));
-            let below = below.take_while(|(id, layer)| self.sole_reader(*id, layer).is_some());
-            let is_frozen = layer.state == LayerState::Frozen;
-            let run: Vec<_> = is_frozen.then_some((id, layer)).into_iter().chain(below).collect();
-            runs.extend(run.first().map(|(top, _)| LayerRun {
-                top: *top,
-                count: run.len() as u32,
-                is_below_head: !is_frozen,
-                is_in_form: run.iter().all(|(_, layer)| self.is_in_form(layer, form)),
-            }));
-        }
-        runs.reverse();
-        Ok(SealPlan { form, obstacle: self.obstacle(form), runs })
-    }
+/// The form that a volume wants for its frozen layers; none for replicas.
+pub(crate) fn form_of<K: Kv>(tx: &Tx<K>, volume: VolumeId) -> Option<SealedForm> {
+    files::layer_owner(tx, volume)
+        .ok()?
+        .policy
+        .form(layers::extras(tx, volume).encoding)
+        .filter(|_| !files::is_small_file(tx, volume))
+}
 
-    pub(super) fn encoded_volumes(&self, after: VolumeId) -> StripeReply {
-        let rows = self.kv.scan(&keys::one(keys::EXTRAS, after.0.saturating_add(1)), &[keys::EXTRAS + 1], LIST_MAX);
-        let id = |(key, _): &(Vec<u8>, Vec<u8>)| VolumeId(keys::number(key, 1));
-        let encoded = rows.iter().filter(|(_, value)| decode_row::<VolumeExtras>(value).encoding.is_some());
-        StripeReply::Volumes(
-            encoded.map(id).filter(|volume| self.form_of(*volume).is_some()).collect(),
-            rows.get(LIST_MAX - 1).map(id),
-        )
+fn is_in_form<K: Kv>(tx: &Tx<K>, layer: &Layer, form: Option<SealedForm>) -> bool {
+    stripes::sealed(tx, layer.data).map(|sealed| sealed.info.form) == form
+}
+
+/// Refuses a form for which the cluster has too few failure domains. A server that is down or full still counts.
+pub(crate) fn check_form<K: Kv>(
+    tx: &Tx<K>,
+    fleet: &Fleet,
+    form: Option<SealedForm>,
+    size: u64,
+) -> Result<(), MdsError> {
+    let Some(SealedForm { encoding, domain, tier }) = form else { return Ok(()) };
+    if size > LAYERED_SIZE_MAX {
+        return Err(MdsError::Refused("a volume with an encoding has at most 1 PiB".into()));
     }
+    let is_strict = tx.config("mds.alloc.strict_tier") != 0;
+    let servers = servers::slots(tx, fleet).iter().zip(fleet.servers.values());
+    let usable = servers.filter(|(slot, it)| !it.dropped && !it.draining && (!is_strict || slot.tier == tier));
+    let found = usable.map(|(slot, _)| slot.domains[domain as usize]).collect::<BTreeSet<u32>>().len();
+    if found < encoding.shards() {
+        let in_tier = if is_strict { format!(" in tier {tier}") } else { String::new() };
+        return Err(MdsError::Refused(format!(
+            "encoding={encoding} needs {} failure domains ({domain}s){in_tier}, but the cluster has {found}; add \
+             chunk servers, or choose fewer shards or a narrower failure-domain",
+            encoding.shards()
+        )));
+    }
+    Ok(())
+}
+
+/// Why no layer can be written in this form at present.
+pub(super) fn obstacle<K: Kv>(tx: &Tx<K>, fleet: &Fleet, form: Option<SealedForm>) -> Option<String> {
+    if config::on_hold(tx) {
+        return Some(format!("nothing is sealed or merged while {} is set", crate::recover::HOLD));
+    }
+    draft::place_group(tx, fleet, form?).err()
+}
+
+/// True for a volume that has an encoding, or sealed layers from an earlier one.
+pub(crate) fn needs_sealing_job<K: Kv>(tx: &Tx<K>, volume: VolumeId) -> bool {
+    layers::extras(tx, volume).encoding.is_some()
+        || layers::layers_of(tx, volume).any(|(_, it)| stripes::sealed(tx, it.data).is_some())
+}
+
+/// The only child of an unnamed frozen layer, through which alone that layer is read.
+pub(super) fn sole_reader<K: Kv>(tx: &Tx<K>, id: LayerId, layer: &Layer) -> Option<(LayerId, Layer)> {
+    let is_unnamed =
+        layer.snapshot.is_none() && layer.state == LayerState::Frozen && files::pinned_size(tx, id).is_none();
+    let [child] = layers::children(tx, id, 2)[..] else { return None };
+    Some((child, layers::layer(tx, child).ok().filter(|_| is_unnamed)?))
+}
+
+/// The volume whose sealing job has this layer in a run.
+pub(super) fn reading_volume<K: Kv>(tx: &Tx<K>, id: LayerId, layer: &Layer) -> VolumeId {
+    let readers = std::iter::successors(Some((id, layer.clone())), |(id, it)| sole_reader(tx, *id, it));
+    readers.last().map_or(layer.volume, |(_, layer)| layer.volume)
+}
+
+pub(super) fn seal_plan<K: Kv>(tx: &Tx<K>, fleet: &Fleet, volume: VolumeId) -> Result<SealPlan, MdsError> {
+    files::layer_owner(tx, volume)?;
+    let (form, mut runs) = (form_of(tx, volume), Vec::new());
+    for (id, layer) in layers::layers_of(tx, volume).filter(|(id, layer)| sole_reader(tx, *id, layer).is_none()) {
+        let below = layer.parent.into_iter().flat_map(|parent| layers::ancestry(tx, parent));
+        let below = below.take_while(|(id, layer)| sole_reader(tx, *id, layer).is_some());
+        let is_frozen = layer.state == LayerState::Frozen;
+        let run: Vec<_> = is_frozen.then_some((id, layer)).into_iter().chain(below).collect();
+        runs.extend(run.first().map(|(top, _)| LayerRun {
+            top: *top,
+            count: run.len() as u32,
+            is_below_head: !is_frozen,
+            is_in_form: run.iter().all(|(_, layer)| is_in_form(tx, layer, form)),
+        }));
+    }
+    runs.reverse();
+    Ok(SealPlan { form, obstacle: obstacle(tx, fleet, form), runs })
+}
+
+pub(super) fn encoded_volumes<K: Kv>(tx: &Tx<K>, after: VolumeId) -> StripeReply {
+    let rows = tx.kv().scan(&keys::one(keys::EXTRAS, after.0.saturating_add(1)), &[keys::EXTRAS + 1], LIST_MAX);
+    let id = |(key, _): &(Vec<u8>, Vec<u8>)| VolumeId(keys::number(key, 1));
+    let encoded = rows.iter().filter(|(_, value)| decode_row::<VolumeExtras>(value).encoding.is_some());
+    StripeReply::Volumes(
+        encoded.map(id).filter(|volume| form_of(tx, *volume).is_some()).collect(),
+        rows.get(LIST_MAX - 1).map(id),
+    )
 }

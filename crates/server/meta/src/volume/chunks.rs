@@ -1,19 +1,30 @@
 //! Chunk maps: allocating and dropping chunks, and changing replica sets.
 //!
-//! Every change to a chunk goes through [`Meta::set_chunk`], which keeps the counters, the repair queue, the per-server
-//! indexes and the outstanding orders consistent with the record. A version change writes a record with a higher
-//! version. The replica set of a given version never changes.
+//! Every change to a chunk goes through [`ChunkHandler::set_chunk`], which keeps the counters, the repair queue, the
+//! per-server indexes and the outstanding orders consistent with the record. A version change writes a record with a
+//! higher version. The replica set of a given version never changes.
 
 use crate::command::Answer;
+use crate::handlers::{ChunkHandler, VolumeHandler};
+use crate::layers;
+use crate::monitor::health_events;
+use crate::namespace;
+use crate::nodes::fleet::Fleet;
+use crate::nodes::removal;
+use crate::nodes::sessions::Sessions;
+use crate::quota;
 use crate::redundancy::background::step_chunks;
 use crate::redundancy::locality::Home;
 use crate::redundancy::placement::PlacementRequest;
-use crate::redundancy::repair::RETRY_WAIT_NS;
+use crate::redundancy::repair::{self, RETRY_WAIT_NS};
 use crate::redundancy::reserve;
-use crate::state::{Meta, decode_record};
+use crate::state::decode_record;
 use crate::storage::keys;
 use crate::storage::kv::Kv;
 use crate::storage::record::{Chunk, ChunkState, Inode, Order, OrderKindRecord, Policy, StaleCopy};
+use crate::stripes;
+use crate::tx::Tx;
+use crate::volume::leases;
 use cairn_stdx::planted;
 use cairn_types::{ChunkId, ChunkVersion, ClientId, CsId, Epoch, InodeId, LayerId, Level, VolumeId};
 use cairn_wire::mds::layers::LAYER_HEADER_OFFSET;
@@ -112,34 +123,7 @@ fn still_dropping(volume: VolumeId) -> MdsError {
     MdsError::Unavailable(format!("{volume} was just truncated, and its chunks are still being deleted"))
 }
 
-impl<K: Kv> Meta<K> {
-    /// A chunk as clients and chunk servers see it.
-    pub(crate) fn map_entry(&self, volume: VolumeId, index: u64, chunk: &Chunk) -> ChunkEntry {
-        ChunkEntry {
-            index,
-            chunk: chunk.id,
-            layer: layer_of(volume),
-            version: chunk.version,
-            minimum: chunk.minimum,
-            replicas: chunk.replicas.clone(),
-            disks: chunk.replicas.iter().map(|replica| self.disk(replica.cs)).collect(),
-        }
-    }
-
-    /// Number of the disk that a server has: zero for its first one, then it rises.
-    pub(crate) fn disk(&self, cs: CsId) -> u32 {
-        self.disks.get(&cs).copied().unwrap_or(0)
-    }
-
-    pub(crate) fn chunk(&self, volume: VolumeId, index: u64) -> Option<Chunk> {
-        self.record(&keys::chunk(volume, index))
-    }
-
-    /// Where a chunk is of which `cs` has a copy.
-    pub(crate) fn place(&self, cs: CsId, chunk: ChunkId) -> Option<(VolumeId, u64)> {
-        self.record(&keys::copy(cs, chunk))
-    }
-
+impl<K: Kv> ChunkHandler<'_, K> {
     /// Replaces a chunk's record (none: it did not or does not exist), with all that follows. `raise` orders the
     /// current replicas to adopt the version, for changes that no lease holder carries out.
     pub(crate) fn set_chunk(
@@ -152,46 +136,46 @@ impl<K: Kv> Meta<K> {
     ) {
         let Some(id) = old.or(new.as_deref()).map(|chunk| chunk.id) else { return };
         let new = new.map(|chunk| {
-            self.check_change(old, chunk);
+            check_change(old, chunk);
             chunk.note_anew(old);
             chunk.note_gathered();
-            let (state, work) = self.evaluate(chunk);
+            let (state, work) = repair::evaluate(self.tx, self.fleet, self.upkeep, chunk);
             chunk.state = state;
             chunk.queued = match (work, chunk.queued) {
                 (None, _) => None,
                 (Some(priority), Some(queued)) if queued.0 == priority => Some(queued),
                 // Nothing is lost by waiting for the one server that has it all: its last words may be on their way.
                 (Some(priority), _) if state == ChunkState::Offline => {
-                    Some((priority, self.globals.clock_ns + RETRY_WAIT_NS))
+                    Some((priority, self.tx.globals.clock_ns + RETRY_WAIT_NS))
                 }
-                (Some(priority), _) => Some((priority, self.globals.clock_ns)),
+                (Some(priority), _) => Some((priority, self.tx.globals.clock_ns)),
             };
             &*chunk
         });
         if let Some(old) = old.filter(|_| !(planted!("chunk_counts_drift") && new.is_none())) {
-            tally(&mut self.globals.counts, old, false);
+            tally(&mut self.tx.globals.counts, old, false);
         }
         if let Some(new) = new {
-            tally(&mut self.globals.counts, new, true);
+            tally(&mut self.tx.globals.counts, new, true);
             if new.state == ChunkState::Offline && old.is_none_or(|old| old.state != ChunkState::Offline) {
-                self.note_offline(volume, new);
+                health_events::note_offline(self.tx, volume, new);
             }
         }
         let (old_queued, new_queued) = (old.and_then(|chunk| chunk.queued), new.and_then(|chunk| chunk.queued));
         if old_queued != new_queued {
             if let Some((priority, due_ns)) = old_queued {
-                self.delete(&keys::queue(priority, due_ns, volume, index));
+                self.tx.delete(&keys::queue(priority, due_ns, volume, index));
             }
             if let Some((priority, due_ns)) = new_queued {
-                self.put(&keys::queue(priority, due_ns, volume, index), Vec::new());
-                self.queue_heads.joined(priority, (due_ns, volume.0, index));
+                self.tx.put(&keys::queue(priority, due_ns, volume, index), Vec::new());
+                self.upkeep.queue_heads.joined(priority, (due_ns, volume.0, index));
             }
         }
-        self.census.replaced((volume, index), old, new);
+        self.upkeep.census.replaced((volume, index), old, new);
         self.index_copies(volume, index, id, old, new);
         crate::damage::losses::chunk_changed(self, (volume, index), id, new);
         if let Some(new) = new.filter(|new| old.is_some_and(|old| old.current() > new.current())) {
-            self.forget_surveys(new);
+            removal::forget_surveys(self.tx, self.fleet, self.upkeep, new);
         }
         if let Some(old) = old {
             // A rebuild needs its sources at the very version, also when the lease holder that should raise them died.
@@ -199,11 +183,11 @@ impl<K: Kv> Meta<K> {
             self.reconcile_orders(volume, index, Some(old), new, raise);
         }
         match new {
-            Some(new) => self.put_record(&keys::chunk(volume, index), new),
-            None => self.delete(&keys::chunk(volume, index)),
+            Some(new) => self.tx.put_record(&keys::chunk(volume, index), new),
+            None => self.tx.delete(&keys::chunk(volume, index)),
         }
-        if let Some(group) = new.and_then(|new| self.group_of(volume, new)) {
-            self.census.group_changed(group);
+        if let Some(group) = new.and_then(|new| stripes::health::group_of(self.tx, volume, new)) {
+            self.upkeep.census.group_changed(group);
             self.refresh_group(group);
         }
     }
@@ -213,23 +197,8 @@ impl<K: Kv> Meta<K> {
     pub(crate) fn change_chunk(&mut self, volume: VolumeId, index: u64, old: &Chunk, new: &mut Chunk) {
         let is_other_version = new.version != old.version;
         self.set_chunk(volume, index, Some(old), Some(new), is_other_version);
-        if is_other_version && let Some(inode) = self.record::<Inode>(&keys::inode(InodeId(volume.0))) {
-            self.push_map_changed(volume, &inode, None);
-        }
-    }
-
-    fn check_change(&self, old: Option<&Chunk>, new: &Chunk) {
-        assert!(new.current() > 0, "rule 13: {} lost its last current replica", new.id);
-        let servers: BTreeSet<CsId> = new.servers().collect();
-        assert_eq!(servers.len(), new.replicas.len() + new.stale.len(), "{} has a server twice", new.id);
-        if let Some(old) = old {
-            let same_set = old.replicas == new.replicas;
-            assert!(
-                new.version > old.version || (new.version == old.version && same_set),
-                "I7: the set of {} changed within {}",
-                new.id,
-                new.version
-            );
+        if is_other_version && let Some(inode) = self.tx.record::<Inode>(&keys::inode(InodeId(volume.0))) {
+            self.tx.push_map_changed(volume, &inode, None);
         }
     }
 
@@ -241,25 +210,25 @@ impl<K: Kv> Meta<K> {
             |chunk: Option<&Chunk>| -> Vec<CsId> { chunk.map_or(Vec::new(), |chunk| chunk.servers().collect()) };
         let (old_replicas, new_replicas) = (replicas(old), replicas(new));
         for cs in old_replicas.iter().filter(|cs| !new_replicas.contains(cs)) {
-            self.delete(&keys::replica(*cs, volume, index));
+            self.tx.delete(&keys::replica(*cs, volume, index));
         }
         for cs in new_replicas.iter().filter(|cs| !old_replicas.contains(cs)) {
-            self.put(&keys::replica(*cs, volume, index), Vec::new());
+            self.tx.put(&keys::replica(*cs, volume, index), Vec::new());
         }
         let (old_copies, new_copies) = (copies(old), copies(new));
         for cs in old_copies.iter().filter(|cs| !new_copies.contains(cs)) {
-            self.delete(&keys::copy(*cs, id));
+            self.tx.delete(&keys::copy(*cs, id));
         }
         // What is known to be damaged stays so for as long as the copy may come back into the set: only what changed
         // meanwhile would be copied to it. What comes after one that is deleted is made anew.
         let may_return = |cs: CsId| new.is_some_and(|new| new.replica(cs).is_some() || new.has_stale(cs));
         for cs in old_copies.iter().filter(|cs| !may_return(**cs)) {
-            if self.damaged.remove(&(id, *cs)) {
-                self.delete(&keys::damaged(*cs, id));
+            if self.upkeep.damaged.remove(&(id, *cs)) {
+                self.tx.delete(&keys::damaged(*cs, id));
             }
         }
         for cs in new_copies.iter().filter(|cs| !old_copies.contains(cs)) {
-            self.put_record(&keys::copy(*cs, id), &(volume, index));
+            self.tx.put_record(&keys::copy(*cs, id), &(volume, index));
         }
     }
 
@@ -277,7 +246,7 @@ impl<K: Kv> Meta<K> {
         let version = old.into_iter().chain(new).map(|chunk| chunk.version).max().unwrap_or_default();
         let servers: BTreeSet<CsId> = old.into_iter().chain(new).flat_map(Chunk::servers).collect();
         for cs in servers {
-            let standing: Option<Order> = self.record(&keys::order(cs, id));
+            let standing: Option<Order> = self.tx.record(&keys::order(cs, id));
             let is_raise = standing.is_some_and(|order| order.kind == OrderKindRecord::Raise);
             let is_check = standing.is_some_and(|order| order.kind == OrderKindRecord::Check);
             let part = new.and_then(|chunk| chunk.replica(cs)).map(|replica| replica.role);
@@ -289,7 +258,7 @@ impl<K: Kv> Meta<K> {
                 Some(ReplicaRole::Current) => is_check.then_some(OrderKindRecord::Check),
                 None => deleting.then_some(OrderKindRecord::Delete),
             };
-            let gone = self.servers.get(&cs).is_none_or(|server| server.dropped);
+            let gone = self.fleet.servers.get(&cs).is_none_or(|server| server.dropped);
             let wanted = kind.filter(|_| !gone).map(|kind| Order { kind, volume, index, version });
             self.set_order(cs, id, standing, wanted);
         }
@@ -304,11 +273,11 @@ impl<K: Kv> Meta<K> {
             let Some(order) = order else { continue };
             match order.kind {
                 OrderKindRecord::Delete => {
-                    let deleting = &mut self.globals.counts.deleting;
+                    let deleting = &mut self.tx.globals.counts.deleting;
                     *deleting = deleting.checked_add_signed(delta).expect("delete orders are counted");
                 }
                 OrderKindRecord::Rebuild => {
-                    if let Some(server) = self.servers.get_mut(&cs) {
+                    if let Some(server) = self.fleet.servers.get_mut(&cs) {
                         server.rebuilding =
                             server.rebuilding.checked_add_signed(delta as i32).expect("orders are counted");
                     }
@@ -316,30 +285,55 @@ impl<K: Kv> Meta<K> {
                 OrderKindRecord::Raise | OrderKindRecord::Check => {}
             }
         }
-        self.orders.replaced(cs, chunk, old, new);
+        self.upkeep.orders.replaced(cs, chunk, old, new);
         match new {
             Some(order) => {
-                self.put_record(&keys::order(cs, chunk), &order);
-                self.push_orders(cs);
+                self.tx.put_record(&keys::order(cs, chunk), &order);
+                self.tx.push_orders(cs);
             }
-            None => self.delete(&keys::order(cs, chunk)),
+            None => self.tx.delete(&keys::order(cs, chunk)),
         }
     }
 
-    pub(crate) fn chunk_map(&self, volume: VolumeId, index: u64, limit: u32) -> Answer {
-        self.volume_inode(volume)?;
-        let end = keys::after(&keys::one(keys::CHUNK, volume.0));
-        let limit = (limit as usize).clamp(1, LIST_MAX);
-        // What is being dropped is gone for everybody.
-        let dropping = self.dropping(volume);
-        let mut chunks = self.kv.scan(&keys::chunk(volume, index), &keys::chunk(volume, dropping.start), limit);
-        let behind = keys::chunk(volume, index.max(dropping.end));
-        chunks.extend(self.kv.scan(&behind, &end, limit - chunks.len()));
-        let entries =
-            chunks.iter().map(|(key, value)| self.map_entry(volume, keys::number(key, 9), &decode_record(value)));
-        Ok(MdsReply::Chunks(entries.collect()))
+    /// Frees chunks of a volume. What is too much for one command is left to ticks; nobody sees those chunks any more,
+    /// and new ones in their places have to wait. The caller writes the inode.
+    pub(crate) fn drop_chunks(
+        &mut self,
+        volume: VolumeId,
+        inode: &mut Inode,
+        indexes: Range<u64>,
+    ) -> Result<(), MdsError> {
+        if inode.chunks == 0 {
+            return Ok(());
+        }
+        let running = dropping(self.tx, volume);
+        if !running.is_empty() {
+            if indexes.start > running.end || running.start > indexes.end {
+                return Err(still_dropping(volume));
+            }
+            let both = running.start.min(indexes.start)..running.end.max(indexes.end);
+            self.tx.put_record(&keys::one(keys::DROP, volume.0), &both);
+            return Ok(());
+        }
+        inode.chunks -= self.free_chunks(volume, indexes.start, indexes.end, step_chunks()) as u64;
+        if let Some(rest) = rest_of_drop(self.tx, volume, indexes) {
+            self.tx.put_record(&keys::one(keys::DROP, volume.0), &rest);
+        }
+        Ok(())
     }
 
+    /// Frees at most `limit` chunks with `from <= index < to`; the caller updates the inode. Returns how many.
+    pub(crate) fn free_chunks(&mut self, volume: VolumeId, from: u64, to: u64, limit: usize) -> usize {
+        let chunks = self.tx.kv().scan(&keys::chunk(volume, from), &chunks_end(volume, to), limit);
+        for (key, value) in &chunks {
+            let chunk: Chunk = decode_record(value);
+            self.set_chunk(volume, keys::number(key, 9), Some(&chunk), None, false);
+        }
+        chunks.len()
+    }
+}
+
+impl<K: Kv> VolumeHandler<'_, K> {
     pub(crate) fn chunk_allocate(
         &mut self,
         client: ClientId,
@@ -348,40 +342,34 @@ impl<K: Kv> Meta<K> {
         indexes: &[u64],
         is_reserved: bool,
     ) -> Answer {
-        let mut inode = self.held_inode(client, volume, epoch, true)?;
-        if inode.kind == InodeKind::File && self.role(volume).is_none() && self.key_of(InodeId(volume.0)).is_some() {
-            return Err(MdsError::Refused(format!("{volume} is encrypted, and takes data only through its layers")));
-        }
-        let limit = match inode.kind {
-            InodeKind::Volume if !inode.is_hidden() && self.role(volume).is_none() => {
-                inode.size.div_ceil(inode.policy.chunk_size())
-            }
-            _ => crate::namespace::inodes::SIZE_MAX >> inode.policy.chunk_shift,
-        };
-        // A plain volume gets the header of its first layer before the cut.
-        let header = (self.level() >= Level::SERVICES).then_some(LAYER_HEADER_OFFSET >> inode.policy.chunk_shift);
-        if indexes.len() > ALLOCATE_MAX || indexes.iter().any(|index| *index >= limit && Some(*index) != header) {
-            return Err(MdsError::Invalid(format!("at most {ALLOCATE_MAX} indexes below {limit}")));
-        }
-        let dropping = self.dropping(volume);
-        if indexes.iter().any(|index| dropping.contains(index)) {
-            return Err(still_dropping(volume));
-        }
+        let mut inode = leases::held_inode(self.tx, client, volume, epoch, true)?;
+        let header = check_allocation(self.tx, volume, &inode, indexes)?;
         let mut entries = Vec::with_capacity(indexes.len());
         let mut new_chunks = Vec::new();
-        let mut next_chunk = self.globals.next_chunk;
+        let mut next_chunk = self.tx.globals.next_chunk;
         for &index in indexes {
             if new_chunks.iter().any(|(known, _)| *known == index) {
                 continue;
             }
-            if let Some(chunk) = self.chunk(volume, index) {
-                entries.push(self.map_entry(volume, index, &chunk));
+            if let Some(chunk) = self::chunk(self.tx, volume, index) {
+                entries.push(map_entry(&self.fleet, volume, index, &chunk));
                 continue;
             }
-            let is_reserved = is_reserved || reserve::is_entitled(self, volume, index, &inode.policy);
+            let is_reserved =
+                is_reserved || reserve::is_entitled(self.tx, &self.sessions, volume, index, &inode.policy);
             // A header is needed to take or delete a snapshot.
-            if let Some(refusal) = self.quota_refusal(client).filter(|_| !is_reserved && Some(index) != header) {
-                self.report_no_space(inode.policy.minimum.into(), volume, client, &refusal);
+            if let Some(refusal) = quota::quota_refusal(self.tx, &self.sessions, &self.fleet, client)
+                .filter(|_| !is_reserved && Some(index) != header)
+            {
+                report_no_space(
+                    self.tx,
+                    &self.sessions,
+                    &self.fleet,
+                    inode.policy.minimum.into(),
+                    volume,
+                    client,
+                    &refusal,
+                );
                 return Err(MdsError::NoSpace(refusal));
             }
             let chunk = self.place_chunk(
@@ -394,32 +382,17 @@ impl<K: Kv> Meta<K> {
             next_chunk += 1;
             new_chunks.push((index, chunk));
         }
-        self.globals.next_chunk = next_chunk;
+        self.tx.globals.next_chunk = next_chunk;
         inode.chunks += new_chunks.len() as u64;
         if !new_chunks.is_empty() {
-            self.put_inode(InodeId(volume.0), &inode);
+            self.tx.put_inode(InodeId(volume.0), &inode);
         }
         for (index, mut chunk) in new_chunks {
-            self.set_chunk(volume, index, None, Some(&mut chunk), false);
-            entries.push(self.map_entry(volume, index, &chunk));
+            self.chunks().set_chunk(volume, index, None, Some(&mut chunk), false);
+            entries.push(map_entry(&self.fleet, volume, index, &chunk));
         }
         entries.sort_by_key(|entry| entry.index);
         Ok(MdsReply::Chunks(entries))
-    }
-
-    /// A place wanted for a copy of a chunk with this policy, whatever else is on the servers.
-    pub(crate) fn wish(&self, chunk: ChunkId, policy: &Policy, repair: bool) -> PlacementRequest<'static> {
-        PlacementRequest {
-            chunk,
-            count: 1,
-            domain: policy.domain,
-            tier: policy.tier,
-            strict_domain: self.config("mds.alloc.strict_failure_domain") != 0,
-            strict_tier: self.config("mds.alloc.strict_tier") != 0,
-            repair,
-            members: &[],
-            excluded: &[],
-        }
     }
 
     /// A new chunk on servers of its own choice: as many as wanted, at least as many as writes need. The first is at
@@ -434,22 +407,23 @@ impl<K: Kv> Meta<K> {
         reserved: Option<u64>,
     ) -> Result<Chunk, MdsError> {
         let policy = &inode.policy;
-        let wish = PlacementRequest { count: policy.replicas as usize, ..self.wish(id, policy, false) };
+        let wish = PlacementRequest { count: policy.replicas as usize, ..self::wish(self.tx, id, policy, false) };
         let coming = |cs| Some(earlier.iter().filter(|(_, chunk)| chunk.replica(cs).is_some()).count() as u64);
-        let local = Home::of(self, volume).and_then(|home| home.choose(self, &wish, policy, coming));
+        let local = Home::of(self.tx, &self.sessions, volume)
+            .and_then(|home| home.choose(self.tx, &self.fleet, &wish, policy, coming));
         let mut chosen = Vec::from_iter(local);
         let others = PlacementRequest { count: wish.count - chosen.len(), members: local.as_slice(), ..wish };
-        chosen.extend(crate::redundancy::probation::choose(self, &others));
+        chosen.extend(crate::redundancy::probation::choose(self.tx, &self.fleet, &others));
         let needed = policy.minimum as usize;
         if let Some(index) = reserved.filter(|_| chosen.len() < wish.count) {
-            let anywhere = reserve::place(self, &wish, volume, index);
+            let anywhere = reserve::place(self.tx, &self.sessions, &self.fleet, &wish, volume, index);
             if anywhere.len() > chosen.len() {
                 chosen = anywhere;
             }
         }
         if chosen.len() < needed {
-            let refusal = reserve::explain(self, &wish, needed, chosen.len());
-            self.report_no_space(needed, volume, client, &refusal);
+            let refusal = reserve::explain(self.tx, &self.fleet, &wish, needed, chosen.len());
+            report_no_space(self.tx, &self.sessions, &self.fleet, needed, volume, client, &refusal);
             return Err(MdsError::NoSpace(refusal));
         }
         let version = ChunkVersion(1);
@@ -470,23 +444,6 @@ impl<K: Kv> Meta<K> {
         })
     }
 
-    /// Says once a while what could not be placed, for whom, and why.
-    pub(crate) fn report_no_space(&mut self, needed: usize, volume: VolumeId, client: ClientId, refusal: &str) {
-        let now = self.globals.clock_ns;
-        if self.globals.no_space_reported_ns.is_none_or(|last| now >= last + NO_SPACE_REPORT_NS) {
-            self.globals.no_space_reported_ns = Some(now);
-            let tier = self.inode(InodeId(volume.0)).map_or(0, |inode| inode.policy.tier);
-            let (what, who) = (self.what_is(volume), self.requester(client));
-            let request = format!("{needed} replicas at tier {tier} for {what} by request of {who}");
-            let registered = self.servers.values().filter(|server| !server.dropped).count();
-            let text = match registered < needed {
-                true => format!("cannot allocate {request}, only {registered} chunk servers are registered"),
-                false => format!("failed to allocate {request}: {refusal}"),
-            };
-            self.event(Severity::Warning, "MDS-3001", text);
-        }
-    }
-
     pub(crate) fn chunk_drop(
         &mut self,
         client: ClientId,
@@ -495,60 +452,150 @@ impl<K: Kv> Meta<K> {
         index: u64,
         count: u64,
     ) -> Answer {
-        let mut inode = self.held_inode(client, volume, epoch, true)?;
+        let mut inode = leases::held_inode(self.tx, client, volume, epoch, true)?;
         let before = inode.chunks;
-        self.drop_chunks(volume, &mut inode, index..index.saturating_add(count))?;
+        self.chunks().drop_chunks(volume, &mut inode, index..index.saturating_add(count))?;
         if inode.chunks != before {
-            self.put_inode(InodeId(volume.0), &inode);
+            self.tx.put_inode(InodeId(volume.0), &inode);
         }
         Ok(MdsReply::Done)
     }
+}
 
-    /// Frees chunks of a volume. What is too much for one command is left to ticks; nobody sees those chunks any more,
-    /// and new ones in their places have to wait. The caller writes the inode.
-    pub(crate) fn drop_chunks(
-        &mut self,
-        volume: VolumeId,
-        inode: &mut Inode,
-        indexes: Range<u64>,
-    ) -> Result<(), MdsError> {
-        if inode.chunks == 0 {
-            return Ok(());
-        }
-        let running = self.dropping(volume);
-        if !running.is_empty() {
-            if indexes.start > running.end || running.start > indexes.end {
-                return Err(still_dropping(volume));
-            }
-            let both = running.start.min(indexes.start)..running.end.max(indexes.end);
-            self.put_record(&keys::one(keys::DROP, volume.0), &both);
-            return Ok(());
-        }
-        inode.chunks -= self.free_chunks(volume, indexes.start, indexes.end, step_chunks()) as u64;
-        if let Some(rest) = self.rest_of_drop(volume, indexes) {
-            self.put_record(&keys::one(keys::DROP, volume.0), &rest);
-        }
-        Ok(())
+/// A chunk as clients and chunk servers see it.
+pub(crate) fn map_entry(fleet: &Fleet, volume: VolumeId, index: u64, chunk: &Chunk) -> ChunkEntry {
+    ChunkEntry {
+        index,
+        chunk: chunk.id,
+        layer: layer_of(volume),
+        version: chunk.version,
+        minimum: chunk.minimum,
+        replicas: chunk.replicas.clone(),
+        disks: chunk.replicas.iter().map(|replica| disk(fleet, replica.cs)).collect(),
     }
+}
 
-    /// What a drop has yet to free, if anything: what lies before it may be used again.
-    pub(crate) fn rest_of_drop(&self, volume: VolumeId, indexes: Range<u64>) -> Option<Range<u64>> {
-        let (next, _) = self.kv.scan(&keys::chunk(volume, indexes.start), &chunks_end(volume, indexes.end), 1).pop()?;
-        Some(keys::number(&next, 9)..indexes.end)
-    }
+/// Number of the disk that a server has: zero for its first one, then it rises.
+pub(crate) fn disk(fleet: &Fleet, cs: CsId) -> u32 {
+    fleet.disks.get(&cs).copied().unwrap_or(0)
+}
 
-    /// Indexes whose chunks are being dropped.
-    pub(crate) fn dropping(&self, volume: VolumeId) -> Range<u64> {
-        self.record(&keys::one(keys::DROP, volume.0)).unwrap_or_default()
-    }
+pub(crate) fn chunk<K: Kv>(tx: &Tx<K>, volume: VolumeId, index: u64) -> Option<Chunk> {
+    tx.record(&keys::chunk(volume, index))
+}
 
-    /// Frees at most `limit` chunks with `from <= index < to`; the caller updates the inode. Returns how many.
-    pub(crate) fn free_chunks(&mut self, volume: VolumeId, from: u64, to: u64, limit: usize) -> usize {
-        let chunks = self.kv.scan(&keys::chunk(volume, from), &chunks_end(volume, to), limit);
-        for (key, value) in &chunks {
-            let chunk: Chunk = decode_record(value);
-            self.set_chunk(volume, keys::number(key, 9), Some(&chunk), None, false);
+/// Where a chunk is of which `cs` has a copy.
+pub(crate) fn place<K: Kv>(tx: &Tx<K>, cs: CsId, chunk: ChunkId) -> Option<(VolumeId, u64)> {
+    tx.record(&keys::copy(cs, chunk))
+}
+
+fn check_change(old: Option<&Chunk>, new: &Chunk) {
+    assert!(new.current() > 0, "rule 13: {} lost its last current replica", new.id);
+    let servers: BTreeSet<CsId> = new.servers().collect();
+    assert_eq!(servers.len(), new.replicas.len() + new.stale.len(), "{} has a server twice", new.id);
+    if let Some(old) = old {
+        let same_set = old.replicas == new.replicas;
+        assert!(
+            new.version > old.version || (new.version == old.version && same_set),
+            "I7: the set of {} changed within {}",
+            new.id,
+            new.version
+        );
+    }
+}
+
+pub(crate) fn chunk_map<K: Kv>(tx: &Tx<K>, fleet: &Fleet, volume: VolumeId, index: u64, limit: u32) -> Answer {
+    leases::volume_inode(tx, volume)?;
+    let end = keys::after(&keys::one(keys::CHUNK, volume.0));
+    let limit = (limit as usize).clamp(1, LIST_MAX);
+    // What is being dropped is gone for everybody.
+    let dropping = self::dropping(tx, volume);
+    let mut chunks = tx.kv().scan(&keys::chunk(volume, index), &keys::chunk(volume, dropping.start), limit);
+    let behind = keys::chunk(volume, index.max(dropping.end));
+    chunks.extend(tx.kv().scan(&behind, &end, limit - chunks.len()));
+    let entries =
+        chunks.iter().map(|(key, value)| map_entry(fleet, volume, keys::number(key, 9), &decode_record(value)));
+    Ok(MdsReply::Chunks(entries.collect()))
+}
+
+/// Refuses indexes at which a volume can have no chunk now. Returns the index of its header.
+fn check_allocation<K: Kv>(
+    tx: &Tx<K>,
+    volume: VolumeId,
+    inode: &Inode,
+    indexes: &[u64],
+) -> Result<Option<u64>, MdsError> {
+    if inode.kind == InodeKind::File
+        && layers::role(tx, volume).is_none()
+        && namespace::storage::key_of(tx, InodeId(volume.0)).is_some()
+    {
+        return Err(MdsError::Refused(format!("{volume} is encrypted, and takes data only through its layers")));
+    }
+    let limit = match inode.kind {
+        InodeKind::Volume if !inode.is_hidden() && layers::role(tx, volume).is_none() => {
+            inode.size.div_ceil(inode.policy.chunk_size())
         }
-        chunks.len()
+        _ => crate::namespace::inodes::SIZE_MAX >> inode.policy.chunk_shift,
+    };
+    // A plain volume gets the header of its first layer before the cut.
+    let header = (tx.level() >= Level::SERVICES).then_some(LAYER_HEADER_OFFSET >> inode.policy.chunk_shift);
+    if indexes.len() > ALLOCATE_MAX || indexes.iter().any(|index| *index >= limit && Some(*index) != header) {
+        return Err(MdsError::Invalid(format!("at most {ALLOCATE_MAX} indexes below {limit}")));
     }
+    let dropping = self::dropping(tx, volume);
+    if indexes.iter().any(|index| dropping.contains(index)) {
+        return Err(still_dropping(volume));
+    }
+    Ok(header)
+}
+
+/// A place wanted for a copy of a chunk with this policy, whatever else is on the servers.
+pub(crate) fn wish<K: Kv>(tx: &Tx<K>, chunk: ChunkId, policy: &Policy, repair: bool) -> PlacementRequest<'static> {
+    PlacementRequest {
+        chunk,
+        count: 1,
+        domain: policy.domain,
+        tier: policy.tier,
+        strict_domain: tx.config("mds.alloc.strict_failure_domain") != 0,
+        strict_tier: tx.config("mds.alloc.strict_tier") != 0,
+        repair,
+        members: &[],
+        excluded: &[],
+    }
+}
+
+/// Says once a while what could not be placed, for whom, and why.
+pub(crate) fn report_no_space<K: Kv>(
+    tx: &mut Tx<K>,
+    sessions: &Sessions,
+    fleet: &Fleet,
+    needed: usize,
+    volume: VolumeId,
+    client: ClientId,
+    refusal: &str,
+) {
+    let now = tx.globals.clock_ns;
+    if tx.globals.no_space_reported_ns.is_none_or(|last| now >= last + NO_SPACE_REPORT_NS) {
+        tx.globals.no_space_reported_ns = Some(now);
+        let tier = tx.inode(InodeId(volume.0)).map_or(0, |inode| inode.policy.tier);
+        let (what, who) = (health_events::what_is(tx, volume), health_events::requester(sessions, client));
+        let request = format!("{needed} replicas at tier {tier} for {what} by request of {who}");
+        let registered = fleet.servers.values().filter(|server| !server.dropped).count();
+        let text = match registered < needed {
+            true => format!("cannot allocate {request}, only {registered} chunk servers are registered"),
+            false => format!("failed to allocate {request}: {refusal}"),
+        };
+        tx.event(Severity::Warning, "MDS-3001", text);
+    }
+}
+
+/// What a drop has yet to free, if anything: what lies before it may be used again.
+pub(crate) fn rest_of_drop<K: Kv>(tx: &Tx<K>, volume: VolumeId, indexes: Range<u64>) -> Option<Range<u64>> {
+    let (next, _) = tx.kv().scan(&keys::chunk(volume, indexes.start), &chunks_end(volume, indexes.end), 1).pop()?;
+    Some(keys::number(&next, 9)..indexes.end)
+}
+
+/// Indexes whose chunks are being dropped.
+pub(crate) fn dropping<K: Kv>(tx: &Tx<K>, volume: VolumeId) -> Range<u64> {
+    tx.record(&keys::one(keys::DROP, volume.0)).unwrap_or_default()
 }

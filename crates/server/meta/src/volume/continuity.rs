@@ -1,9 +1,12 @@
 //! The answer to "has anyone written since I held it?". Design: `docs/design/access.md`.
 
 use crate::command::Answer;
-use crate::state::Meta;
+use crate::layers;
+use crate::nodes::sessions::Sessions;
 use crate::storage::keys;
 use crate::storage::kv::Kv;
+use crate::tx::Tx;
+use crate::volume::catalog;
 use cairn_stdx::planted;
 use cairn_types::{ClientId, Level, VolumeId};
 use cairn_wire::mds::layers::{Continuity, LayerReply};
@@ -13,50 +16,51 @@ fn key(volume: VolumeId) -> [u8; 9] {
     keys::one(keys::CONTINUITY, volume.0)
 }
 
-fn of<K: Kv>(meta: &Meta<K>, volume: VolumeId) -> Continuity {
-    meta.row(&key(volume)).unwrap_or_default()
+fn of<K: Kv>(tx: &Tx<K>, volume: VolumeId) -> Continuity {
+    tx.row(&key(volume)).unwrap_or_default()
 }
 
 /// The answer to the query.
-pub(crate) fn read<K: Kv>(meta: &Meta<K>, volume: VolumeId) -> Answer {
-    meta.block_volume(volume)?;
-    Ok(MdsReply::Layer(LayerReply::Continuity(of(meta, volume))))
+pub(crate) fn read<K: Kv>(tx: &Tx<K>, volume: VolumeId) -> Answer {
+    catalog::block_volume(tx, volume)?;
+    Ok(MdsReply::Layer(LayerReply::Continuity(of(tx, volume))))
 }
 
 /// Notes that the content of a volume may change. No earlier holder can resume after it.
-pub(crate) fn raise<K: Kv>(meta: &mut Meta<K>, volume: VolumeId) {
-    if meta.level() >= Level::CONTINUITY && meta.block_volume(volume).is_ok() {
-        let index = meta.globals.applied;
-        meta.put_row(&key(volume), &Continuity { writer: index, content: index });
+pub(crate) fn raise<K: Kv>(tx: &mut Tx<K>, volume: VolumeId) {
+    if tx.level() >= Level::CONTINUITY && catalog::block_volume(tx, volume).is_ok() {
+        let index = tx.globals.applied;
+        tx.put_row(&key(volume), &Continuity { writer: index, content: index });
     }
 }
 
 /// See [`cairn_wire::mds::layers::LayerRequest::BeginWrites`].
 pub(crate) fn begin_writes<K: Kv>(
-    meta: &mut Meta<K>,
+    tx: &mut Tx<K>,
+    sessions: &Sessions,
     client: ClientId,
     volume: VolumeId,
     resumes: Option<u64>,
 ) -> Answer {
-    meta.block_volume(volume)?;
-    let (lease, known) = (meta.data_inode(meta.head_data(volume)).lease, of(meta, volume));
+    catalog::block_volume(tx, volume)?;
+    let (lease, known) = (layers::data_inode(tx, sessions, layers::head_data(tx, volume)).lease, of(tx, volume));
     if lease.exclusive != Some(client) {
         return Err(MdsError::StaleEpoch { volume, current: lease.epoch });
     }
     match resumes {
         None if planted!("continuity_ignores_a_new_writer") => {}
-        None => raise(meta, volume),
+        None => raise(tx, volume),
         Some(writer) if writer == known.writer => {
-            meta.put_row(&key(volume), &Continuity { writer, content: meta.globals.applied });
+            tx.put_row(&key(volume), &Continuity { writer, content: tx.globals.applied });
         }
         Some(_) => {}
     }
-    read(meta, volume)
+    read(tx, volume)
 }
 
 /// Removes the row of a volume that is deleted.
-pub(crate) fn forget<K: Kv>(meta: &mut Meta<K>, volume: VolumeId) {
-    if meta.kv.get(&key(volume)).is_some() {
-        meta.delete(&key(volume));
+pub(crate) fn forget<K: Kv>(tx: &mut Tx<K>, volume: VolumeId) {
+    if tx.kv().get(&key(volume)).is_some() {
+        tx.delete(&key(volume));
     }
 }

@@ -3,11 +3,17 @@
 use super::catalog::{check_size, check_tier, chunk_shift};
 use super::used;
 use crate::command::Answer;
-use crate::state::{Meta, short};
+use crate::handlers::VolumeHandler;
+use crate::layers::{self, snapshots};
+use crate::nodes::sessions::Sessions;
+use crate::state::short;
 use crate::storage::keys;
 use crate::storage::kv::Kv;
 use crate::storage::record::Policy;
 use crate::storage::versioned::{VolumeExtras, decode_row};
+use crate::stripes::{self, sealing};
+use crate::tx::Tx;
+use crate::volume::catalog;
 use cairn_types::{GlobalId, InodeId, Redundancy, VolumeId};
 use cairn_wire::mds::catalog::{
     CatalogReply, CatalogRequest, Settings, TAG_SIZE_MAX, TAGS_MAX, TEMPLATES_MAX, VolumeChange, VolumeDetails,
@@ -60,116 +66,42 @@ impl Policy {
     }
 }
 
-impl<K: Kv> Meta<K> {
-    pub(crate) fn global_id(&self, id: u64) -> GlobalId {
-        GlobalId { cluster: self.globals.identity.as_ref().expect("checked before dispatch").cluster, id }
-    }
-
-    pub(crate) fn catalog_query(&self, request: &CatalogRequest) -> Answer {
-        let reply = match request {
-            CatalogRequest::Details { volumes } => {
-                CatalogReply::Details(page(volumes, |volume| (volume, self.details(volume))))
-            }
-            CatalogRequest::DetailsAndUse { volumes } => {
-                CatalogReply::DetailsAndUse(page(volumes, |volume| (self.details(volume), used::bytes(self, volume))))
-            }
-            CatalogRequest::Templates => CatalogReply::Templates(self.templates()),
-            other => return Err(MdsError::Invalid(format!("not a query: {other:?}"))),
-        };
-        Ok(MdsReply::Catalog(reply))
-    }
-
+impl<K: Kv> VolumeHandler<'_, K> {
     pub(crate) fn catalog_call(&mut self, request: CatalogRequest, now_ns: u64) -> Answer {
         match request {
             CatalogRequest::Create { name, source, change } => self.create_with(name, source, &change, now_ns),
             CatalogRequest::Change { volume, change } => {
-                let inode = self.block_volume(volume)?;
-                let changed = self.changed_by(&change, inode.policy, self.extras(volume))?;
-                self.change_volume(volume, inode, changed, now_ns)?;
-                self.notify_holders(volume);
+                let inode = catalog::block_volume(self.tx, volume)?;
+                let changed = changed_by(self.tx, &change, inode.policy, layers::extras(self.tx, volume))?;
+                self.stripes().change_volume(volume, inode, changed, now_ns)?;
+                self.layers().notify_holders(volume);
                 Ok(MdsReply::Done)
             }
             CatalogRequest::TemplateSet { name, settings, create } => self.template_set(&name, settings, create),
             CatalogRequest::TemplateDelete { name } => {
-                self.template(&name)?;
-                self.delete(&keys::bytes(keys::TEMPLATE, name.as_bytes()));
+                template(self.tx, &name)?;
+                self.tx.delete(&keys::bytes(keys::TEMPLATE, name.as_bytes()));
                 Ok(MdsReply::Done)
             }
             CatalogRequest::Details { .. } | CatalogRequest::DetailsAndUse { .. } | CatalogRequest::Templates => {
-                self.catalog_query(&request)
+                catalog_query(self.tx, &self.sessions, &request)
             }
         }
-    }
-
-    fn details(&self, volume: VolumeId) -> VolumeDetails {
-        let VolumeExtras { head, mut tags, limits, template, encoding, .. } = self.extras(volume);
-        let encryption = head.and_then(|head| Encryption::of_marker(&self.layer(head).ok()?.marker));
-        tags.extend(encryption.map(|encryption| (KEY_TAG.to_owned(), encryption.key.to_string())));
-        let (parent, layer) = self.nearest_snapshot(head).unzip();
-        let parent_name = layer.map(|layer| self.layer_name(&layer));
-        let layers = head.into_iter().flat_map(|_| self.layers_of(volume));
-        let counted = |data| Some(crate::stripes::pruning::counted(self, data, &self.sealed(data)?));
-        let sealed_size = layers.filter_map(|(_, layer)| Some(counted(layer.data)?.data_size())).sum();
-        VolumeDetails { tags, limits, template, parent, parent_name, encoding, sealed_size }
-    }
-
-    fn templates(&self) -> Vec<(String, Settings)> {
-        let rows = self.kv.scan(&[keys::TEMPLATE], &[keys::TEMPLATE + 1], TEMPLATES_MAX);
-        rows.iter().map(|(key, value)| (String::from_utf8_lossy(&key[1..]).into_owned(), decode_row(value))).collect()
-    }
-
-    fn template(&self, name: &str) -> Result<Settings, MdsError> {
-        let row = self.row(&keys::bytes(keys::TEMPLATE, name.as_bytes()));
-        row.ok_or_else(|| MdsError::NotFound(format!("template `{}`", short(name))))
     }
 
     fn template_set(&mut self, name: &str, settings: Settings, create: bool) -> Answer {
         check_word("a template name", name)?;
         Policy::default().with(&settings)?;
-        let settings = match (self.template(name), create) {
+        let settings = match (template(self.tx, name), create) {
             (Ok(_), true) => return Err(MdsError::Exists(format!("template `{name}`"))),
-            (Err(_), true) if self.templates().len() == TEMPLATES_MAX => {
+            (Err(_), true) if templates(self.tx).len() == TEMPLATES_MAX => {
                 return Err(MdsError::Refused(format!("a cluster has at most {TEMPLATES_MAX} templates")));
             }
             (Err(_), true) => settings,
             (old, false) => settings.or(old?),
         };
-        self.put_row(&keys::bytes(keys::TEMPLATE, name.as_bytes()), &settings);
+        self.tx.put_row(&keys::bytes(keys::TEMPLATE, name.as_bytes()), &settings);
         Ok(MdsReply::Done)
-    }
-
-    /// What a change makes of a policy and of the extras; nothing is written.
-    fn changed_by(
-        &self,
-        change: &VolumeChange,
-        policy: Policy,
-        mut extras: VolumeExtras,
-    ) -> Result<(Policy, VolumeExtras), MdsError> {
-        let template = change.template.as_ref().map(|name| self.template(name)).transpose()?;
-        let settings = change.settings.or(template.unwrap_or_default());
-        extras.template = change.template.clone().or(extras.template);
-        extras.encoding = settings.encoding.or(extras.encoding.filter(|_| settings.redundancy.is_none()));
-        extras.limits.iops = settings.iops_limit.unwrap_or(extras.limits.iops);
-        extras.limits.bandwidth = settings.bandwidth_limit.unwrap_or(extras.limits.bandwidth);
-        for (key, value) in &change.tags {
-            check_word("the key of a tag", key)?;
-            if key == KEY_TAG {
-                let text = format!("the tag {KEY_TAG} is read-only; encryption is chosen when a volume is created");
-                return Err(MdsError::Invalid(text));
-            }
-            match value {
-                Some(value) if value.len() > TAG_SIZE_MAX || value.contains(char::is_control) => {
-                    let text = format!("the value of a tag has at most {TAG_SIZE_MAX} bytes and no control characters");
-                    return Err(MdsError::Invalid(text));
-                }
-                Some(value) => extras.tags.insert(key.clone(), value.clone()),
-                None => extras.tags.remove(key),
-            };
-        }
-        if extras.tags.len() > TAGS_MAX {
-            return Err(MdsError::Invalid(format!("a volume has at most {TAGS_MAX} tags")));
-        }
-        Ok((policy.with(&settings)?, extras))
     }
 
     fn create_with(
@@ -184,31 +116,109 @@ impl<K: Kv> Meta<K> {
                 return Err(MdsError::Invalid("an encrypted volume has at most 1 PiB".into()));
             }
             VolumeSource::Empty(size) | VolumeSource::Encrypted(size, _) => {
-                (size, self.inode(InodeId::ROOT)?.policy, None)
+                (size, self.tx.inode(InodeId::ROOT)?.policy, None)
             }
             VolumeSource::Clone(id) => {
-                let snapshot = self.frozen_snapshot(id)?;
-                (snapshot.size, self.data_inode(snapshot.data).policy, self.extras(snapshot.volume).encoding)
+                let snapshot = snapshots::frozen_snapshot(self.tx, id)?;
+                (
+                    snapshot.size,
+                    layers::data_inode(self.tx, &self.sessions, snapshot.data).policy,
+                    layers::extras(self.tx, snapshot.volume).encoding,
+                )
             }
         };
         check_size(size)?;
-        let (policy, extras) = self.changed_by(change, base, VolumeExtras { encoding, ..Default::default() })?;
+        let (policy, extras) = changed_by(self.tx, change, base, VolumeExtras { encoding, ..Default::default() })?;
         if policy.form(extras.encoding) != base.form(encoding) {
-            self.check_form(policy.form(extras.encoding), size)?;
+            sealing::check_form(self.tx, &self.fleet, policy.form(extras.encoding), size)?;
         }
         if matches!(source, VolumeSource::Clone(_)) && policy.chunk_shift != base.chunk_shift {
             return Err(MdsError::Refused("a clone has the chunk size of its snapshot".into()));
         }
-        let name = name.unwrap_or_else(|| self.global_id(self.globals.next_inode).to_string());
-        self.check_volume_name(&name)?;
-        let volume = VolumeId(self.fresh_id());
+        let name = name.unwrap_or_else(|| global_id(self.tx, self.tx.globals.next_inode).to_string());
+        catalog::check_volume_name(self.tx, &name)?;
+        let volume = VolumeId(self.layers().fresh_id());
         let inode = self.insert_volume(volume, name, size, policy, now_ns);
-        self.change_extras(volume, |old| *old = extras);
+        self.layers().change_extras(volume, |old| *old = extras);
         match source {
             VolumeSource::Empty(_) => {}
-            VolumeSource::Clone(parent) => self.new_head(volume, parent),
-            VolumeSource::Encrypted(_, encryption) => self.new_root(volume, &inode, encryption.marker()),
+            VolumeSource::Clone(parent) => self.layers().new_head(volume, parent),
+            VolumeSource::Encrypted(_, encryption) => self.layers().new_root(volume, &inode, encryption.marker()),
         }
-        Ok(MdsReply::Volume(self.volume_info(volume, &inode)))
+        Ok(MdsReply::Volume(catalog::volume_info(self.tx, &self.sessions, volume, &inode)))
     }
+}
+
+pub(crate) fn global_id<K: Kv>(tx: &Tx<K>, id: u64) -> GlobalId {
+    GlobalId { cluster: tx.globals.identity.as_ref().expect("checked before dispatch").cluster, id }
+}
+
+pub(crate) fn catalog_query<K: Kv>(tx: &Tx<K>, sessions: &Sessions, request: &CatalogRequest) -> Answer {
+    let reply = match request {
+        CatalogRequest::Details { volumes } => {
+            CatalogReply::Details(page(volumes, |volume| (volume, details(tx, volume))))
+        }
+        CatalogRequest::DetailsAndUse { volumes } => CatalogReply::DetailsAndUse(page(volumes, |volume| {
+            (details(tx, volume), used::bytes(tx, sessions, volume))
+        })),
+        CatalogRequest::Templates => CatalogReply::Templates(templates(tx)),
+        other => return Err(MdsError::Invalid(format!("not a query: {other:?}"))),
+    };
+    Ok(MdsReply::Catalog(reply))
+}
+
+fn details<K: Kv>(tx: &Tx<K>, volume: VolumeId) -> VolumeDetails {
+    let VolumeExtras { head, mut tags, limits, template, encoding, .. } = layers::extras(tx, volume);
+    let encryption = head.and_then(|head| Encryption::of_marker(&layers::layer(tx, head).ok()?.marker));
+    tags.extend(encryption.map(|encryption| (KEY_TAG.to_owned(), encryption.key.to_string())));
+    let (parent, layer) = layers::query::nearest_snapshot(tx, head).unzip();
+    let parent_name = layer.map(|layer| layers::layer_name(tx, &layer));
+    let layers = head.into_iter().flat_map(|_| layers::layers_of(tx, volume));
+    let counted = |data| Some(crate::stripes::pruning::counted(tx, data, &stripes::sealed(tx, data)?));
+    let sealed_size = layers.filter_map(|(_, layer)| Some(counted(layer.data)?.data_size())).sum();
+    VolumeDetails { tags, limits, template, parent, parent_name, encoding, sealed_size }
+}
+
+fn templates<K: Kv>(tx: &Tx<K>) -> Vec<(String, Settings)> {
+    let rows = tx.kv().scan(&[keys::TEMPLATE], &[keys::TEMPLATE + 1], TEMPLATES_MAX);
+    rows.iter().map(|(key, value)| (String::from_utf8_lossy(&key[1..]).into_owned(), decode_row(value))).collect()
+}
+
+fn template<K: Kv>(tx: &Tx<K>, name: &str) -> Result<Settings, MdsError> {
+    let row = tx.row(&keys::bytes(keys::TEMPLATE, name.as_bytes()));
+    row.ok_or_else(|| MdsError::NotFound(format!("template `{}`", short(name))))
+}
+
+/// What a change makes of a policy and of the extras; nothing is written.
+fn changed_by<K: Kv>(
+    tx: &Tx<K>,
+    change: &VolumeChange,
+    policy: Policy,
+    mut extras: VolumeExtras,
+) -> Result<(Policy, VolumeExtras), MdsError> {
+    let template = change.template.as_ref().map(|name| self::template(tx, name)).transpose()?;
+    let settings = change.settings.or(template.unwrap_or_default());
+    extras.template = change.template.clone().or(extras.template);
+    extras.encoding = settings.encoding.or(extras.encoding.filter(|_| settings.redundancy.is_none()));
+    extras.limits.iops = settings.iops_limit.unwrap_or(extras.limits.iops);
+    extras.limits.bandwidth = settings.bandwidth_limit.unwrap_or(extras.limits.bandwidth);
+    for (key, value) in &change.tags {
+        check_word("the key of a tag", key)?;
+        if key == KEY_TAG {
+            let text = format!("the tag {KEY_TAG} is read-only; encryption is chosen when a volume is created");
+            return Err(MdsError::Invalid(text));
+        }
+        match value {
+            Some(value) if value.len() > TAG_SIZE_MAX || value.contains(char::is_control) => {
+                let text = format!("the value of a tag has at most {TAG_SIZE_MAX} bytes and no control characters");
+                return Err(MdsError::Invalid(text));
+            }
+            Some(value) => extras.tags.insert(key.clone(), value.clone()),
+            None => extras.tags.remove(key),
+        };
+    }
+    if extras.tags.len() > TAGS_MAX {
+        return Err(MdsError::Invalid(format!("a volume has at most {TAGS_MAX} tags")));
+    }
+    Ok((policy.with(&settings)?, extras))
 }

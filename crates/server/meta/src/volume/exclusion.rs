@@ -11,10 +11,16 @@
 
 use crate::command::Answer;
 use crate::damage::witness::{self, Testimony};
-use crate::state::{Meta, decode_record};
+use crate::handlers::VolumeHandler;
+use crate::nodes::fleet::Fleet;
+use crate::redundancy::repair;
+use crate::redundancy::upkeep::Upkeep;
+use crate::state::decode_record;
 use crate::storage::keys;
 use crate::storage::kv::Kv;
 use crate::storage::record::{Chunk, ChunkState, Inode};
+use crate::tx::Tx;
+use crate::volume::{chunks, leases};
 use cairn_stdx::{limit, planted};
 use cairn_types::{ChunkId, ClientId, CsId, Epoch, VolumeId};
 use cairn_wire::mds::{ChunkEntry, LIST_MAX, MdsError, MdsReply};
@@ -61,7 +67,7 @@ struct Step {
     needed: BTreeSet<CsId>,
 }
 
-impl<K: Kv> Meta<K> {
+impl<K: Kv> VolumeHandler<'_, K> {
     pub(crate) fn replica_failed(
         &mut self,
         client: ClientId,
@@ -71,7 +77,7 @@ impl<K: Kv> Meta<K> {
         chunks: &[ChunkId],
         answering: Vec<CsId>,
     ) -> Answer {
-        let inode = self.held_inode(client, volume, epoch, false)?;
+        let inode = leases::held_inode(self.tx, client, volume, epoch, false)?;
         if chunks.len() > LIST_MAX || answering.len() > LIST_MAX {
             return Err(MdsError::Invalid(format!(
                 "at most {LIST_MAX} chunks (none means all) and {LIST_MAX} answering servers"
@@ -80,11 +86,11 @@ impl<K: Kv> Meta<K> {
         if chunks.is_empty() {
             return self.server_failed(client, volume, &inode, cs, answering);
         }
-        let places = chunks.iter().filter_map(|chunk| self.place(cs, *chunk));
+        let places = chunks.iter().filter_map(|chunk| chunks::place(self.tx, cs, *chunk));
         let indexes = places.filter(|(of, _)| *of == volume).map(|(_, index)| index).collect();
         let Step { entries, changed, needed, .. } = self.exclude(volume, cs, indexes, None);
         if changed {
-            self.push_map_changed(volume, &inode, Some(client));
+            self.tx.push_map_changed(volume, &inode, Some(client));
         }
         Ok(MdsReply::Excluded { entries, needed: needed.into_iter().collect() })
     }
@@ -99,52 +105,60 @@ impl<K: Kv> Meta<K> {
         answering: Vec<CsId>,
     ) -> Answer {
         // It is true whatever becomes of this call.
-        self.in_steps(|meta| meta.forget_answering(volume, cs));
+        self.own_step(|this| this.forget_answering(volume, cs));
         let (key, epoch) = (keys::exclusion(volume, cs), inode.lease.epoch);
-        let begun: Option<Exclusion> = self.record(&key).filter(|begun: &Exclusion| begun.epoch == epoch);
+        let begun: Option<Exclusion> = self.tx.record(&key).filter(|begun: &Exclusion| begun.epoch == epoch);
         let was_begun = begun.is_some();
         let mut exclusion =
             begun.unwrap_or_else(|| Exclusion { epoch, answering, needed: BTreeSet::new(), next: Some(0) });
-        let step = self.in_steps(|meta| meta.exclude_next(volume, cs, &mut exclusion, call_chunks()));
+        let step = self.own_step(|this| this.exclude_next(volume, cs, &mut exclusion, call_chunks()));
         // What does not fit into the answer is to be fetched: the caller gets news of the map as the others do.
         let is_told = !was_begun && exclusion.next.is_none() && step.complete;
         if step.changed {
-            self.in_steps(|meta| crate::redundancy::probation::note_failure(meta, cs));
-            self.push_map_changed(volume, inode, Some(client).filter(|_| is_told));
+            self.own_step(|this| this.probation().note_failure(cs));
+            self.tx.push_map_changed(volume, inode, Some(client).filter(|_| is_told));
         }
         if exclusion.next.is_some() {
-            self.in_steps(|meta| meta.put_record(&key, &exclusion));
+            self.tx.in_steps(|tx| tx.put_record(&key, &exclusion));
             return Err(MdsError::Unavailable(format!("{cs} is being removed from the replica sets of {volume}")));
         }
         if was_begun {
-            self.delete(&key);
+            self.tx.delete(&key);
         }
         Ok(MdsReply::Excluded { entries: step.entries, needed: exclusion.needed.into_iter().collect() })
+    }
+
+    /// As [`Tx::in_steps`](crate::tx::Tx::in_steps), for a step that needs more than the transaction.
+    fn own_step<R>(&mut self, step: impl FnOnce(&mut Self) -> R) -> R {
+        let writes = self.tx.writes();
+        let result = step(self);
+        self.tx.forget_writes_since(writes);
+        result
     }
 
     /// A server beside which others leave sets does not answer any more.
     fn forget_answering(&mut self, volume: VolumeId, cs: CsId) {
         let prefix = keys::one(keys::EXCLUSION, volume.0);
-        for (key, value) in self.kv.scan(&prefix, &keys::after(&prefix), usize::MAX) {
+        for (key, value) in self.tx.kv().scan(&prefix, &keys::after(&prefix), usize::MAX) {
             let mut exclusion: Exclusion = decode_record(&value);
             if exclusion.answering.contains(&cs) {
                 exclusion.answering.retain(|other| *other != cs);
-                self.put_record(&key, &exclusion);
+                self.tx.put_record(&key, &exclusion);
             }
         }
     }
 
     /// Goes on for holders that were told to come again; all get equal shares of a tick.
     pub(crate) fn run_exclusions(&mut self, budget: crate::redundancy::background::Budget) {
-        let all = self.kv.scan(&[keys::EXCLUSION], &[keys::EXCLUSION + 1], usize::MAX);
+        let all = self.tx.kv().scan(&[keys::EXCLUSION], &[keys::EXCLUSION + 1], usize::MAX);
         let share = (budget.share_of_exclusions(tick_chunks()) / all.len().max(1)).max(1);
         for (key, value) in all {
             let (volume, cs) = (VolumeId(keys::number(&key, 1)), CsId(keys::number(&key, 9) as u32));
             let mut exclusion: Exclusion = decode_record(&value);
             let held = |inode: &Inode| inode.lease.epoch == exclusion.epoch && !inode.lease.is_free();
-            let Some(inode) = self.volume_inode(volume).ok().filter(held) else {
+            let Some(inode) = leases::volume_inode(self.tx, volume).ok().filter(held) else {
                 // Nobody will ask any more: the next holder begins anew.
-                self.delete(&key);
+                self.tx.delete(&key);
                 continue;
             };
             if exclusion.next.is_none() {
@@ -152,23 +166,17 @@ impl<K: Kv> Meta<K> {
             }
             let step = self.exclude_next(volume, cs, &mut exclusion, share);
             if step.changed {
-                self.push_map_changed(volume, &inode, None);
+                self.tx.push_map_changed(volume, &inode, None);
             }
-            self.put_record(&key, &exclusion);
+            self.tx.put_record(&key, &exclusion);
         }
-    }
-
-    /// True while a tick has something to do for them.
-    pub(crate) fn is_excluding(&self) -> bool {
-        let all = self.kv.scan(&[keys::EXCLUSION], &[keys::EXCLUSION + 1], usize::MAX);
-        all.iter().any(|(_, value)| decode_record::<Exclusion>(value).next.is_some())
     }
 
     /// Takes a server out of the sets of the next chunks of a volume, up to `limit`.
     fn exclude_next(&mut self, volume: VolumeId, cs: CsId, exclusion: &mut Exclusion, limit: usize) -> Step {
         let Some(from) = exclusion.next else { return Step::default() };
         let (first, end) = (keys::replica(cs, volume, from), keys::replica(cs, VolumeId(volume.0 + 1), 0));
-        let found = self.kv.scan(&first, &end, limit);
+        let found = self.tx.kv().scan(&first, &end, limit);
         let indexes: Vec<u64> = found.iter().map(|(key, _)| keys::number(key, 13)).collect();
         exclusion.next = indexes.last().filter(|_| indexes.len() == limit).map(|last| last + 1);
         let mut step = self.exclude(volume, cs, indexes, Some(&exclusion.answering));
@@ -179,57 +187,65 @@ impl<K: Kv> Meta<K> {
     /// Takes a server out of the sets of these chunks, where it is not needed: because nothing is heard of it, but of
     /// the servers `answering`; or because its copies are of no use.
     fn exclude(&mut self, volume: VolumeId, cs: CsId, mut indexes: Vec<u64>, answering: Option<&[CsId]>) -> Step {
-        let dropping = self.dropping(volume);
+        let dropping = chunks::dropping(self.tx, volume);
         indexes.retain(|index| !dropping.contains(index));
         // A client may still reach a server that was dropped, whose copies are about to leave.
-        let is_here = |cs: &CsId| self.servers.get(cs).is_some_and(|server| !server.dropped);
+        let is_here = |cs: &CsId| self.fleet.servers.get(cs).is_some_and(|server| !server.dropped);
         let answering: Option<Vec<CsId>> =
             answering.map(|answering| answering.iter().copied().filter(is_here).collect());
         let mut step = Step { complete: indexes.len() <= LIST_MAX, ..Step::default() };
         for index in indexes {
-            let old = self.chunk(volume, index).expect("the index by server names chunks that exist");
+            let old = chunks::chunk(self.tx, volume, index).expect("the index by server names chunks that exist");
             // Chunks of which the server still has a copy are answered whether they changed or not.
             let mut new = old.clone();
             let is_current = |_: &&Vec<CsId>| old.currents().any(|own| own == cs);
             let testimony = answering.as_ref().filter(is_current).map_or(Testimony::Sure, |answering| {
-                witness::testimony(self, &old, |other| other != cs && answering.contains(&other))
+                witness::testimony(self.tx, &self.fleet, &self.upkeep, &old, |other| {
+                    other != cs && answering.contains(&other)
+                })
             });
             step.doubt = step.doubt.or(Some(testimony).filter(|it| *it != Testimony::Sure));
             if testimony == Testimony::Lacking {
                 step.needed.extend(old.currents().filter(|other| answering.iter().all(|it| !it.contains(other))));
             } else if is_needed(&old, cs, answering.as_deref()) {
                 // What is lost for good by the word of an operator is not waited for.
-                if old.currents().any(|cs| self.servers.get(&cs).is_some_and(|server| !server.dropped)) {
+                if old.currents().any(|cs| self.fleet.servers.get(&cs).is_some_and(|server| !server.dropped)) {
                     step.needed.extend(old.currents());
                 }
             } else if old.replica(cs).is_some() {
                 new.bump();
                 new.take_out(cs, false);
                 if answering.is_some() {
-                    new.queued = self.queued_after_failure(&new);
+                    new.queued = queued_after_failure(self.tx, &self.fleet, &self.upkeep, &new);
                 }
                 if planted!("replica_forgotten_in_version_change") && new.current() > 1 {
                     new.replicas.pop();
                 }
-                self.set_chunk(volume, index, Some(&old), Some(&mut new), false);
+                self.chunks().set_chunk(volume, index, Some(&old), Some(&mut new), false);
                 step.changed = true;
             }
             if step.entries.len() < LIST_MAX {
-                step.entries.push(self.map_entry(volume, index, &new));
+                step.entries.push(chunks::map_entry(&self.fleet, volume, index, &new));
             }
         }
-        step.doubt.into_iter().for_each(|testimony| witness::tell(self, volume, cs, testimony));
+        step.doubt.into_iter().for_each(|testimony| witness::tell(self.tx, volume, cs, testimony));
         step
     }
+}
 
-    /// When to plan for a chunk that lost the copy of a server that does not answer its client. Such a server may count
-    /// as active a little longer; if it were given the chunk back meanwhile, every write would wait for it until the
-    /// client has reported it once more.
-    fn queued_after_failure(&self, chunk: &Chunk) -> Option<(u8, u64)> {
-        let (state, work) = self.evaluate(chunk);
-        let wait_ns = if state == ChunkState::Blocked { 0 } else { SILENCE_NOTICED_NS };
-        work.map(|priority| (priority, self.globals.clock_ns + wait_ns))
-    }
+/// True while a tick has something to do for them.
+pub(crate) fn is_excluding<K: Kv>(tx: &Tx<K>) -> bool {
+    let all = tx.kv().scan(&[keys::EXCLUSION], &[keys::EXCLUSION + 1], usize::MAX);
+    all.iter().any(|(_, value)| decode_record::<Exclusion>(value).next.is_some())
+}
+
+/// When to plan for a chunk that lost the copy of a server that does not answer its client. Such a server may count
+/// as active a little longer; if it were given the chunk back meanwhile, every write would wait for it until the
+/// client has reported it once more.
+fn queued_after_failure<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk) -> Option<(u8, u64)> {
+    let (state, work) = repair::evaluate(tx, fleet, upkeep, chunk);
+    let wait_ns = if state == ChunkState::Blocked { 0 } else { SILENCE_NOTICED_NS };
+    work.map(|priority| (priority, tx.globals.clock_ns + wait_ns))
 }
 
 /// True when a server has a current copy and no other is known to be there: when it is the last, or none of the others

@@ -6,10 +6,17 @@
 
 use crate::command::{Answer, Recipient};
 use crate::damage::witness;
+use crate::handlers::LeaseHandler;
+use crate::namespace::inodes;
+use crate::nodes::fleet::Fleet;
+use crate::nodes::lineage;
+use crate::nodes::sessions::{self, Sessions};
 use crate::state::{Meta, decode_record, errno, posix};
 use crate::storage::keys;
 use crate::storage::kv::Kv;
 use crate::storage::record::{Chunk, Inode, Lease, SessionState};
+use crate::tx::Tx;
+use crate::volume::locks;
 use cairn_stdx::planted;
 use cairn_types::{ClientId, CsId, Epoch, InodeId, VolumeId};
 use cairn_wire::mds::small_files::is_pack;
@@ -17,44 +24,59 @@ use cairn_wire::mds::{InodeKind, LeaseGrant, LeaseMode, MdsError, MdsReply, Push
 use std::collections::BTreeSet;
 
 impl<K: Kv> Meta<K> {
-    /// The inode behind a volume.
-    pub(crate) fn volume_inode(&self, volume: VolumeId) -> Result<Inode, MdsError> {
-        let inode = self.inode(InodeId(volume.0)).ok().filter(Inode::has_content);
-        let inode = inode.filter(|inode| !self.is_garbage(InodeId(volume.0), inode));
-        inode.ok_or_else(|| MdsError::NotFound(volume.to_string()))
+    /// What a chunk server has to fence so that nothing more is taken from a client whose session has ended: volumes
+    /// with replicas there, ascending, and the epoch that the next holder gets at the lowest; `limit` volumes after
+    /// `after` are looked at. Who only reads is left out: the readers of a volume share an epoch. With them comes the
+    /// last volume looked at, and none when there is nothing left to fence.
+    pub fn fences(
+        &self,
+        client: ClientId,
+        cs: CsId,
+        after: VolumeId,
+        limit: usize,
+    ) -> (Vec<(VolumeId, Epoch)>, Option<VolumeId>) {
+        let from = keys::lease(client, VolumeId(after.0.saturating_add(1)));
+        let leases = self.tx.kv().scan(&from, &keys::after(&keys::one(keys::LEASE, client.0)), limit);
+        let volumes = leases.iter().map(|(key, _)| VolumeId(keys::number(key, 9)));
+        let last = volumes.clone().next_back();
+        // A pack is read with its present epoch, and may never get another. A record that is appended late is harmless,
+        // because no pointer to it can commit.
+        let fences: Vec<_> = volumes
+            .filter(|volume| !is_pack(*volume))
+            .filter_map(|volume| {
+                let lease = volume_inode(&self.tx, volume).ok()?.lease;
+                let is_held = lease.exclusive == Some(client) && has_replica(&self.tx, cs, volume);
+                is_held.then_some((volume, Epoch(lease.epoch.0 + 1)))
+            })
+            .collect();
+        let is_end = leases.len() < limit && fences.is_empty();
+        (fences, last.filter(|_| !is_end))
     }
+}
 
-    /// Takes void holders out of a lease; true when it changed.
-    pub(crate) fn lease_settle(&self, lease: &mut Lease) -> bool {
-        let holds = |client: &ClientId| {
-            let state = self.sessions.get(client).map(|session| session.state);
-            matches!(state, Some(SessionState::Live | SessionState::Ended))
-        };
-        let before = lease.holders().count();
-        lease.remains |= lease.exclusive.take_if(|client| !holds(client)).is_some();
-        lease.shared.retain(holds);
-        lease.holders().count() != before
-    }
-
+impl<K: Kv> LeaseHandler<'_, K> {
     pub(crate) fn lease_acquire(&mut self, client: ClientId, volume: VolumeId, mode: LeaseMode) -> Answer {
-        let mut inode = self.volume_inode(volume)?;
+        let mut inode = volume_inode(self.tx, volume)?;
         if self.sessions.get(&client).is_none_or(|session| session.kind != SessionKind::Client) {
             return Err(MdsError::Refused("only client sessions hold leases".into()));
         }
-        self.refuse_if_head_is_locked(client, volume, mode)?;
-        self.lease_settle(&mut inode.lease);
+        locks::refuse_if_head_is_locked(self.tx, self.sessions, client, volume, mode)?;
+        lease_settle(self.sessions, &mut inode.lease);
         let others: Vec<ClientId> = match mode {
             LeaseMode::Exclusive => inode.lease.holders().filter(|holder| *holder != client).collect(),
             LeaseMode::Shared => inode.lease.exclusive.filter(|holder| *holder != client).into_iter().collect(),
         };
         if let Some(&holder) = others.first() {
             for other in others {
-                self.push(Recipient::Session(other), Push::LeaseRecall { volume, wanted: mode });
+                self.tx.push(Recipient::Session(other), Push::LeaseRecall { volume, wanted: mode });
             }
-            return Err(MdsError::Held { volume, holder, alive: self.session_alive(holder) });
+            return Err(MdsError::Held { volume, holder, alive: sessions::session_alive(self.sessions, holder) });
+        }
+        if mode == LeaseMode::Exclusive || inode.lease.unclean {
+            crate::directory_snapshots::refuse_unless_joined(self.tx, client, volume)?;
         }
         let grant = self.lease_grant(client, volume, &mut inode, mode);
-        self.put_inode(InodeId(volume.0), &inode);
+        self.tx.put_inode(InodeId(volume.0), &inode);
         Ok(MdsReply::Lease(grant))
     }
 
@@ -67,7 +89,7 @@ impl<K: Kv> Meta<K> {
         mode: LeaseMode,
     ) -> LeaseGrant {
         if inode.lease.unclean && inode.chunks > 0 {
-            witness::note_writer_gone(self, volume);
+            witness::note_writer_gone(self.tx, &self.fleet, &self.upkeep, volume);
         }
         let lease = &mut inode.lease;
         let held = lease.holders().any(|holder| holder == client);
@@ -85,16 +107,16 @@ impl<K: Kv> Meta<K> {
                 assert!(lease.shared.is_empty(), "I6: {volume} granted exclusively beside shared holders");
                 lease.exclusive = Some(client);
                 lease.unclean = true;
-                self.quotas.note_writer(client, volume);
+                self.tx.quotas.note_writer(client, volume);
             }
             LeaseMode::Shared => lease.shared.push(client),
         }
         let epoch = lease.epoch;
         if !held {
-            self.put(&keys::lease(client, volume), Vec::new());
+            self.tx.put(&keys::lease(client, volume), Vec::new());
             self.count_lease(client, 1);
         }
-        let servers = self.volume_servers(volume, inode);
+        let servers = volume_servers(self.tx, &self.fleet, volume, inode);
         LeaseGrant {
             volume,
             epoch,
@@ -104,7 +126,7 @@ impl<K: Kv> Meta<K> {
             redundancy: inode.policy.redundancy(),
             clean,
             remains: inode.lease.remains && inode.kind == InodeKind::File,
-            boots: servers.iter().map(|cs| self.last_boot(*cs)).collect(),
+            boots: servers.iter().map(|cs| lineage::last_boot(self.tx, *cs)).collect(),
             servers,
         }
     }
@@ -116,62 +138,9 @@ impl<K: Kv> Meta<K> {
         }
     }
 
-    /// Whether a chunk server has a replica of a volume.
-    pub(crate) fn has_replica(&self, cs: CsId, volume: VolumeId) -> bool {
-        let (from, to) = (keys::replica(cs, volume, 0), keys::replica(cs, VolumeId(volume.0 + 1), 0));
-        !self.kv.scan(&from, &to, 1).is_empty()
-    }
-
-    /// What a chunk server has to fence so that nothing more is taken from a client whose session has ended: volumes
-    /// with replicas there, ascending, and the epoch that the next holder gets at the lowest; `limit` volumes after
-    /// `after` are looked at. Who only reads is left out: the readers of a volume share an epoch. With them comes the
-    /// last volume looked at, and none when there is nothing left to fence.
-    pub fn fences(
-        &self,
-        client: ClientId,
-        cs: CsId,
-        after: VolumeId,
-        limit: usize,
-    ) -> (Vec<(VolumeId, Epoch)>, Option<VolumeId>) {
-        let from = keys::lease(client, VolumeId(after.0.saturating_add(1)));
-        let leases = self.kv.scan(&from, &keys::after(&keys::one(keys::LEASE, client.0)), limit);
-        let volumes = leases.iter().map(|(key, _)| VolumeId(keys::number(key, 9)));
-        let last = volumes.clone().next_back();
-        // A pack is read with its present epoch, and may never get another. A record that is appended late is harmless,
-        // because no pointer to it can commit.
-        let fences: Vec<_> = volumes
-            .filter(|volume| !is_pack(*volume))
-            .filter_map(|volume| {
-                let lease = self.volume_inode(volume).ok()?.lease;
-                let is_held = lease.exclusive == Some(client) && self.has_replica(cs, volume);
-                is_held.then_some((volume, Epoch(lease.epoch.0 + 1)))
-            })
-            .collect();
-        let is_end = leases.len() < limit && fences.is_empty();
-        (fences, last.filter(|_| !is_end))
-    }
-
-    /// Servers with replicas of a volume: from its map when that is short, else by asking for each server.
-    fn volume_servers(&self, volume: VolumeId, inode: &Inode) -> Vec<CsId> {
-        if inode.chunks == 0 {
-            return Vec::new();
-        }
-        if inode.chunks <= 4 * self.servers.len() as u64 {
-            let prefix = keys::one(keys::CHUNK, volume.0);
-            let chunks = self.kv.scan(&prefix, &keys::after(&prefix), usize::MAX);
-            let servers: BTreeSet<CsId> = chunks
-                .iter()
-                .flat_map(|(_, value)| decode_record::<Chunk>(value).replicas)
-                .map(|replica| replica.cs)
-                .collect();
-            return servers.into_iter().collect();
-        }
-        self.servers.keys().copied().filter(|cs| self.has_replica(*cs, volume)).collect()
-    }
-
     pub(crate) fn lease_release(&mut self, client: ClientId, leases: &[(VolumeId, Epoch)]) -> Answer {
         for &(volume, epoch) in leases {
-            let Ok(mut inode) = self.volume_inode(volume) else { continue };
+            let Ok(mut inode) = volume_inode(self.tx, volume) else { continue };
             let lease = &mut inode.lease;
             if lease.epoch != epoch || !lease.holders().any(|holder| holder == client) {
                 continue;
@@ -179,57 +148,101 @@ impl<K: Kv> Meta<K> {
             if lease.exclusive == Some(client) {
                 lease.exclusive = None;
                 lease.unclean = false;
-                witness::note_compared(self, volume);
+                witness::note_compared(self.tx, &self.fleet, &self.upkeep, volume);
             }
             lease.shared.retain(|holder| *holder != client);
-            self.put_inode(InodeId(volume.0), &inode);
-            self.delete(&keys::lease(client, volume));
+            self.tx.put_inode(InodeId(volume.0), &inode);
+            self.tx.delete(&keys::lease(client, volume));
             self.count_lease(client, -1);
-            self.free_if_orphan(InodeId(volume.0), inode.clone());
-            self.layer_released(volume, &inode);
+            self.namespace().free_if_orphan(InodeId(volume.0), inode.clone());
+            self.layers().layer_released(volume, &inode);
         }
         Ok(MdsReply::Done)
     }
+}
 
-    /// The inode of a volume on which the caller holds a lease of this epoch.
-    ///
-    /// # Errors
-    /// [`MdsError::StaleEpoch`] when it does not.
-    pub(crate) fn held_inode(
-        &self,
-        client: ClientId,
-        volume: VolumeId,
-        epoch: Epoch,
-        exclusive: bool,
-    ) -> Result<Inode, MdsError> {
-        let inode = self.volume_inode(volume)?;
-        let lease = &inode.lease;
-        let holds = lease.exclusive == Some(client) || (!exclusive && lease.shared.contains(&client));
-        if !holds || lease.epoch != epoch {
-            return Err(MdsError::StaleEpoch { volume, current: lease.epoch });
-        }
-        Ok(inode)
-    }
+/// The inode behind a volume.
+pub(crate) fn volume_inode<K: Kv>(tx: &Tx<K>, volume: VolumeId) -> Result<Inode, MdsError> {
+    let inode = tx.inode(InodeId(volume.0)).ok().filter(Inode::has_content);
+    let inode = inode.filter(|inode| !inodes::is_garbage(tx, InodeId(volume.0), inode));
+    inode.ok_or_else(|| MdsError::NotFound(volume.to_string()))
+}
 
-    /// Refuses with [`MdsError::Held`] while somebody else than `client` holds any lease, and asks for it back.
-    pub(crate) fn refuse_if_held(
-        &mut self,
-        client: Option<ClientId>,
-        volume: VolumeId,
-        lease: &Lease,
-    ) -> Result<(), MdsError> {
-        let mut lease = lease.clone();
-        self.lease_settle(&mut lease);
-        let others: Vec<ClientId> = lease.holders().filter(|holder| Some(*holder) != client).collect();
-        let Some(&holder) = others.first() else { return Ok(()) };
-        for other in others {
-            self.push(Recipient::Session(other), Push::LeaseRecall { volume, wanted: LeaseMode::Exclusive });
-        }
-        Err(MdsError::Held { volume, holder, alive: self.session_alive(holder) })
-    }
+/// Takes void holders out of a lease; true when it changed.
+pub(crate) fn lease_settle(sessions: &Sessions, lease: &mut Lease) -> bool {
+    let holds = |client: &ClientId| {
+        let state = sessions.get(client).map(|session| session.state);
+        matches!(state, Some(SessionState::Live | SessionState::Ended))
+    };
+    let before = lease.holders().count();
+    lease.remains |= lease.exclusive.take_if(|client| !holds(client)).is_some();
+    lease.shared.retain(holds);
+    lease.holders().count() != before
+}
 
-    /// Errno for inodes that have no content.
-    pub(crate) fn content_errno(inode: &Inode) -> MdsError {
-        posix(if inode.kind == cairn_wire::mds::InodeKind::Directory { errno::EISDIR } else { errno::EINVAL })
+/// Whether a chunk server has a replica of a volume.
+pub(crate) fn has_replica<K: Kv>(tx: &Tx<K>, cs: CsId, volume: VolumeId) -> bool {
+    let (from, to) = (keys::replica(cs, volume, 0), keys::replica(cs, VolumeId(volume.0 + 1), 0));
+    !tx.kv().scan(&from, &to, 1).is_empty()
+}
+
+/// Servers with replicas of a volume: from its map when that is short, else by asking for each server.
+fn volume_servers<K: Kv>(tx: &Tx<K>, fleet: &Fleet, volume: VolumeId, inode: &Inode) -> Vec<CsId> {
+    if inode.chunks == 0 {
+        return Vec::new();
     }
+    if inode.chunks <= 4 * fleet.servers.len() as u64 {
+        let prefix = keys::one(keys::CHUNK, volume.0);
+        let chunks = tx.kv().scan(&prefix, &keys::after(&prefix), usize::MAX);
+        let servers: BTreeSet<CsId> = chunks
+            .iter()
+            .flat_map(|(_, value)| decode_record::<Chunk>(value).replicas)
+            .map(|replica| replica.cs)
+            .collect();
+        return servers.into_iter().collect();
+    }
+    fleet.servers.keys().copied().filter(|cs| has_replica(tx, *cs, volume)).collect()
+}
+
+/// The inode of a volume on which the caller holds a lease of this epoch.
+///
+/// # Errors
+/// [`MdsError::StaleEpoch`] when it does not.
+pub(crate) fn held_inode<K: Kv>(
+    tx: &Tx<K>,
+    client: ClientId,
+    volume: VolumeId,
+    epoch: Epoch,
+    exclusive: bool,
+) -> Result<Inode, MdsError> {
+    let inode = volume_inode(tx, volume)?;
+    let lease = &inode.lease;
+    let holds = lease.exclusive == Some(client) || (!exclusive && lease.shared.contains(&client));
+    if !holds || lease.epoch != epoch {
+        return Err(MdsError::StaleEpoch { volume, current: lease.epoch });
+    }
+    Ok(inode)
+}
+
+/// Refuses with [`MdsError::Held`] while somebody else than `client` holds any lease, and asks for it back.
+pub(crate) fn refuse_if_held<K: Kv>(
+    tx: &mut Tx<K>,
+    sessions: &Sessions,
+    client: Option<ClientId>,
+    volume: VolumeId,
+    lease: &Lease,
+) -> Result<(), MdsError> {
+    let mut lease = lease.clone();
+    lease_settle(sessions, &mut lease);
+    let others: Vec<ClientId> = lease.holders().filter(|holder| Some(*holder) != client).collect();
+    let Some(&holder) = others.first() else { return Ok(()) };
+    for other in others {
+        tx.push(Recipient::Session(other), Push::LeaseRecall { volume, wanted: LeaseMode::Exclusive });
+    }
+    Err(MdsError::Held { volume, holder, alive: sessions::session_alive(sessions, holder) })
+}
+
+/// Errno for inodes that have no content.
+pub(crate) fn content_errno(inode: &Inode) -> MdsError {
+    posix(if inode.kind == cairn_wire::mds::InodeKind::Directory { errno::EISDIR } else { errno::EINVAL })
 }

@@ -2,9 +2,15 @@
 //!
 //! Only the keys matter here, never their values. A cluster below level 3 has no such keys.
 
-use crate::state::Meta;
+use crate::handlers::VolumeHandler;
+use crate::jobs;
+use crate::layers::{self, cut};
+use crate::nodes::sessions::{self, Sessions};
+use crate::services;
 use crate::storage::kv::Kv;
 use crate::storage::versioned::DataRole;
+use crate::tx::Tx;
+use crate::volume::catalog;
 use cairn_types::{ClientId, GlobalId, Level, VolumeId};
 use cairn_wire::mds::layers::{LayerState, readers_prefix};
 use cairn_wire::mds::services::{Entry, ServiceReply, ServiceRequest};
@@ -14,85 +20,91 @@ use cairn_wire::mds::{LeaseMode, MdsError, MdsReply};
 /// Aliases of one global id that are looked at. All but one name deleted volumes.
 const ALIASES_MAX: u32 = 64;
 
-impl<K: Kv> Meta<K> {
-    pub(crate) fn service_entries(&self, request: ServiceRequest) -> Vec<Entry> {
-        match self.service_query(&request) {
-            Ok(MdsReply::Service(ServiceReply::Entries { entries, .. })) => entries,
-            _ => Vec::new(),
-        }
-    }
-
-    /// Refuses a locked volume to all but the client that maintains it and agents that run a job. Only the latter get
-    /// one in the trash.
-    pub(crate) fn refuse_if_locked(&self, client: ClientId, volume: VolumeId) -> Result<(), MdsError> {
-        let get = |key: String| self.service_entries(ServiceRequest::Get { key });
-        let runs_job = || self.unfinished_jobs().any(|job| job.info.owner == Some(client));
-        crate::safeguards::refuse_if_trashed(self, volume).or_else(|error| runs_job().then_some(()).ok_or(error))?;
-        let lock = get(lock_key(volume));
-        if lock.is_empty() || get(unlock_key(volume)).iter().any(|entry| entry.owner == Some(client)) || runs_job() {
-            return Ok(());
-        }
-        let volume = crate::safeguards::label(self, volume);
-        if self.level() >= crate::safeguards::LEVEL && lock.iter().any(|entry| entry.owner.is_some()) {
-            return Err(MdsError::Refused(format!("{volume} is being rolled back; try again")));
-        }
-        Err(MdsError::Refused(format!(
-            "{volume} is locked: it is a replica, a side of a mirror or a policy's copy, or stands for a volume of \
-             another cluster. Its snapshots can be read and cloned; see `cairn replication list` and \
-             `cairn export list`"
-        )))
-    }
-
-    /// True for a side of a mirror. It is locked so that nobody writes to one side only, but it takes snapshots.
-    pub(crate) fn is_mirrored(&self, volume: VolumeId) -> bool {
-        !self.service_entries(ServiceRequest::Get { key: mirror_key(volume) }).is_empty()
-    }
-
-    /// The volume whose head has this data volume.
-    fn head_of(&self, data: VolumeId) -> Option<VolumeId> {
-        match self.role(data) {
-            None => Some(data),
-            Some(DataRole::Layer(id)) => {
-                self.layer(id).ok().filter(|it| it.state == LayerState::Head).map(|it| it.volume)
-            }
-            Some(_) => None,
-        }
-    }
-
-    /// Refuses the lease of a head while its volume is locked. Readers that step aside for a snapshot also keep writers
-    /// out, except the one that takes the snapshot.
-    pub(crate) fn refuse_if_head_is_locked(
-        &self,
-        client: ClientId,
-        data: VolumeId,
-        mode: LeaseMode,
-    ) -> Result<(), MdsError> {
-        let Some(volume) = self.head_of(data) else { return Ok(()) };
-        self.refuse_if_locked(client, volume)?;
-        if mode == LeaseMode::Shared || self.level() < Level::CONTINUITY || self.cut_requester(volume) == Some(client) {
-            return Ok(());
-        }
-        let request = ServiceRequest::List { prefix: readers_prefix(volume), after: String::new(), limit: 2 };
-        match self.service_entries(request).iter().filter_map(|it| it.owner).find(|reader| *reader != client) {
-            Some(holder) => Err(MdsError::Held { volume: data, holder, alive: self.session_alive(holder) }),
-            None => Ok(()),
-        }
-    }
-
+impl<K: Kv> VolumeHandler<'_, K> {
     /// A lease was granted to a client that does not say whether it will write.
     pub(crate) fn may_write(&mut self, data: VolumeId, mode: LeaseMode) {
-        if let Some(volume) = self.head_of(data).filter(|_| mode == LeaseMode::Exclusive) {
-            super::continuity::raise(self, volume);
+        if let Some(volume) = head_of(self.tx, data).filter(|_| mode == LeaseMode::Exclusive) {
+            super::continuity::raise(self.tx, volume);
         }
     }
+}
 
-    /// The volume that came from another cluster with this global id.
-    pub(crate) fn volume_by_alias(&self, text: &str) -> Option<MdsReply> {
-        let prefix = alias_prefix(&GlobalId::parse(text)?.to_string());
-        let request = ServiceRequest::List { prefix: prefix.clone(), after: String::new(), limit: ALIASES_MAX };
-        self.service_entries(request).iter().find_map(|entry| {
-            let volume = VolumeId(entry.key.strip_prefix(&prefix)?.parse().ok()?);
-            Some(MdsReply::Volume(self.volume_info(volume, &self.block_volume(volume).ok()?)))
-        })
+pub(crate) fn service_entries<K: Kv>(tx: &Tx<K>, sessions: &Sessions, request: ServiceRequest) -> Vec<Entry> {
+    match services::service_query(tx, sessions, &request) {
+        Ok(MdsReply::Service(ServiceReply::Entries { entries, .. })) => entries,
+        _ => Vec::new(),
     }
+}
+
+/// Refuses a locked volume to all but the client that maintains it and agents that run a job. Only the latter get
+/// one in the trash.
+pub(crate) fn refuse_if_locked<K: Kv>(
+    tx: &Tx<K>,
+    sessions: &Sessions,
+    client: ClientId,
+    volume: VolumeId,
+) -> Result<(), MdsError> {
+    let get = |key: String| service_entries(tx, sessions, ServiceRequest::Get { key });
+    let runs_job = || jobs::unfinished_jobs(tx, sessions).any(|job| job.info.owner == Some(client));
+    crate::safeguards::refuse_if_trashed(tx, volume).or_else(|error| runs_job().then_some(()).ok_or(error))?;
+    let lock = get(lock_key(volume));
+    if lock.is_empty() || get(unlock_key(volume)).iter().any(|entry| entry.owner == Some(client)) || runs_job() {
+        return Ok(());
+    }
+    let volume = crate::safeguards::label(tx, volume);
+    if tx.level() >= crate::safeguards::LEVEL && lock.iter().any(|entry| entry.owner.is_some()) {
+        return Err(MdsError::Refused(format!("{volume} is being rolled back; try again")));
+    }
+    Err(MdsError::Refused(format!(
+        "{volume} is locked: it is a replica, a side of a mirror or a policy's copy, or stands for a volume of \
+         another cluster. Its snapshots can be read and cloned; see `cairn replication list` and \
+         `cairn export list`"
+    )))
+}
+
+/// True for a side of a mirror. It is locked so that nobody writes to one side only, but it takes snapshots.
+pub(crate) fn is_mirrored<K: Kv>(tx: &Tx<K>, sessions: &Sessions, volume: VolumeId) -> bool {
+    !service_entries(tx, sessions, ServiceRequest::Get { key: mirror_key(volume) }).is_empty()
+}
+
+/// The volume whose head has this data volume.
+fn head_of<K: Kv>(tx: &Tx<K>, data: VolumeId) -> Option<VolumeId> {
+    match layers::role(tx, data) {
+        None => Some(data),
+        Some(DataRole::Layer(id)) => {
+            layers::layer(tx, id).ok().filter(|it| it.state == LayerState::Head).map(|it| it.volume)
+        }
+        Some(_) => None,
+    }
+}
+
+/// Refuses the lease of a head while its volume is locked. Readers that step aside for a snapshot also keep writers
+/// out, except the one that takes the snapshot.
+pub(crate) fn refuse_if_head_is_locked<K: Kv>(
+    tx: &Tx<K>,
+    sessions: &Sessions,
+    client: ClientId,
+    data: VolumeId,
+    mode: LeaseMode,
+) -> Result<(), MdsError> {
+    let Some(volume) = head_of(tx, data) else { return Ok(()) };
+    refuse_if_locked(tx, sessions, client, volume)?;
+    if mode == LeaseMode::Shared || tx.level() < Level::CONTINUITY || cut::cut_requester(tx, volume) == Some(client) {
+        return Ok(());
+    }
+    let request = ServiceRequest::List { prefix: readers_prefix(volume), after: String::new(), limit: 2 };
+    match service_entries(tx, sessions, request).iter().filter_map(|it| it.owner).find(|reader| *reader != client) {
+        Some(holder) => Err(MdsError::Held { volume: data, holder, alive: sessions::session_alive(sessions, holder) }),
+        None => Ok(()),
+    }
+}
+
+/// The volume that came from another cluster with this global id.
+pub(crate) fn volume_by_alias<K: Kv>(tx: &Tx<K>, sessions: &Sessions, text: &str) -> Option<MdsReply> {
+    let prefix = alias_prefix(&GlobalId::parse(text)?.to_string());
+    let request = ServiceRequest::List { prefix: prefix.clone(), after: String::new(), limit: ALIASES_MAX };
+    service_entries(tx, sessions, request).iter().find_map(|entry| {
+        let volume = VolumeId(entry.key.strip_prefix(&prefix)?.parse().ok()?);
+        Some(MdsReply::Volume(catalog::volume_info(tx, sessions, volume, &catalog::block_volume(tx, volume).ok()?)))
+    })
 }

@@ -6,5 +6,5 @@ pub(crate) mod continuity;
 pub(crate) mod details;
 pub(crate) mod exclusion;
 pub(crate) mod leases;
-mod locks;
-mod used;
+pub(crate) mod locks;
+pub(crate) mod used;

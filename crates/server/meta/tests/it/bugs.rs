@@ -28,5 +28,8 @@ fn every_planted_bug_is_seen() {
         "metadata_grow_without_room",
         crate::mds_health::what_adds_to_the_metadata_is_refused_while_too_few_servers_have_room,
     );
+    let stays = crate::directory_snapshots::random::every_snapshot_stays_as_the_tree_was_while_others_come_and_go;
+    caught("snapshot_row_is_not_saved", stays);
+    caught("pack_forgets_snapshot", stays);
     caught("chunk_counts_drift", crate::repair::random_failures_keep_every_current_copy_true_and_heal);
 }

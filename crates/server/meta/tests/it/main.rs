@@ -3,6 +3,7 @@
 mod backlog;
 mod bugs;
 mod directory_quotas;
+mod directory_snapshots;
 mod health_events;
 mod leases;
 mod live_merge;

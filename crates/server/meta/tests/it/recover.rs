@@ -45,7 +45,7 @@ pub fn listing(cs: CsId) -> Listing {
     }
 }
 
-fn copy(chunk: u64, volume: VolumeId, index: u64, version: u64) -> FoundCopy {
+pub fn copy(chunk: u64, volume: VolumeId, index: u64, version: u64) -> FoundCopy {
     FoundCopy {
         chunk: ChunkId(chunk),
         volume,

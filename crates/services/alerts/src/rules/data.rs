@@ -42,6 +42,7 @@ pub(super) fn add_space(view: &View, mut finding: Finding) -> Finding {
         .run("cairn space", "See which volumes, snapshots, files and buckets hold the space")
         .run("cairn volume trash", "Look for volumes to purge; they keep their space while they are in the trash")
         .run("cairn snapshot list", "Look for snapshots to delete")
+        .run("cairn directory snapshot list", "Look for snapshots that keep deleted files")
         .run("cairn volume list", "Look for volumes to delete")
         .run("cairn disk create DEVICE_OR_MOUNT_POINT", "On a host with a new disk, add it")
 }

@@ -172,7 +172,7 @@ pub(crate) fn outage_alert_in(stage: Option<Stage>, cluster: &str, observer: &st
          all other alerts wait. Everything resumes when a quorum returns.",
     )
     .run("cairn stat", "Show which metadata servers respond. Try it on another host too, to rule out the network")
-    .run("systemctl status 'cairn-mdsd@*'", "On each metadata server host, see whether the server runs")
+    .run("systemctl status --all 'cairn-mdsd@*'", "On each metadata server host, see whether the server runs")
     .run("journalctl -u 'cairn-mdsd@*' -n 50", "On those hosts, read why it stopped")
     .run("systemctl start cairn-mdsd.target", "On those hosts, start it")
     .run("cairn metadata recover --help", "Only if a majority of their directories is permanently lost");
@@ -280,7 +280,7 @@ pub static RULES: &[Rule] = &[
     rule("peer-unreachable", &[Warning], MINUTE, Check::State(protection::peers),
         "The bridge cannot reach a peer."),
     rule("policy-failing", &[Warning], 5 * MINUTE, Check::State(protection::policies),
-        "The last run of a snapshot policy failed for a volume."),
+        "The last run of a snapshot policy failed for a volume or a directory."),
     rule("backup-overdue", &[Warning], 5, Check::State(backups::overdue),
         "A scheduled backup is one period late, or another has waited for its target for an hour."),
     rule("backup-failed", &[Warning], 5, Check::State(backups::failed),

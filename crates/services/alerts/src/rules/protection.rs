@@ -87,7 +87,7 @@ pub(super) fn late(view: &View) -> Vec<Condition> {
         Finding::new(Warning, format!("The newest recovery point is too old. {list}."), effect)
             .run("cairn replication list", "Show the age and the last error of each")
             .run("cairn peer list", "Check the link to the other cluster")
-            .run("systemctl status 'cairn-bridge@*'", "In both clusters, see whether the bridge runs")
+            .run("systemctl status --all 'cairn-bridge@*'", "In both clusters, see whether the bridge runs")
     })
 }
 
@@ -136,14 +136,15 @@ pub(super) fn peers(view: &View) -> Vec<Condition> {
     raise(all, "peer", "The bridge cannot reach", |list| {
         Finding::new(Warning, format!("{list}."), "Replication and moves wait, and attached exports fail.")
             .run("cairn peer list", "Try the link from this host")
-            .run("systemctl status 'cairn-bridge@*'", "In the other cluster, see whether the bridge runs")
+            .run("systemctl status --all 'cairn-bridge@*'", "In the other cluster, see whether the bridge runs")
     })
 }
 
 pub(super) fn policies(view: &View) -> Vec<Condition> {
     let all = view.protection.failing_policies.iter().map(|(name, why)| format!("{name}: {why}")).collect();
     raise(all, "policy run", "Snapshots are missing after", |list| {
-        Finding::new(Warning, format!("{list}."), "The policy tries again each minute. Other volumes are not affected.")
+        let effect = "The policy tries again each minute. Other volumes and directories are not affected.";
+        Finding::new(Warning, format!("{list}."), effect)
             .run("cairn policy run POLICY", "Run it now, and see every error")
     })
 }

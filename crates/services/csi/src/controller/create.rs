@@ -16,7 +16,7 @@ use cairn_wire::mds::catalog::VolumeChange;
 use tonic::Code;
 
 #[derive(Clone, Copy)]
-enum Source<'a> {
+pub(super) enum Source<'a> {
     Empty,
     Snapshot(&'a str),
     Volume(&'a str),
@@ -56,7 +56,7 @@ impl Controller {
         let source = Source::new(request.volume_content_source.as_ref())?;
         let _claim = self.busy.claim("volume", &name)?;
         if needs.is_directory {
-            return self.create_directory(&name, &request, (needs, range)).await;
+            return self.create_directory(&name, &request, (needs, range), source).await;
         }
         let outcome = self.find_or_create(&name, &request, needs, range, source).await;
         if let Source::Volume(origin) = source
@@ -143,6 +143,10 @@ impl Controller {
     ) -> Result<VolumeId> {
         let (snapshot, was_in_use) = match source {
             Source::Empty => unreachable!("a clone has a source"),
+            Source::Snapshot(id) if names::directory_snapshot(id).is_some() => {
+                let text = format!("snapshot {id} is of a directory; restore it to a ReadWriteMany file system");
+                return Err(Error::invalid(text));
+            }
             Source::Snapshot(id) => (self.snapshot(id).await?, self.was_in_use(id).await?),
             Source::Volume(id) if names::directory(id).is_some() => {
                 return Err(Error::invalid(format!("volume {id} is a directory, and those cannot be cloned")));

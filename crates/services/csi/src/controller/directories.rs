@@ -2,8 +2,12 @@
 //!
 //! A record marks a directory as the driver's before it is created. Its quota is set last, so a repeated request knows
 //! by that whether steps are left.
+//!
+//! A deletion marks the record first, which *retires* the volume: CSI no longer finds it. A directory that has
+//! snapshots is then only emptied, and is removed with the last of them.
 
 use super::admission::Needs;
+use super::create::Source;
 use super::size::Range;
 use super::{Controller, parameters};
 use crate::error::if_found;
@@ -11,7 +15,7 @@ use crate::proto::{CreateVolumeRequest, CreateVolumeResponse, Volume};
 use crate::{Error, Result, names, publication};
 use cairn_admin::directories::{self, Directory, NewDirectory};
 use cairn_admin::quotas::{self, QuotaChange};
-use cairn_admin::{config, inheritance};
+use cairn_admin::{config, directory_snapshots, inheritance};
 use cairn_service::{Batch, Record};
 use cairn_types::InodeId;
 use cairn_wire::mds::MdsRequest;
@@ -24,8 +28,11 @@ const QUOTA_FILES: &str = "quota-files";
 
 #[derive(Serialize, Deserialize)]
 struct Owned {
-    /// The digest of the parameters of its class.
+    /// The digest of the parameters of its class, and of the id of the snapshot that it is restored from.
     request: String,
+    /// Its claim is deleted, so its files may be gone.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    deleted: bool,
 }
 
 impl Record for Owned {}
@@ -59,8 +66,17 @@ impl Wanted {
 }
 
 impl Controller {
+    /// The file volume at `path`, unless its claim was deleted.
     pub(super) async fn directory(&self, path: &str) -> Result<Directory> {
-        Ok(directories::get(&self.local, path).await?)
+        let directory = directories::get(&self.local, path).await?;
+        if self.is_directory_retired(path).await? {
+            return Err(Error::new(Code::NotFound, format!("the volume at {path} does not exist any more")));
+        }
+        Ok(directory)
+    }
+
+    pub(super) async fn is_directory_retired(&self, path: &str) -> Result<bool> {
+        Ok(self.store.get::<Owned>(&key(path)).await?.is_some_and(|owned| owned.value.deleted))
     }
 
     async fn wanted(&self, mut words: Vec<String>) -> Result<Wanted> {
@@ -88,16 +104,32 @@ impl Controller {
         name: &str,
         request: &CreateVolumeRequest,
         (needs, range): (Needs<'_>, Range),
+        source: Source<'_>,
     ) -> Result<CreateVolumeResponse> {
-        if request.volume_content_source.is_some() {
-            return Err(Error::invalid("a ReadWriteMany file system is a directory, which cannot have a data source"));
+        let source = match source {
+            Source::Empty => None,
+            Source::Snapshot(id) if names::directory_snapshot(id).is_some() => Some(id),
+            Source::Snapshot(id) if !id.contains('@') => {
+                return Err(Error::new(Code::NotFound, format!("snapshot `{id}` does not exist")));
+            }
+            _ => {
+                let text = "a ReadWriteMany file system is a directory, whose data source can only be a snapshot of \
+                            another such claim";
+                return Err(Error::invalid(text));
+            }
+        };
+        if source.is_none() {
+            needs.check_empty()?;
         }
-        needs.check_empty()?;
         let (path, words) = (format!("{}/{name}", self.settings.files_dir), parameters::words(&request.parameters));
-        let digest = names::digest(&words.iter().map(String::as_str).collect::<Vec<_>>());
-        let owned = self.store.get::<Owned>(&key(&path)).await?;
+        let digest = names::digest(&words.iter().map(String::as_str).chain(source).collect::<Vec<_>>());
+        self.delete_directory_if_retired(&path).await?;
+        let owned = self.store.get::<Owned>(&key(&path)).await?.map(|stored| stored.value);
+        if owned.as_ref().is_some_and(|owned| owned.deleted) {
+            return Err(Error::new(Code::AlreadyExists, format!("{path} keeps the snapshots of a deleted volume")));
+        }
         let found = if_found(self.directory(&path).await)?;
-        let is_foreign = found.is_some() && owned.is_none_or(|owned| owned.value.request != digest);
+        let is_foreign = found.is_some() && owned.is_none_or(|owned| owned.request != digest);
         let size = found.as_ref().and_then(size_of);
         if is_foreign || size.is_some_and(|size| !range.contains(size)) {
             return Err(Error::new(Code::AlreadyExists, format!("{path} exists with another size or parameters")));
@@ -105,18 +137,28 @@ impl Controller {
         let size = match size {
             Some(size) => size,
             None => {
+                let size = match self.restore_size(source.unwrap_or_default()).await? {
+                    0 => range.for_empty(1)?,
+                    least => range.at_least(least)?,
+                };
                 let words = [words, parameters::words(&request.mutable_parameters)].concat();
-                self.make_directory(&path, digest, words, range.for_empty(1)?).await?
+                self.make_directory(&path, (digest, words), size, source).await?;
+                size
             }
         };
         let volume_id = format!("{}{path}", names::DIRECTORY_PREFIX);
-        Ok(CreateVolumeResponse {
-            volume: Some(Volume { capacity_bytes: size as i64, volume_id, content_source: None }),
-        })
+        let content_source = request.volume_content_source.clone();
+        Ok(CreateVolumeResponse { volume: Some(Volume { capacity_bytes: size as i64, volume_id, content_source }) })
     }
 
-    /// Returns its size.
-    async fn make_directory(&self, path: &str, request: String, mut words: Vec<String>, size: u64) -> Result<u64> {
+    /// `source` is the id of the snapshot that it is restored from.
+    async fn make_directory(
+        &self,
+        path: &str,
+        (request, mut words): (String, Vec<String>),
+        size: u64,
+        source: Option<&str>,
+    ) -> Result<()> {
         let named_key = parameters::take_key(&mut words);
         let wanted = self.wanted(words).await?;
         let quota = QuotaChange { quota_bytes: Some(size), quota_files: wanted.quota_files };
@@ -130,29 +172,53 @@ impl Controller {
         }
         let parent = InodeId(inode);
         self.check_placement(parent, &wanted.change).await?;
-        let inherited = config::pairs(&self.local.client, MdsRequest::AttributesGet { inode: parent }).await?;
-        let inherited_key = inherited.into_iter().find(|(name, _)| name == "encryption").map(|(_, key)| key);
-        let mut attributes = wanted.attributes();
-        match named_key.or(inherited_key.clone()).filter(|key| key != inheritance::NO_KEY) {
-            Some(key) => attributes.push(("encryption".to_owned(), self.usable_key(&key).await?)),
-            None if inherited_key.is_none_or(|key| key == inheritance::NO_KEY) => {}
-            None => attributes.push(("encryption".to_owned(), inheritance::NO_KEY.to_owned())),
+        let (mut attributes, encryption) = (wanted.attributes(), self.encryption(parent, named_key).await?);
+        let mut snapshot = None;
+        match source {
+            // One that exists is complete, and needs its source no more. It has the key of that.
+            Some(_) if if_found(self.directory(path).await)?.is_some() => {}
+            Some(id) => {
+                let key = encryption.as_deref().filter(|key| *key != inheritance::NO_KEY);
+                snapshot = Some(self.restore_source(id, key).await?);
+            }
+            None => attributes.extend(encryption.map(|key| ("encryption".to_owned(), key))),
         }
-        self.store.commit(Batch::new().put(key(path), &Owned { request })).await?;
+        self.store.commit(Batch::new().put(key(path), &Owned { request, deleted: false })).await?;
+        if let Some(snapshot) = snapshot {
+            // The record stays after a failure, because another controller may be restoring to this path.
+            self.restore_directory(&snapshot, path).await?;
+        }
         let steps = async {
-            self.set_attributes(&self.find_or_make(path, "0777").await?, attributes).await?;
+            let directory = match source {
+                Some(_) => self.directory(path).await?,
+                None => self.find_or_make(path, "0777").await?,
+            };
+            self.set_attributes(&directory, attributes).await?;
             Ok::<_, Error>(directories::set_quota(&self.local, path, quota).await?)
         };
         if let Err(error) = steps.await {
             // After a final error nobody would delete it.
-            if !error.may_pass() {
+            if !error.may_pass() && source.is_some() {
+                self.delete_directory(&format!("{}{path}", names::DIRECTORY_PREFIX), path).await?;
+            } else if !error.may_pass() {
                 if_found(directories::remove(&self.local, path).await)?;
                 self.store.commit(Batch::new().delete(key(path))).await?;
             }
             return Err(error);
         }
         tracing::info!("created the directory {path}");
-        Ok(size)
+        Ok(())
+    }
+
+    /// The attribute `encryption` of a new directory in `parent`, if it needs that: the id of a key, or none.
+    async fn encryption(&self, parent: InodeId, named_key: Option<String>) -> Result<Option<String>> {
+        let inherited = config::pairs(&self.local.client, MdsRequest::AttributesGet { inode: parent }).await?;
+        let inherited_key = inherited.into_iter().find(|(name, _)| name == "encryption").map(|(_, key)| key);
+        Ok(match named_key.or(inherited_key.clone()).filter(|key| key != inheritance::NO_KEY) {
+            Some(key) => Some(self.usable_key(&key).await?),
+            None if inherited_key.is_none_or(|key| key == inheritance::NO_KEY) => None,
+            None => Some(inheritance::NO_KEY.to_owned()),
+        })
     }
 
     async fn find_or_make(&self, path: &str, mode: &str) -> Result<Directory> {
@@ -172,7 +238,29 @@ impl Controller {
             if let Some(node) = publication::any_node(&self.store, id).await? {
                 return Err(Error::refused(format!("volume {id} is published to node {node}")));
             }
-            if_found(directories::remove_tree(&self.local, path).await)?;
+            if self.directory_snapshots(path).await?.is_empty() {
+                // The snapshots of a directory below it are not the driver's to keep or to delete.
+                directory_snapshots::check_none_within(&self.local, path).await?;
+            }
+        }
+        let retire = |owned: Option<Owned>| -> Result<_> { Ok(owned.map(|owned| Owned { deleted: true, ..owned })) };
+        self.store.update(&key(path), retire).await?;
+        self.delete_directory_if_retired(path).await
+    }
+
+    /// Removes a retired directory and its record, or only its files while it has snapshots that a user has taken.
+    pub(super) async fn delete_directory_if_retired(&self, path: &str) -> Result<()> {
+        if !self.is_directory_retired(path).await? {
+            return Ok(());
+        }
+        let snapshots = self.directory_snapshots(path).await?;
+        if snapshots.iter().any(|snapshot| !names::is_automatic(&snapshot.name)) {
+            return if_found(directories::clear(&self.local, path).await).map(drop);
+        }
+        for snapshot in snapshots {
+            if_found(directory_snapshots::delete(&self.local, snapshot.id).await)?;
+        }
+        if if_found(directories::remove_tree(&self.local, path).await)?.is_some() {
             tracing::info!("deleted the directory {path}");
         }
         Ok(self.store.commit(Batch::new().delete(key(path))).await.map(drop)?)
@@ -202,5 +290,6 @@ mod tests {
     #[test]
     fn a_stored_directory_is_read() {
         assert_eq!(serde_json::from_str::<super::Owned>(r#"{"request":"2b41"}"#).unwrap().request, "2b41");
+        assert!(serde_json::from_str::<super::Owned>(r#"{"request":"2b41","deleted":true}"#).unwrap().deleted);
     }
 }

@@ -4,6 +4,8 @@ mod admission;
 mod create;
 mod deletion;
 mod directories;
+mod directory_snapshots;
+mod listing;
 mod parameters;
 mod size;
 mod snapshots;
@@ -51,6 +53,7 @@ pub async fn serve(
         CREATE_DELETE_VOLUME,
         PUBLISH_UNPUBLISH_VOLUME,
         CREATE_DELETE_SNAPSHOT,
+        LIST_SNAPSHOTS,
         CLONE_VOLUME,
         PUBLISH_READONLY,
         EXPAND_VOLUME,
@@ -68,6 +71,7 @@ pub async fn serve(
     routes.add("Controller/ControllerModifyVolume", Controller::modify);
     routes.add("Controller/CreateSnapshot", Controller::create_snapshot);
     routes.add("Controller/DeleteSnapshot", Controller::delete_snapshot);
+    routes.add("Controller/ListSnapshots", Controller::list_snapshots);
     routes.router.serve(listener, stop).await
 }
 

@@ -11,21 +11,43 @@ use cairn_service::{Batch, Record};
 use cairn_types::VolumeId;
 use cairn_wire::mds::layers::SnapshotInfo;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use tonic::Code;
+
+const OWNERS: &str = "csi/snapshot/";
 
 /// The volume that has the snapshot of a name. In CSI a name is unique among all volumes, in Cairn only within one.
 #[derive(Serialize, Deserialize)]
-struct Owner {
+pub(super) struct Owner {
     volume: String,
     /// A node could write to the volume, so its file system may need its journal replayed.
     #[serde(default)]
     was_in_use: bool,
+    /// The quota of a file volume at the time, in bytes; 0 if it had none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) size: Option<u64>,
 }
 
 impl Record for Owner {}
 
 fn owner_key(name: &str) -> String {
-    format!("csi/snapshot/{name}")
+    format!("{OWNERS}{name}")
+}
+
+/// The snapshot `name` of the volume with the id `volume`. `size` is in bytes, or 0 if it is unknown.
+pub(super) fn described(volume: &str, name: &str, created_ns: u64, size: u64) -> Snapshot {
+    let created = std::time::Duration::from_nanos(created_ns);
+    Snapshot {
+        size_bytes: size as i64,
+        snapshot_id: format!("{volume}@{name}"),
+        source_volume_id: volume.to_owned(),
+        creation_time: Some(Timestamp { seconds: created.as_secs() as i64, nanos: created.subsec_nanos() as i32 }),
+        ready_to_use: true,
+    }
+}
+
+pub(super) fn of_block_volume(volume: &str, info: &SnapshotInfo) -> Snapshot {
+    Snapshot { ready_to_use: info.frozen, ..described(volume, &info.label.name, info.label.created_ns, info.size) }
 }
 
 impl Controller {
@@ -35,30 +57,23 @@ impl Controller {
         if let Some(word) = parameters::words(&request.parameters).first() {
             return Err(Error::invalid(format!("a snapshot takes no parameters, but got `{word}`")));
         }
-        if names::directory(volume).is_some() {
-            return Err(Error::invalid(format!("volume {volume} is a directory, and those have no snapshots")));
-        }
         let _claim = self.busy.claim("snapshot", &name)?;
         let owner = self.store.get::<Owner>(&owner_key(&name)).await?.map(|stored| stored.value);
         if let Some(other) = owner.as_ref().map(|owner| &owner.volume).filter(|owner| *owner != volume)
-            && if_found(self.snapshot(&format!("{other}@{name}")).await)?.is_some()
+            && self.has_snapshot(other, &name).await?
         {
             return Err(Error::new(Code::AlreadyExists, format!("snapshot {name} exists for volume {other}")));
         }
         let was_in_use = publication::has_writer(&self.store, volume).await?;
-        let taken = self.take_snapshot(self.volume(volume).await?.volume, &name).await?;
+        let snapshot = match names::directory(volume) {
+            Some(path) => self.take_directory_snapshot(volume, path, &name).await?,
+            None => of_block_volume(volume, &self.take_snapshot(self.volume(volume).await?.volume, &name).await?),
+        };
         if owner.is_none_or(|owner| owner.volume != volume) {
-            let owner = Owner { volume: volume.to_owned(), was_in_use };
+            let size = names::directory(volume).map(|_| snapshot.size_bytes as u64);
+            let owner = Owner { volume: volume.to_owned(), was_in_use, size };
             self.store.commit(Batch::new().put(owner_key(&name), &owner)).await?;
         }
-        let created = std::time::Duration::from_nanos(taken.label.created_ns);
-        let snapshot = Snapshot {
-            size_bytes: taken.size as i64,
-            snapshot_id: format!("{volume}@{name}"),
-            source_volume_id: volume.to_owned(),
-            creation_time: Some(Timestamp { seconds: created.as_secs() as i64, nanos: created.subsec_nanos() as i32 }),
-            ready_to_use: taken.frozen,
-        };
         Ok(CreateSnapshotResponse { snapshot: Some(snapshot) })
     }
 
@@ -67,17 +82,41 @@ impl Controller {
             return Ok(());
         };
         let _claim = self.busy.claim("snapshot", name)?;
-        self.remove_snapshot(volume, name).await?;
+        match names::directory(volume) {
+            Some(path) => self.remove_directory_snapshot(path, name).await?,
+            None => self.remove_snapshot(volume, name).await?,
+        }
         let forget = |owner: Option<Owner>| -> Result<_> { Ok(owner.filter(|owner| owner.volume != volume)) };
         self.store.update(&owner_key(name), forget).await?;
-        self.delete_if_retired(volume).await
+        match names::directory(volume) {
+            Some(path) => self.delete_directory_if_retired(path).await,
+            None => self.delete_if_retired(volume).await,
+        }
+    }
+
+    async fn has_snapshot(&self, volume: &str, name: &str) -> Result<bool> {
+        Ok(match names::directory(volume) {
+            Some(path) => self.directory_snapshots(path).await?.iter().any(|snapshot| snapshot.name == name),
+            None => if_found(self.snapshot(&format!("{volume}@{name}")).await)?.is_some(),
+        })
+    }
+
+    /// The record of the snapshot with this id, if the driver has taken it.
+    pub(super) async fn owner_of(&self, id: &str) -> Result<Option<Owner>> {
+        let Some((volume, name)) = id.rsplit_once('@') else { return Ok(None) };
+        let owner = self.store.get::<Owner>(&owner_key(name)).await?;
+        Ok(owner.map(|stored| stored.value).filter(|owner| owner.volume == volume))
+    }
+
+    /// The id of the volume of each snapshot that the driver has taken, by the name of the snapshot.
+    pub(super) async fn handles(&self) -> Result<BTreeMap<String, String>> {
+        let owners = self.store.list::<Owner>(OWNERS).await?;
+        Ok(owners.into_iter().map(|it| (it.key[OWNERS.len()..].to_owned(), it.value.volume)).collect())
     }
 
     /// True when the snapshot with this id was taken while a node could write to its volume.
     pub(super) async fn was_in_use(&self, id: &str) -> Result<bool> {
-        let Some((volume, name)) = id.rsplit_once('@') else { return Ok(false) };
-        let owner = self.store.get::<Owner>(&owner_key(name)).await?;
-        Ok(owner.is_some_and(|owner| owner.value.volume == volume && owner.value.was_in_use))
+        Ok(self.owner_of(id).await?.is_some_and(|owner| owner.was_in_use))
     }
 
     /// The snapshot with this id.
@@ -116,5 +155,7 @@ mod tests {
     #[test]
     fn a_stored_owner_is_read() {
         assert_eq!(serde_json::from_str::<super::Owner>(r#"{"volume":"db"}"#).unwrap().volume, "db");
+        let of_directory = r#"{"volume":"dir:/a","was_in_use":true,"size":4096}"#;
+        assert_eq!(serde_json::from_str::<super::Owner>(of_directory).unwrap().size, Some(4096));
     }
 }

@@ -20,6 +20,7 @@ pub use agent::end_holds;
 pub use domain::{LocalDomain, check_migration_uri};
 
 use crate::model::check_name;
+use cairn_env_real::boot_id;
 use serde::{Deserialize, Serialize};
 use std::fs::File;
 use std::io;
@@ -195,10 +196,6 @@ pub fn trusted_program(path: &Path) -> Result<PathBuf, String> {
         return Err(format!("{} is not run, because {} {fault}", path.display(), part.display()));
     }
     Ok(program)
-}
-
-fn boot_id() -> io::Result<String> {
-    Ok(std::fs::read_to_string("/proc/sys/kernel/random/boot_id")?.trim().to_owned())
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@ use crate::App;
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use cairn_admin::Error;
+use cairn_admin::directory_snapshots::DirectorySnapshot;
 use cairn_admin::snapshots::Snapshot;
 use cairn_wire::mds::layers::SnapshotInfo;
 use serde_json::Value;
@@ -16,6 +17,7 @@ pub enum Kind {
     Volume,
     TrashedVolume,
     Snapshot,
+    DirectorySnapshot,
     Key,
     Bucket,
     S3User,
@@ -36,6 +38,7 @@ impl Kind {
             ["volumes"] | ["volumes", _] => Some(Self::Volume),
             ["trash"] => Some(Self::TrashedVolume),
             ["snapshots"] | ["volumes", _, "snapshots"] | ["volumes", _, "snapshots", _] => Some(Self::Snapshot),
+            ["directory-snapshots"] | ["directory-snapshots", _] => Some(Self::DirectorySnapshot),
             ["keys"] | ["keys", _] => Some(Self::Key),
             ["s3", "buckets"] | ["s3", "buckets", _] => Some(Self::Bucket),
             ["s3", "users"] | ["s3", "users", _] => Some(Self::S3User),
@@ -74,6 +77,18 @@ impl Checked {
         let is_other = |it: &Value| (it["volume_id"] == volume_id || it["volume"] == volume) && it["id"] != id;
         if self.named(Kind::Snapshot, &name).any(is_other) {
             return Err(Error::NotFound(format!("the snapshot {volume}@{name} is no longer the one that was read")));
+        }
+        Ok(())
+    }
+
+    /// The same for a snapshot of a directory.
+    pub fn confirm_directory_snapshot(&self, found: &DirectorySnapshot) -> cairn_admin::Result<()> {
+        let DirectorySnapshot { id, path, inode, name, .. } = found;
+        let is_other = |it: &Value| (it["inode"] == *inode || it["path"] == *path) && it["id"] != *id;
+        if self.named(Kind::DirectorySnapshot, name).any(is_other) {
+            return Err(Error::NotFound(format!(
+                "the snapshot {name:?} of {path:?} is no longer the one that was read"
+            )));
         }
         Ok(())
     }
@@ -126,5 +141,19 @@ mod tests {
         };
         assert!(is_allowed(9, 7, "a") && is_allowed(10, 8, "b"));
         assert!(!is_allowed(10, 7, "renamed") && !is_allowed(10, 8, "a"));
+    }
+
+    #[test]
+    fn a_snapshot_of_a_directory_that_has_taken_the_name_of_the_checked_one_is_refused() {
+        let mut checked = Checked::default();
+        checked.add("/directory-snapshots?path=/a", &[&json!({"id": 9, "name": "s", "path": "/a", "inode": 7})]);
+        let is_allowed = |id: u64, inode: u64, path: &str| {
+            let (path, name, kept_files, kept_bytes) = (path.to_owned(), "s".to_owned(), None, None);
+            let found =
+                DirectorySnapshot { id, path, inode, name, created_ns: 1, inexact: false, kept_files, kept_bytes };
+            checked.confirm_directory_snapshot(&found).is_ok()
+        };
+        assert!(is_allowed(9, 7, "/a") && is_allowed(10, 8, "/b"));
+        assert!(!is_allowed(10, 7, "/renamed") && !is_allowed(10, 8, "/a"));
     }
 }

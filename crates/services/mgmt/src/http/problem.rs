@@ -176,7 +176,7 @@ impl From<MdsError> for Problem {
             Exists(_) => Self::exists(detail),
             Invalid(detail) => Self::invalid(detail),
             Refused(detail) => Self::refused(detail),
-            Posix(_) | StaleEpoch { .. } | Packed(_) => Self::refused(detail),
+            Posix(_) | StaleEpoch { .. } | Packed(_) | Borrowed(_) => Self::refused(detail),
             Held { holder, .. } => Self::in_use(holder),
             NoSpace(_) => Self::new(StatusCode::CONFLICT, "no_space", detail),
             NotLeader { .. }

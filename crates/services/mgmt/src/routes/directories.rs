@@ -71,6 +71,8 @@ async fn update_directory(
 }
 
 /// Deletes a directory. The response comes when everything is deleted; an interrupted request can be repeated.
+///
+/// It is refused if the directory, or one below it, has snapshots.
 #[utoipa::path(delete, path = "/directories", tag = "directories", params(DeleteQuery),
     responses((status = 200, body = RemovedTree)))]
 async fn delete_directory(_: Operator, app: App, Query(query): Query<DeleteQuery>) -> ApiResult<Json<RemovedTree>> {

@@ -54,7 +54,7 @@ struct NewFileClone {
     /// The path of the clone. It must not exist.
     #[schema(example = "/images/vm1.raw")]
     target: String,
-    /// Clones a directory with everything below it, one file after the other.
+    /// Clones a directory with everything below it. Each file is cloned at an instant of its own.
     #[serde(default)]
     recursive: bool,
 }

@@ -245,13 +245,16 @@ struct CurrentMetrics {
     used_bytes: Option<u64>,
     /// Raw capacity; of a volume, its size.
     capacity_bytes: Option<u64>,
+    /// Sessions of dead or silent holders that a metadata server has ended early since it started. Otherwise null.
+    take_overs: Option<u64>,
 }
 
 impl CurrentMetrics {
     fn new(time: u64, item: &Item) -> Self {
         let Item { scope, age_ms, used_bytes, capacity_bytes, .. } = *item;
         let (id, name, io) = (item.id.clone(), item.name.clone(), Io::from(&item.second));
-        Self { scope, id, name, time, age_ms, io, used_bytes, capacity_bytes }
+        let take_overs = item.process.as_ref().filter(|_| scope == Scope::Mds).map(|process| process.take_overs);
+        Self { scope, id, name, time, age_ms, io, used_bytes, capacity_bytes, take_overs }
     }
 
     fn find(app: &App, snapshot: &Snapshot, scope: Scope, id: &str) -> Option<Self> {

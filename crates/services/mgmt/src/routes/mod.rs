@@ -8,6 +8,7 @@ mod config;
 mod csi;
 mod damage;
 mod directories;
+mod directory_snapshots;
 mod drives;
 mod duties;
 mod events;
@@ -92,6 +93,7 @@ fn api() -> OpenApiRouter<App> {
         space::routes,
         templates::routes,
         directories::routes,
+        directory_snapshots::routes,
         keys::routes,
         nodes::routes,
         attachments::routes,

@@ -42,7 +42,7 @@ async fn list_policies(_: Viewer, app: App, Query(page): Query<PageQuery>) -> Ap
 #[utoipa::path(post, path = "/policies", tag = "policies", request_body = Policy,
     responses((status = 201, body = PolicyInfo)),
     extensions(("x-cairn" = json!(Rules::NONE.for_members()
-        .records("at copy default every_seconds keep name tags templates time_zone")))))]
+        .records("at copy default directories every_seconds keep name tags templates time_zone")))))]
 async fn create_policy(_: Operator, app: App, Json(new): Json<Policy>) -> ApiResult<(StatusCode, Json<PolicyInfo>)> {
     let expired = count_expired(&app, &new).await?;
     Ok((StatusCode::CREATED, Json(PolicyInfo { expired, ..cairn_policy::create(&app.store, new).await? })))
@@ -60,7 +60,7 @@ async fn get_policy(_: Viewer, app: App, Path(name): Path<String>) -> ApiResult<
 #[utoipa::path(put, path = "/policies/{name}", tag = "policies", params(("name" = String, Path), DryRun),
     request_body = Policy, responses((status = 200, body = PolicyInfo)),
     extensions(("x-cairn" = json!(Rules::NONE.for_members().dry_run("dry_run")
-        .records("at copy default every_seconds keep name tags templates time_zone")))))]
+        .records("at copy default directories every_seconds keep name tags templates time_zone")))))]
 async fn replace_policy(
     _: Operator,
     app: App,

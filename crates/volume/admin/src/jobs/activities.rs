@@ -1,5 +1,5 @@
-//! Long operations that run in the process which was asked for them: imports, exports and the copies of policies.
-//! Format: `docs/formats/services.md`.
+//! Long operations that run in the process which was asked for them: imports, exports, restores of files and the
+//! copies of policies. Format: `docs/formats/services.md`.
 //!
 //! Such a job is claimed from its start, and nobody takes it over. Its record only shows it, so the operation goes on
 //! when the record cannot be written.
@@ -26,6 +26,8 @@ pub enum Kind {
     Export,
     /// Copies the snapshots of a policy to another tier.
     Copy,
+    /// Restores files from a snapshot of a directory.
+    RestoreFiles,
     /// That of a later release.
     #[serde(other)]
     Unknown,
@@ -100,6 +102,7 @@ impl Activity {
                 Kind::Import => "import",
                 Kind::Export => "export",
                 Kind::Copy => "copy",
+                Kind::RestoreFiles => "restore-files",
                 Kind::Unknown => "unknown",
             },
             subject: self.subject,

@@ -2,6 +2,7 @@
 
 use super::{EncryptionKey, Reference, WrappedKey, files, store};
 use crate::access::tokens;
+use crate::directory_snapshots::search::root_that_needs;
 use crate::{Local, Result, backup_jobs, table, trash};
 use cairn_export::keys::S3_KEY;
 use cairn_records::backups::{self, BackupTarget};
@@ -9,8 +10,8 @@ use cairn_service::secrets::{PREFIXES, WRAPPING, Wrapping};
 use cairn_wire::mds::encryption::KEY_TAG;
 use serde_json::Value;
 
-/// Adds the backup targets, the tokens and a file to the `used_by` of each key. It examines at most `files_max` files
-/// and directories.
+/// Adds the backup targets, the tokens, a file and a directory's snapshots to the `used_by` of each key. It examines at
+/// most `files_max` live files and directories.
 pub async fn add_users(local: &Local, keys: &mut [EncryptionKey], files_max: usize) -> Result<()> {
     let store = store(local);
     let (targets, tokens) = (store.list::<BackupTarget>(backups::TARGETS).await?, tokens::list(&store).await?);
@@ -20,12 +21,13 @@ pub async fn add_users(local: &Local, keys: &mut [EncryptionKey], files_max: usi
         used_by.extend(targets.map(|it| format!("backup target {}", it.value.name)));
         used_by.extend(tokens.iter().filter(|it| it.keys.contains(name)).map(|it| format!("token {}", it.name)));
         used_by.extend(found.paths.get(id).map(|path| format!("files such as {path:?}")));
+        used_by.extend(root_that_needs(local, id).await?.map(|path| format!("snapshots of {path:?}")));
         *may_have_files = found.is_partial && !found.paths.contains_key(id);
     }
     Ok(())
 }
 
-/// One thing that needs the key, as a sentence. The slowest search comes last.
+/// One thing that needs the key, as a sentence. The slow searches come last.
 pub(super) async fn first(local: &Local, key: &WrappedKey) -> Result<Option<String>> {
     if let Some(user) = among_records(local, key).await? {
         return Ok(Some(user));
@@ -33,8 +35,20 @@ pub(super) async fn first(local: &Local, key: &WrappedKey) -> Result<Option<Stri
     if let Some(user) = among_volumes(local, &key.id).await? {
         return Ok(Some(user));
     }
-    let path = files::search(local, &[&key.id], usize::MAX).await?.paths.remove(&key.id);
-    Ok(path.map(|path| format!("{path:?} in the file system is encrypted with it")))
+    // A restore moves a user from the snapshots to the live files, and a removal the other way. So these come twice.
+    if let Some(user) = among_snapshots(local, &key.id).await? {
+        return Ok(Some(user));
+    }
+    let found = files::search(local, &[&key.id], usize::MAX).await?.paths.remove(&key.id);
+    match found {
+        Some(path) => Ok(Some(format!("{path:?} in the file system is encrypted with it"))),
+        None => among_snapshots(local, &key.id).await,
+    }
+}
+
+async fn among_snapshots(local: &Local, id: &str) -> Result<Option<String>> {
+    let root = root_that_needs(local, id).await?;
+    Ok(root.map(|path| format!("snapshots of {path:?} keep files that are encrypted with it")))
 }
 
 async fn among_records(local: &Local, key: &WrappedKey) -> Result<Option<String>> {

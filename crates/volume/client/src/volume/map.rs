@@ -23,6 +23,8 @@ use std::rc::Rc;
 const LATER: Duration = Duration::from_secs(1);
 /// Before a chunk whose map entry lags behind its servers is looked at again.
 const SOON: Duration = Duration::from_millis(50);
+/// The first pause when the map and a server disagree. One of them usually catches up within a commit.
+pub(super) const AGAIN_FIRST: Duration = Duration::from_millis(2);
 
 /// A replica of a chunk, by slot of its server.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -94,6 +96,8 @@ pub(super) struct Chunk {
     pub failing: bool,
     /// Such reports that brought no newer entry.
     pub vain_reports: u8,
+    /// The pause after the last look at the map that brought none.
+    fetch_pause: Duration,
     /// A new place is being asked for, because a server has no room.
     pub room_asked: bool,
     calls: u32,
@@ -265,6 +269,7 @@ impl Volume {
         chunk.seems_lost_since = None;
         chunk.loss_logged = false;
         chunk.vain_reports = 0;
+        chunk.fetch_pause = Duration::ZERO;
         chunk.known = true;
         chunk.ready = false;
         chunk.want = false;
@@ -552,8 +557,10 @@ impl Volume {
         self.ask_map(ctx, index);
     }
 
-    /// The map changed somewhere: chunks in use are looked up now, the others when they are used.
+    /// The map changed somewhere: chunks in use are looked up now, the others when they are used. A client that
+    /// waits for the lease is told so when a contested holder loses it.
     pub(crate) fn on_map_changed(&mut self, ctx: &mut Ctx<'_>) {
+        self.acquire_again(ctx);
         let mut busy: Vec<u64> = Vec::new();
         for (index, chunk) in self.chunks.iter_mut().filter(|(_, chunk)| chunk.entry.is_some()) {
             chunk.hint = true;
@@ -627,7 +634,9 @@ impl Volume {
         if urgent {
             self.drive(ctx, index);
         } else {
-            self.delay_chunk(ctx, index, SOON);
+            let pause = (2 * chunk.fetch_pause).clamp(AGAIN_FIRST, SOON);
+            chunk.fetch_pause = pause;
+            self.delay_chunk(ctx, index, pause);
         }
         self.drive_busy(ctx, others);
     }

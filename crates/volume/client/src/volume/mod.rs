@@ -116,6 +116,8 @@ enum State {
         deadline: Instant,
         /// How long to wait before the next attempt.
         again: Duration,
+        /// When that is made; none while one is under way.
+        due: Option<Instant>,
     },
     Fencing,
     Open,
@@ -224,7 +226,7 @@ impl Volume {
             is_layer: false,
             is_quiet: false,
             chunk_blocks: 1,
-            state: State::Acquiring { deadline, again: ACQUIRE_AGAIN },
+            state: State::Acquiring { deadline, again: ACQUIRE_AGAIN, due: None },
             refs: 0,
             openers: Vec::new(),
             successors: Vec::new(),
@@ -345,13 +347,16 @@ impl Volume {
     }
 
     fn on_acquired(&mut self, ctx: &mut Ctx<'_>, result: Result<MdsReply, MdsError>) {
-        let State::Acquiring { deadline, again } = self.state else { return };
+        let State::Acquiring { deadline, again, .. } = self.state else { return };
         match result {
             Ok(MdsReply::Lease(grant)) if grant.volume == self.id => self.begin(ctx, grant),
             // Asked for in a session that has ended since: the next one asks again.
             Err(MdsError::Held { .. }) | Err(MdsError::SessionEnded(_)) if ctx.io.now < deadline => {
-                ctx.io.timers.after(ctx.io.now, again, Timer::Acquire(self.key));
-                self.state = State::Acquiring { deadline, again: (again * 2).min(ACQUIRE_AGAIN_MAX) };
+                self.acquire_later(ctx, deadline, again);
+            }
+            Err(MdsError::Borrowed(_)) if ctx.io.now < deadline && (self.is_layer || ctx.snapshots.preserves_files) => {
+                crate::snapshots::join(ctx);
+                self.acquire_later(ctx, deadline, again);
             }
             Err(MdsError::Held { holder, .. }) => {
                 let volume = self.id;
@@ -364,6 +369,12 @@ impl Volume {
         }
     }
 
+    fn acquire_later(&mut self, ctx: &mut Ctx<'_>, deadline: Instant, again: Duration) {
+        ctx.io.timers.after(ctx.io.now, again, Timer::Acquire(self.key));
+        let due = Some(ctx.io.now + again);
+        self.state = State::Acquiring { deadline, again: (again * 2).min(ACQUIRE_AGAIN_MAX), due };
+    }
+
     fn fail_open(&mut self, ctx: &mut Ctx<'_>, error: OpenError) {
         for (_, done) in std::mem::take(&mut self.openers) {
             ctx.done.push(Completion::Open(done, Err(error.clone())));
@@ -373,7 +384,16 @@ impl Volume {
 
     /// Time to ask for the lease again.
     pub(crate) fn on_acquire_timer(&mut self, ctx: &mut Ctx<'_>) {
-        if matches!(self.state, State::Acquiring { .. }) {
+        if matches!(self.state, State::Acquiring { due: Some(due), .. } if ctx.io.now >= due) {
+            self.acquire_again(ctx);
+        }
+    }
+
+    /// Ends the pause between two attempts to get the lease, if this is one.
+    fn acquire_again(&mut self, ctx: &mut Ctx<'_>) {
+        if let State::Acquiring { due, .. } = &mut self.state
+            && due.take().is_some()
+        {
             self.acquire(ctx);
         }
     }

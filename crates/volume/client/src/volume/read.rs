@@ -129,7 +129,7 @@ impl Volume {
         };
         self.send_data(ctx, slot, &request, Ask::Read { part: id });
         if let Some((read, ..)) = self.read_part(id) {
-            read.at = Some(slot);
+            (read.at, read.version) = (Some(slot), entry.version);
         }
         if !fresh {
             let others: Vec<u16> = entry.current().filter(|other| *other != slot).collect();
@@ -407,7 +407,8 @@ impl Volume {
 
     /// A server did not read what it was asked for: the read begins anew, there or elsewhere.
     fn on_read_failed(&mut self, ctx: &mut Ctx<'_>, id: u64, slot: u16, status: DataStatus, detail: u64) {
-        let Some((_, index, first, count)) = self.read_part(id) else { return };
+        let Some((read, index, first, count)) = self.read_part(id) else { return };
+        let sent_in = read.version;
         let Some(entry) = self.chunks[&index].entry.clone() else {
             self.start_part(ctx, id);
             return;
@@ -432,9 +433,10 @@ impl Volume {
                 chunk.fetch = true;
                 chunk.ready = false;
             }
+            // The entry was renewed while the read was under way, and the server agrees with the new one.
+            DataStatus::VersionMismatch if detail == entry.version && sent_in < entry.version => {}
             DataStatus::VersionMismatch if detail == entry.version => {
-                // The entry was renewed while the read was under way, or the copy is being rebuilt: look again in a
-                // moment.
+                // The same request would get the same answer.
                 self.retry_read(ctx, id);
                 return;
             }
@@ -636,9 +638,6 @@ impl Volume {
                         let chunk = self.chunk(index);
                         chunk.fetch = true;
                         chunk.ready = false;
-                        self.drive(ctx, index);
-                        self.retry_read(ctx, id);
-                        return;
                     }
                     CsError::NotFenced(_) => {
                         self.server_mut(slot).fence = Fence::No;

@@ -1,6 +1,6 @@
 //! One write or unmap at its replicas (rule 3), and the start of every kind of part.
 
-use super::map::{Chunk, Entry, Rep};
+use super::map::{AGAIN_FIRST, Chunk, Entry, Rep};
 use super::{State, Volume};
 use crate::io::Ctx;
 use crate::servers::{Ask, Owner, Packet};
@@ -68,6 +68,8 @@ pub(super) struct ReadPart {
     pub garbled: Vec<u16>,
     pub attempt: u32,
     pub at: Option<u16>,
+    /// Version in which it was last sent.
+    pub version: ChunkVersion,
     pub data: Option<Buf>,
     pub confirms: u32,
     pub verified: bool,
@@ -85,6 +87,7 @@ impl ReadPart {
             garbled: Vec::new(),
             attempt: 0,
             at: None,
+            version: ChunkVersion(0),
             data: None,
             confirms: 0,
             verified: false,
@@ -506,8 +509,9 @@ impl Volume {
             DataStatus::VersionMismatch if detail > version => self.refetch(ctx, index),
             DataStatus::VersionMismatch if detail == version => self.drive(ctx, index),
             DataStatus::VersionMismatch | DataStatus::NoSuchChunk if !rep.current && !rebuild_late => {
-                // The order to rebuild has not reached the server yet; the entry may also have moved on.
-                self.retry_soon(ctx, id, SOON);
+                // The order to rebuild has not reached the server yet; the entry may also have moved on. Waiting as
+                // long as it has been refused doubles the pause.
+                self.retry_soon(ctx, id, now.saturating_since(since).clamp(AGAIN_FIRST, SOON));
             }
             DataStatus::VersionMismatch if detail >= rep.since => {
                 let chunk = self.chunk(index);

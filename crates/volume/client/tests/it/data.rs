@@ -207,7 +207,7 @@ fn many_writes_in_flight_stay_within_bounds_and_all_end() {
     }
 }
 
-/// Flushes, and says whether that ended while the chunk servers stood still.
+/// Flushes, and says whether that ended while the chunk servers were paused.
 fn flush_ends_locally(world: &mut World, client: usize, handle: cairn_client::VolumeHandle) -> bool {
     (1..=3).for_each(|server| world.pause(server, true));
     let flush = world.submit(client, handle, BlockOp::Flush);

@@ -9,6 +9,7 @@ mod faults;
 mod full;
 mod given_up;
 mod lost_lease;
+mod pauses;
 #[cfg(feature = "planted")]
 mod plants;
 mod short_logs;

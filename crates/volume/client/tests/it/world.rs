@@ -46,6 +46,8 @@ pub struct Mds {
     /// Frames to swallow: nothing is answered at all.
     pub deaf: bool,
     pub calls: Vec<MdsRequest>,
+    /// This session is woken for this volume when the next leases pass on.
+    pub waiter: Option<(ClientId, VolumeId)>,
 }
 
 impl Mds {
@@ -59,6 +61,7 @@ impl Mds {
             lose_answers: 0,
             deaf: false,
             calls: Vec::new(),
+            waiter: None,
         };
         let first = MdsInfo { mds: MdsId(1), addr: addr(0), voter: true, repository: "/mds".into() };
         let bootstrap = Command::Bootstrap { cluster: CLUSTER, name: "test".into(), first, wall_ns: 1 };
@@ -131,6 +134,10 @@ impl Mds {
         for client in free {
             self.ended.remove(&client);
             let _ = self.apply(&Command::LeasesFree { client }, out);
+            if let Some((waiter, volume)) = self.waiter.take() {
+                let push = cairn_wire::encode(&Push::MapChanged { volume });
+                out.send(self.sessions[&waiter].0, FrameKind::MdsPush, 0, push);
+            }
         }
         let gone: Vec<CsId> = self.servers.iter().filter(|(_, s)| silent(s.1, 3)).map(|(c, _)| *c).collect();
         for cs in gone {

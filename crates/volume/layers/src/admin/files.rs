@@ -1,7 +1,7 @@
 //! Cloning files.
 
 use crate::jobs::touched;
-use crate::packs::{NewRecord, PackReader, PackWriter, ask};
+use crate::packs::{NewRecord, PackReader, ask};
 use crate::{Cluster, Error};
 use cairn_types::{Duration, InodeId, LayerId, VolumeId};
 use cairn_wire::mds::file_layers::{CloneBasis, FileLayerRequest};
@@ -22,18 +22,31 @@ impl Cluster {
             let clone = FileLayerRequest::Clone { source: source.inode, parent, name: name.to_vec(), basis };
             MdsRequest::Layer(LayerRequest::File(clone))
         };
-        let file = VolumeId::of_inode(source.inode);
-        let basis = if source.kind == InodeKind::File { self.empty_head(file).await? } else { CloneBasis::Nothing };
+        let file = (source.kind == InodeKind::File).then_some(VolumeId::of_inode(source.inode));
+        self.finish_clone(self.clone_content(file, &request).await?).await
+    }
+
+    /// Sends the request for a clone with a basis in `file`, which it cuts if it must.
+    pub(super) async fn clone_content(
+        &self,
+        file: Option<VolumeId>,
+        request: &dyn Fn(CloneBasis) -> MdsRequest,
+    ) -> Result<MdsReply, Error> {
+        let Some(file) = file else { return self.call(request(CloneBasis::Nothing)).await };
         // It is sent even without a basis, so that a clone that is refused anyway costs no cut.
-        let mut reply = self.call(request(basis)).await?;
-        if reply == MdsReply::Layer(LayerReply::Busy) {
-            let on_cut = |layer: LayerId| request(CloneBasis::Cut(layer));
-            reply = match self.cut_and(vec![(file, None)], Some(&on_cut)).await {
-                // Its writer has closed it meanwhile.
-                Err(Error::Mds(MdsError::Packed(_))) => self.call(request(CloneBasis::Nothing)).await?,
-                reply => reply?,
-            };
+        let reply = self.call(request(self.empty_head(file).await?)).await?;
+        if reply != MdsReply::Layer(LayerReply::Busy) {
+            return Ok(reply);
         }
+        let on_cut = |layer: LayerId| request(CloneBasis::Cut(layer));
+        match self.cut_and(vec![(file, None)], Some(&on_cut)).await {
+            // Its writer has closed it meanwhile.
+            Err(Error::Mds(MdsError::Packed(_))) => self.call(request(CloneBasis::Nothing)).await,
+            reply => reply,
+        }
+    }
+
+    pub(super) async fn finish_clone(&self, reply: MdsReply) -> Result<Attr, Error> {
         match reply {
             MdsReply::Attr(attr) => {
                 if attr.kind == InodeKind::File && (1..=PACKED_SIZE_MAX).contains(&attr.size) {
@@ -52,13 +65,13 @@ impl Cluster {
         let pick = |reply| if let SmallFileReply::Described(it) = reply { Ok(it) } else { Err(reply.into()) };
         let Description { own, class, .. } = *ask(self, SmallFileRequest::Describe { inode }, pick).await?;
         let (Some(Content::Packed(pointer)), Some(class)) = (own.map(|own| own.content), class) else { return Ok(()) };
-        let (body, writer) = (PackReader::new(self).read_body(inode, pointer).await?, PackWriter::new(self));
+        let (body, writer) = (PackReader::new(self).read_body(inode, pointer).await?, self.clone_writer());
         let copy = writer.append(class, NewRecord::copy(inode, pointer, body)).await?;
         self.call(MdsRequest::SmallFile(SmallFileRequest::Move(vec![(inode, pointer, copy.written)]))).await.map(drop)
     }
 
     /// Nothing has to be frozen if nothing was written since the last cut. Clones of one image then share one parent.
-    async fn empty_head(&self, file: VolumeId) -> Result<CloneBasis, Error> {
+    pub(super) async fn empty_head(&self, file: VolumeId) -> Result<CloneBasis, Error> {
         let chain = self.chain(ChainOf::Volume(file)).await?;
         let head = &chain.layers[0];
         if !head.clean {

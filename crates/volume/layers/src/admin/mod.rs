@@ -3,6 +3,7 @@
 mod catalog;
 mod damage;
 mod diff;
+mod directory_snapshots;
 mod files;
 mod snapshots;
 mod space;
@@ -10,4 +11,5 @@ mod stripes;
 
 pub use catalog::Target;
 pub use diff::Diff;
+pub use directory_snapshots::SnapshotEntries;
 pub use space::{Held, Space, Usage};

@@ -66,6 +66,25 @@ fn a_change_to_a_covered_file_waits_for_the_release_or_the_end_of_the_term() {
 }
 
 #[test]
+fn no_new_exclusive_lease_keeps_a_snapshot_waiting() {
+    let mut table = DirectoryLeases::default();
+    let lease = list(&mut table, 0, A).0;
+    let snapshot = Access {
+        session: B,
+        reads: table.exclusive(at(1)).collect(),
+        snapshot_of: Some(DIRECTORY),
+        ..Access::default()
+    };
+    assert_eq!(table.obstacles(at(1), &snapshot), recall(lease));
+    let mut is_exclusive = |ms: u64, inode: u64| {
+        let mut description = Description::default();
+        table.grant(at(ms), A, InodeId(inode), &mut description);
+        description.lease.expect("a lease").is_exclusive
+    };
+    assert_eq!([is_exclusive(2, 7), is_exclusive(100, 8)], [false, true]);
+}
+
+#[test]
 fn names_that_linger_keep_only_other_sessions_from_changing_their_directory() {
     let mut table = DirectoryLeases::default();
     let lease = list(&mut table, 0, A).0.expect("a lease");

@@ -1,0 +1,247 @@
+//! Opens and reads the files of snapshots.
+//!
+//! Such a file has no lease, and the kernel may keep its pages for ever. Each request finds the content anew, and has
+//! its source open only for itself, so that a reader never stands in the way of a writer.
+
+use super::{Place, nodes, place_of, preserve};
+use crate::backend::Volume;
+use crate::convert::of_inode;
+use crate::core::{Core, Done};
+use crate::file::table::{File, Waiter};
+use crate::kernel::interrupts::Caller;
+use crate::ops::file::Opened;
+use crate::ops::range::find;
+use crate::sharing::FORWARD;
+use crate::{Errno, completion};
+use cairn_env::Buf;
+use cairn_env::block::{BlockOp, BlockReply, Extent};
+use cairn_env_real::runtime;
+use cairn_export::Error;
+use cairn_types::{ClientId, InodeId};
+use cairn_wire::mds::directory_snapshots::Source;
+use cairn_wire::mds::small_files::Pointer;
+use cairn_wire::mds::{InodeKind, LeaseMode, MdsError};
+use std::cell::Cell;
+use std::rc::Rc;
+use std::time::Duration;
+use tokio::sync::Mutex;
+
+/// How often a request starts over because its content has moved.
+const ATTEMPTS_MAX: usize = 16;
+/// How often a request that waits for a live file looks whether it still has to.
+const LOOK_EVERY: Duration = Duration::from_secs(1);
+
+/// Lets the concurrent readers of a live file share one cut.
+#[derive(Default)]
+pub(crate) struct SharedCut {
+    turn: Mutex<()>,
+    ended: Cell<u64>,
+}
+
+/// What is asked about a range that lies within the file.
+#[derive(Clone, Copy)]
+enum Query {
+    Data { offset: u64, len: u32 },
+    Extents { offset: u64, len: u64 },
+}
+
+/// As [`Core::open`].
+pub(crate) fn open(core: &Rc<Core>, inode: InodeId, flags: i32, done: Done<Opened>) {
+    if flags & libc::O_ACCMODE != libc::O_RDONLY {
+        return done(Err(Errno::EROFS));
+    }
+    core.spawn(done, async move |core: Rc<Core>| {
+        let attr = completion(|done| core.getattr(inode, done)).await?.attr;
+        if attr.kind != InodeKind::File {
+            return Err(if attr.kind == InodeKind::Directory { Errno::EISDIR } else { Errno::EINVAL });
+        }
+        let file = core.file(inode);
+        file.size.set(attr.size);
+        core.add_handle(&file, false);
+        Ok(Opened { handle: core.enter_handle(&file, flags), flags })
+    });
+}
+
+/// As [`Core::read_file`].
+pub(crate) fn read(core: &Rc<Core>, file: &File, offset: u64, len: u32, done: Done<Vec<Buf>>) {
+    let (inode, len) = (file.inode, file.size().saturating_sub(offset).min(len.into()) as u32);
+    if len == 0 {
+        return done(Ok(Vec::new()));
+    }
+    core.spawn(done, async move |core: Rc<Core>| match run(&core, inode, Query::Data { offset, len }).await? {
+        BlockReply::Data(pieces) => Ok(pieces),
+        _ => Err(Errno::EIO),
+    });
+}
+
+/// As [`Core::seek`].
+pub(crate) fn seek(core: &Rc<Core>, file: &File, start: u64, data: bool, caller: Caller, done: Done<u64>) {
+    let (inode, size) = (file.inode, file.size());
+    core.spawn(done, async move |core: Rc<Core>| {
+        let mut offset = start;
+        while offset < size {
+            if offset > start && core.has_left(caller) {
+                return Err(Errno::EINTR);
+            }
+            let listed = run(&core, inode, Query::Extents { offset, len: size - offset }).await?;
+            let BlockReply::Extents(extents) = listed else { return Err(Errno::EIO) };
+            if let Some(found) = find(&extents, offset, data).filter(|found| *found < size) {
+                return Ok(found);
+            }
+            offset = extents.last().map_or(size, |last| last.offset + last.len);
+        }
+        if data || start >= size { Err(Errno::ENXIO) } else { Ok(size) }
+    });
+}
+
+/// A source that fails with `ESTALE` is looked for again.
+async fn run(core: &Rc<Core>, inode: InodeId, query: Query) -> Result<BlockReply, Errno> {
+    let is_live = |source: Source| matches!(source, Source::Live { .. });
+    let place = place_of(core, inode).ok_or(Errno::ESTALE)?;
+    let mut source = nodes::get(core, place).await.map_err(|error| core.refused(&error))?.source;
+    for _ in 0..ATTEMPTS_MAX {
+        let outcome = match (source, query) {
+            (Source::None, Query::Data { len, .. }) => Ok(BlockReply::Data(vec![Buf::zeroed(len as usize)])),
+            (Source::None, Query::Extents { offset, len }) => Ok(one_extent(offset, len, false)),
+            (Source::Packed { .. }, Query::Extents { offset, len }) => Ok(one_extent(offset, len, true)),
+            (Source::Packed { file, pointer }, Query::Data { offset, len }) => {
+                read_record(core, file, pointer).await.map(|content| part_of(&content, offset, len))
+            }
+            (Source::Saved(file), _) => with_open(core, file, None, query).await,
+            (Source::Live { .. }, _) => with_open(core, place.inode, Some(place), query).await,
+        };
+        if outcome.is_ok() && !is_live(source) {
+            return outcome;
+        }
+        // M4.
+        let now = current_source(core, place).await?;
+        let has_stayed = now == source || (is_live(now) && is_live(source));
+        if has_stayed && !matches!(outcome, Err(Errno::ESTALE)) {
+            return outcome;
+        }
+        source = now;
+    }
+    core.log.line(format_args!("{}: its content in snapshot {} is not found", place.inode, place.snapshot.0));
+    Err(Errno::EIO)
+}
+
+async fn current_source(core: &Core, place: Place) -> Result<Source, Errno> {
+    nodes::fetch(core, place).await.map(|node| node.source).map_err(|error| core.refused(&error))
+}
+
+fn one_extent(offset: u64, len: u64, data: bool) -> BlockReply {
+    BlockReply::Extents(vec![Extent { offset, len, data }])
+}
+
+fn part_of(content: &Buf, offset: u64, len: u32) -> BlockReply {
+    let start = offset.min(content.len() as u64) as usize;
+    BlockReply::Data(vec![content.slice(start, (content.len() - start).min(len as usize))])
+}
+
+async fn read_record(core: &Core, file: InodeId, pointer: Pointer) -> Result<Buf, Errno> {
+    let start = |done: Done<Result<Buf, Error>>| {
+        core.backend.read_record(file, pointer, Box::new(move |outcome| done(Ok(outcome))));
+    };
+    match completion(start).await? {
+        Ok(content) => Ok(content),
+        Err(Error::Stale) => Err(Errno::ESTALE),
+        Err(error) => {
+            core.log.line(format_args!("{file}: cannot be read for a snapshot: {error}"));
+            let lacks_key = pointer.key.is_some() && matches!(error, Error::Mds(MdsError::Refused(_)));
+            Err(if lacks_key { Errno::ENOKEY } else { Errno::EIO })
+        }
+    }
+}
+
+/// Reads a saved file, or the live one that `borrower` borrows. It shares the lease with the mount's other users.
+async fn with_open(
+    core: &Rc<Core>,
+    inode: InodeId,
+    borrower: Option<Place>,
+    query: Query,
+) -> Result<BlockReply, Errno> {
+    let file = core.file(inode);
+    core.add_handle(&file, false);
+    let handle = core.enter_handle(&file, libc::O_RDONLY | libc::O_DIRECT);
+    let outcome = match borrower {
+        Some(place) => read_live(core, place, (&file, handle), query).await,
+        None => read_open(core, (&file, handle), query).await,
+    };
+    core.release(handle);
+    outcome
+}
+
+async fn read_live(
+    core: &Rc<Core>,
+    place: Place,
+    (file, handle): (&Rc<File>, u64),
+    query: Query,
+) -> Result<BlockReply, Errno> {
+    let is_at_hand = || file.is_held() || file.holder.get().is_some();
+    let writer = if is_at_hand() { None } else { other_writer(core, place).await? };
+    if writer.is_some() {
+        preserve_once(core, file).await;
+        // If that has failed, the lease or its holder may still serve.
+        other_writer(core, place).await?;
+    }
+    // A writer that has come since would keep this request waiting until it closes the file.
+    let outdated = async {
+        loop {
+            runtime::sleep(LOOK_EVERY).await;
+            let now = other_writer(core, place).await;
+            if !now.is_ok_and(|now| now.is_none() || now == writer || is_at_hand()) {
+                break;
+            }
+        }
+    };
+    tokio::select! {
+        biased;
+        outcome = read_open(core, (file, handle), query) => outcome,
+        () = outdated => Err(Errno::ESTALE),
+    }
+}
+
+/// The other session that has the exclusive lease. It fails with `ESTALE` if the file is not borrowed any more.
+async fn other_writer(core: &Core, place: Place) -> Result<Option<ClientId>, Errno> {
+    match current_source(core, place).await? {
+        Source::Live { holder } => Ok(holder.filter(|holder| Some(*holder) != core.backend.session())),
+        _ => Err(Errno::ESTALE),
+    }
+}
+
+async fn preserve_once(core: &Core, file: &File) {
+    let (cut, before) = (&file.shared_cut, file.shared_cut.ended.get());
+    let _turn = cut.turn.lock().await;
+    if cut.ended.get() != before {
+        return;
+    }
+    if let Err(error) = preserve(core, file.inode).await {
+        core.log.line(format_args!("{}: cannot be preserved for a reader of a snapshot: {error}", file.inode));
+    }
+    cut.ended.set(before + 1);
+}
+
+async fn read_open(core: &Rc<Core>, (file, handle): (&Rc<File>, u64), query: Query) -> Result<BlockReply, Errno> {
+    let lease = |done: Done<()>| {
+        let then = move |_: &Rc<Core>, volume: Result<Rc<dyn Volume>, Errno>| done(volume.map(drop));
+        core.begin_use(file, Waiter { need: LeaseMode::Shared, opens: true, then: Box::new(then) });
+    };
+    match completion(lease).await {
+        Ok(()) | Err(FORWARD) => {}
+        Err(errno) => return Err(of_inode(errno)),
+    }
+    match query {
+        Query::Data { offset, len } => {
+            completion(|done| core.read(handle, offset, len, done)).await.map(BlockReply::Data)
+        }
+        Query::Extents { offset, len } => {
+            let op = BlockOp::Extents { offset, len };
+            let list = |done: Done<BlockReply>| core.io(file, LeaseMode::Shared, op, move |_, result| done(result));
+            match completion(list).await {
+                // A hole may always be taken for data.
+                Err(FORWARD) => Ok(one_extent(offset, len, true)),
+                listed => listed,
+            }
+        }
+    }
+}

@@ -1,0 +1,229 @@
+//! Holds a change of content back during a pause, and until its file is preserved (M1).
+//!
+//! A change waits here before it takes anything that a cut or a pause would wait for (M3). That includes
+//! [`Core::enter_attr`], since both report the size.
+
+use super::{ask_whether, preserve};
+use crate::Errno;
+use crate::core::{Core, Done};
+use crate::file::table::{File, Kept};
+use cairn_env::block::{BlockOp, BlockReply};
+use cairn_env_real::runtime;
+use cairn_export::Error;
+use cairn_stdx::planted;
+use cairn_wire::mds::directory_snapshots::DirectorySnapshotRequest;
+use cairn_wire::mds::{LeaseMode, MdsError};
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+use std::time::Duration;
+use tokio::sync::Notify;
+
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+/// A slow chunk server makes cuts fail, where a write would only have waited. So they are tried this often, with pauses
+/// that add up to 46 s.
+const CUT_FAILURES_MAX: u32 = 30;
+
+/// The gate of a whole mount.
+#[derive(Default)]
+pub(crate) struct Gate {
+    /// Attempts on several roots may overlap.
+    pauses: Cell<u32>,
+    /// How many pauses have ended.
+    generation: Cell<u64>,
+    in_flight: Cell<u64>,
+    changed: Notify,
+}
+
+impl Gate {
+    /// A change is in flight from now on.
+    pub fn enter(&self) {
+        self.in_flight.set(self.in_flight.get() + 1);
+    }
+
+    pub fn leave(&self) {
+        self.in_flight.set(self.in_flight.get() - 1);
+        if self.in_flight.get() == 0 && !self.is_open() {
+            self.changed.notify_waiters();
+        }
+    }
+
+    pub(super) fn close(&self) {
+        self.pauses.set(self.pauses.get() + 1);
+    }
+
+    /// Ends one pause.
+    pub(super) fn open(&self) {
+        self.pauses.set(self.pauses.get() - 1);
+        self.generation.set(self.generation.get() + 1);
+        self.changed.notify_waiters();
+    }
+
+    /// Call it while the gate is closed.
+    pub(super) async fn drained(&self) {
+        while self.in_flight.get() > 0 {
+            self.changed.notified().await;
+        }
+    }
+
+    fn is_open(&self) -> bool {
+        self.pauses.get() == 0
+    }
+
+    async fn opened(&self) {
+        while !self.is_open() {
+            self.changed.notified().await;
+        }
+    }
+}
+
+/// A time during which a file cannot become borrowed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Period {
+    lease: u64,
+    generation: u64,
+}
+
+impl Period {
+    fn now(core: &Core, file: &File) -> Self {
+        Self { lease: file.clearance.leases.get(), generation: core.snapshots.gate.generation.get() }
+    }
+}
+
+/// Whether one file may be changed.
+#[derive(Default)]
+pub(crate) struct Clearance {
+    leases: Cell<u64>,
+    /// When it was last known not to be borrowed.
+    given_in: Cell<Option<Period>>,
+    /// In the order of their arrival. One task works for them all.
+    waiting: RefCell<Vec<Kept>>,
+}
+
+impl Clearance {
+    pub fn note_new_lease(&self) {
+        self.leases.set(self.leases.get() + 1);
+    }
+
+    pub fn is_awaited(&self) -> bool {
+        !self.waiting.borrow().is_empty()
+    }
+}
+
+/// True when a change of a file under its exclusive lease may begin now.
+pub(crate) fn may_change(core: &Core, file: &File) -> bool {
+    core.snapshots.gate.is_open() && !file.clearance.is_awaited() && is_cleared(core, file)
+}
+
+/// Runs `then` when [`may_change`] holds or the lease has gone. It fails if the lease was lost meanwhile.
+pub(crate) fn wait(core: &Rc<Core>, file: &Rc<File>, then: impl FnOnce(&Rc<Core>, Result<(), Errno>) + 'static) {
+    let (is_first, fences, waited) = (!file.clearance.is_awaited(), file.fences.get(), Rc::clone(file));
+    let then = move |core: &Rc<Core>, outcome: Result<(), Errno>| {
+        then(core, if waited.fences.get() == fences { outcome } else { Err(Errno::EIO) });
+    };
+    file.clearance.waiting.borrow_mut().push(Box::new(then));
+    if !is_first {
+        return;
+    }
+    // It counts as a writer, so that the lease stays for the cut even if the caller is killed.
+    core.add_handle(file, true);
+    let (core, file) = (Rc::clone(core), Rc::clone(file));
+    runtime::spawn(async move {
+        let outcome = clear(&core, &file).await;
+        let waiting = file.clearance.waiting.take();
+        waiting.into_iter().for_each(|then| then(&core, outcome));
+        core.drop_handle(&file, true);
+    });
+}
+
+/// Runs `then` as soon as the lease is exclusive and [`may_change`] holds.
+pub(crate) fn admit(core: &Rc<Core>, file: &Rc<File>, then: impl FnOnce(&Rc<Core>, Result<(), Errno>) + 'static) {
+    if file.is_exclusive() && may_change(core, file) {
+        return then(core, Ok(()));
+    }
+    let admitted = Rc::clone(file);
+    let again = move |core: &Rc<Core>, outcome: Result<(), Errno>| match outcome {
+        Ok(()) => admit(core, &admitted, then),
+        Err(errno) => then(core, Err(errno)),
+    };
+    if file.is_exclusive() {
+        wait(core, file, again);
+    } else {
+        core.with_volume(file, LeaseMode::Exclusive, move |core, volume| again(core, volume.map(drop)));
+    }
+}
+
+/// As [`Core::io`], for a change that may have waited since it was admitted.
+pub(crate) fn io(
+    core: &Rc<Core>,
+    file: &Rc<File>,
+    op: BlockOp,
+    done: impl FnOnce(&Rc<Core>, Result<BlockReply, Errno>) + 'static,
+) {
+    let changed = Rc::clone(file);
+    admit(core, file, move |core, admitted| match admitted {
+        Ok(()) => core.io(&changed, LeaseMode::Exclusive, op, done),
+        Err(errno) => done(core, Err(errno)),
+    });
+}
+
+/// Counts a change of several steps as in flight until it is done.
+pub(crate) fn in_flight<T: 'static>(core: &Rc<Core>, done: Done<T>) -> Done<T> {
+    core.snapshots.gate.enter();
+    let core = Rc::clone(core);
+    Box::new(move |result| {
+        core.snapshots.gate.leave();
+        done(result);
+    })
+}
+
+/// True when it takes no question to know that the file is not borrowed.
+fn is_cleared(core: &Core, file: &File) -> bool {
+    let now = Some(Period::now(core, file));
+    // The metadata servers save a pointer when it is removed.
+    let has_no_chunks =
+        || file.size() == 0 || file.held(LeaseMode::Exclusive).is_some_and(|it| it.is_emptied_by_size());
+    if file.clearance.given_in.get() != now && core.backend.has_met_snapshots() && !has_no_chunks() {
+        return planted!("write_skips_its_cut");
+    }
+    file.clearance.given_in.set(now);
+    true
+}
+
+async fn clear(core: &Core, file: &File) -> Result<(), Errno> {
+    let mut failures: u32 = 0;
+    loop {
+        core.snapshots.gate.opened().await;
+        if !file.is_exclusive() || is_cleared(core, file) {
+            return Ok(());
+        }
+        // Taken before the question, so that an answer from before a snapshot does not count after it.
+        let asked_in = Period::now(core, file);
+        let Err(error) = preserve_if_borrowed(core, file).await else {
+            file.clearance.given_in.set(Some(asked_in));
+            continue;
+        };
+        let has_same_lease = file.is_exclusive() && file.clearance.leases.get() == asked_in.lease;
+        let is_outage = matches!(error, Error::Mds(MdsError::Unavailable(_) | MdsError::Unknown));
+        if has_same_lease && !is_outage && core.backend.is_served() {
+            core.log.line(format_args!("{}: cannot be preserved for a snapshot: {error}", file.inode));
+            // Why a cut was aborted is known only in words.
+            if error.to_string().contains("no space") {
+                return Err(Errno::ENOSPC);
+            }
+            failures += 1;
+            if !matches!(error, Error::Failed(_) | Error::Stale) || failures > CUT_FAILURES_MAX || core.is_closing() {
+                return Err(Errno::EIO);
+            }
+        }
+        runtime::sleep(RETRY_PAUSE * failures.max(1)).await;
+    }
+}
+
+async fn preserve_if_borrowed(core: &Core, file: &File) -> Result<(), Error> {
+    match ask_whether(core, DirectorySnapshotRequest::IsBorrowed { file: file.inode }).await {
+        Ok(true) => preserve(core, file.inode).await,
+        // Its creation may be deferred still.
+        Ok(false) | Err(MdsError::NotFound(_) | MdsError::Posix(libc::ENOENT)) => Ok(()),
+        Err(error) => Err(error.into()),
+    }
+}

@@ -1,0 +1,99 @@
+//! A mount's part in the snapshots of directories. Design: `docs/design/directory-snapshots.md`.
+//!
+//! Every change of content passes the `gate`, which a `pause` closes. `tree` and `content` show `.snapshots` to the
+//! ordinary operations of [`Core`], under inode numbers of its own.
+//!
+//! Invariants:
+//! - M1: content changes only if the file was found not to be borrowed under the present lease and after the last
+//!   pause.
+//! - M2: once a mount has said that it has paused, it changes no content until it knows that the attempt has ended.
+//! - M3: a change counts as in flight only while it waits for no other mount, and for no cut.
+//! - M4: what was read from a live file is returned only if the snapshot has borrowed that file afterwards.
+
+pub(crate) mod content;
+pub(crate) mod gate;
+mod nodes;
+mod numbers;
+pub(crate) mod pause;
+#[cfg(test)]
+mod tests;
+pub(crate) mod tree;
+
+pub use numbers::{Place, is_in_snapshot};
+
+use crate::convert::TTL_SHARED;
+use crate::core::{Core, Done};
+use crate::{Errno, completion};
+use cairn_types::InodeId;
+use cairn_wire::mds::directory_snapshots::{DirectorySnapshotReply, DirectorySnapshotRequest, SNAPSHOTS_DIRECTORY};
+use cairn_wire::mds::{Attr, InodeKind, MdsError, MdsReply, MdsRequest};
+use std::time::Duration;
+
+/// What one mount knows of snapshots.
+#[derive(Default)]
+pub(crate) struct Snapshots {
+    pub gate: gate::Gate,
+    pub attempts: pause::Attempts,
+    numbers: numbers::Numbers,
+    nodes: nodes::Nodes,
+}
+
+impl Snapshots {
+    /// Once a second, so that a deleted snapshot is not served for longer.
+    pub fn expire(&self) {
+        self.nodes.clear();
+    }
+}
+
+/// The inode number under which `core` shows a place. None if there is no number for it.
+pub fn number_of(core: &Core, place: Place) -> Option<InodeId> {
+    core.snapshots.numbers.number(place)
+}
+
+/// What an inode number of `core` stands for. None for a live inode.
+pub fn place_of(core: &Core, inode: InodeId) -> Option<Place> {
+    core.snapshots.numbers.place(inode)
+}
+
+/// How long the kernel may cache a name, if snapshots decide that. No lease covers their coming and going.
+pub(crate) fn name_ttl(core: &Core, parent: InodeId, name: &[u8]) -> Option<Duration> {
+    match place_of(core, parent) {
+        Some(place) if place.is_listing() => Some(Duration::ZERO),
+        Some(_) => Some(TTL_SHARED),
+        None => (name == SNAPSHOTS_DIRECTORY).then_some(Duration::ZERO),
+    }
+}
+
+/// A file without a name exists only for those who have it open, also while a snapshot keeps it.
+pub(crate) fn unless_removed(core: &Core, attr: Attr) -> Result<Attr, Errno> {
+    let is_open = || core.file_if_known(attr.inode).is_some_and(|file| file.is_open());
+    if attr.kind == InodeKind::File && attr.nlink == 0 && !is_open() { Err(Errno::ENOENT) } else { Ok(attr) }
+}
+
+/// Calls the metadata servers, past [`tree`].
+async fn call(core: &Core, request: MdsRequest) -> Result<MdsReply, MdsError> {
+    let start = |done: Done<Result<MdsReply, MdsError>>| {
+        core.backend.call(request, Box::new(move |answer| done(Ok(answer))));
+    };
+    completion(start).await.unwrap_or(Err(MdsError::Unknown))
+}
+
+fn unexpected(reply: &MdsReply) -> MdsError {
+    MdsError::Unavailable(format!("unexpected reply: {reply:?}"))
+}
+
+/// Makes a request that is answered by yes or no.
+async fn ask_whether(core: &Core, request: DirectorySnapshotRequest) -> Result<bool, MdsError> {
+    match call(core, MdsRequest::DirectorySnapshot(request)).await? {
+        MdsReply::DirectorySnapshot(DirectorySnapshotReply::Is(answer)) => Ok(answer),
+        other => Err(unexpected(&other)),
+    }
+}
+
+/// Waits for [`crate::backend::Backend::preserve`].
+async fn preserve(core: &Core, file: InodeId) -> Result<(), cairn_export::Error> {
+    let start = |done: Done<Result<(), cairn_export::Error>>| {
+        core.backend.preserve(file, Box::new(move |outcome| done(Ok(outcome))));
+    };
+    completion(start).await.unwrap_or(Err(cairn_export::Error::Mds(MdsError::Unknown)))
+}

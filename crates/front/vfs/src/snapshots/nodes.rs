@@ -1,0 +1,112 @@
+//! Asks the metadata servers about snapshots, and keeps the answers for the rest of the second.
+//!
+//! Of a node only the source changes, and an old one either has the same content or shows that it is old.
+
+use super::{Place, call, unexpected};
+use crate::core::Core;
+use cairn_types::InodeId;
+use cairn_wire::mds::directory_snapshots::{
+    DirectorySnapshot, DirectorySnapshotReply as Reply, DirectorySnapshotRequest as Request, SnapshotId, SnapshotNode,
+};
+use cairn_wire::mds::{MdsError, MdsReply, MdsRequest};
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+/// The answers of this second.
+#[derive(Default)]
+pub(super) struct Nodes {
+    known: RefCell<BTreeMap<Place, SnapshotNode>>,
+    roots: RefCell<BTreeMap<SnapshotId, InodeId>>,
+    /// None of them is empty, so a first snapshot shows at once.
+    lists: RefCell<BTreeMap<InodeId, Rc<[DirectorySnapshot]>>>,
+}
+
+impl Nodes {
+    pub fn clear(&self) {
+        self.known.borrow_mut().clear();
+        self.roots.borrow_mut().clear();
+        self.lists.borrow_mut().clear();
+    }
+
+    pub fn put(&self, snapshot: SnapshotId, node: &SnapshotNode) {
+        self.known.borrow_mut().insert(Place { snapshot, inode: node.attr.inode }, node.clone());
+    }
+}
+
+/// Makes a request about one snapshot. It fails with `ESTALE` if that was deleted.
+pub(super) async fn ask(core: &Core, request: Request) -> Result<MdsReply, MdsError> {
+    match call(core, MdsRequest::DirectorySnapshot(request)).await {
+        Err(MdsError::NotFound(_)) => {
+            core.snapshots.nodes.clear();
+            Err(MdsError::Posix(libc::ESTALE))
+        }
+        answer => answer,
+    }
+}
+
+/// Makes a request that a node of `snapshot` answers.
+pub(super) async fn ask_node(core: &Core, snapshot: SnapshotId, request: Request) -> Result<SnapshotNode, MdsError> {
+    match ask(core, request).await? {
+        MdsReply::DirectorySnapshot(Reply::Node(node)) => {
+            core.snapshots.nodes.put(snapshot, &node);
+            Ok(*node)
+        }
+        other => Err(unexpected(&other)),
+    }
+}
+
+/// A node as it is after this call has begun.
+pub(super) async fn fetch(core: &Core, Place { snapshot, inode }: Place) -> Result<SnapshotNode, MdsError> {
+    ask_node(core, snapshot, Request::Node { snapshot, inode }).await
+}
+
+pub(super) async fn get(core: &Core, place: Place) -> Result<SnapshotNode, MdsError> {
+    let known = core.snapshots.nodes.known.borrow().get(&place).cloned();
+    match known {
+        Some(node) => Ok(node),
+        None => fetch(core, place).await,
+    }
+}
+
+/// The live directory under which a place is shown.
+pub(super) async fn root(core: &Core, place: Place) -> Result<InodeId, MdsError> {
+    let known = core.snapshots.nodes.roots.borrow().get(&place.snapshot).copied();
+    if let Some(root) = known.or(place.is_listing().then_some(place.inode)) {
+        return Ok(root);
+    }
+    match ask(core, Request::Get { snapshot: place.snapshot }).await? {
+        MdsReply::DirectorySnapshot(Reply::Snapshots(found)) if found.len() == 1 => {
+            core.snapshots.nodes.roots.borrow_mut().insert(place.snapshot, found[0].directory);
+            Ok(found[0].directory)
+        }
+        other => Err(unexpected(&other)),
+    }
+}
+
+/// The snapshots of a directory, the oldest first, as they are after this call has begun.
+pub(super) async fn fetch_list(core: &Core, directory: InodeId) -> Result<Rc<[DirectorySnapshot]>, MdsError> {
+    let all = match call(core, MdsRequest::DirectorySnapshot(Request::List { directory })).await {
+        Ok(MdsReply::DirectorySnapshot(Reply::Snapshots(all))) => all,
+        // The cluster is not upgraded, or the directory is gone.
+        Err(MdsError::Refused(_) | MdsError::NotFound(_) | MdsError::Posix(_)) => Vec::new(),
+        Ok(other) => return Err(unexpected(&other)),
+        Err(error) => return Err(error),
+    };
+    let all: Rc<[DirectorySnapshot]> = Rc::from(all);
+    let mut lists = core.snapshots.nodes.lists.borrow_mut();
+    if all.is_empty() {
+        lists.remove(&directory);
+    } else {
+        lists.insert(directory, Rc::clone(&all));
+    }
+    Ok(all)
+}
+
+pub(super) async fn list(core: &Core, directory: InodeId) -> Result<Rc<[DirectorySnapshot]>, MdsError> {
+    let known = core.snapshots.nodes.lists.borrow().get(&directory).cloned();
+    match known {
+        Some(all) => Ok(all),
+        None => fetch_list(core, directory).await,
+    }
+}

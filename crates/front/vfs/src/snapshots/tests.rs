@@ -1,0 +1,480 @@
+//! The gate, the pause and the reader, over a backend whose steps can be held up or made to fail.
+
+use super::{Place, number_of};
+use crate::backend::{Backend, CallDone, CloseDone, LayersDone, OpenDone, Volume};
+use crate::core::{Core, Done, Settings};
+use crate::file::concat::join;
+use crate::kernel::interrupts::Caller;
+use crate::log::Log;
+use crate::ops::file::WriteArgs;
+use crate::{Errno, completion};
+use cairn_env::Buf;
+use cairn_env::block::{BlockDone, BlockError, BlockOp, BlockReply};
+use cairn_env_real::runtime::{sleep, timeout};
+use cairn_types::{ClientId, InodeId, VolumeId};
+use cairn_wire::mds::directory_snapshots::{
+    DirectorySnapshotReply as Reply, DirectorySnapshotRequest as Request, PAUSE_MAX, Readiness, SnapshotId,
+    SnapshotNews, SnapshotNode, Source,
+};
+use cairn_wire::mds::{Attr, InodeKind, LeaseGrant, LeaseMode, MdsReply, MdsRequest, SetAttr};
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::time::Duration;
+
+const FILE: InodeId = InodeId(5);
+const SAVED: InodeId = InodeId(6);
+const EMPTY: InodeId = InodeId(7);
+const SIZE: u64 = 100;
+const FIRST: SnapshotId = SnapshotId(20);
+const SECOND: SnapshotId = SnapshotId(21);
+
+type Step = &'static str;
+type Listener = Box<dyn Fn(SnapshotNews)>;
+type Outcome = Rc<Cell<Option<Result<(), Errno>>>>;
+
+#[derive(Default)]
+struct World {
+    steps: RefCell<Vec<Step>>,
+    /// Steps of this name do not end until they are let go.
+    held: Cell<Step>,
+    parked: RefCell<Vec<CloseDone>>,
+    /// The next step of this name fails.
+    failing: Cell<Step>,
+    /// A cut fails for that reason, and not for lack of space.
+    is_slow: Cell<bool>,
+    listener: RefCell<Option<Listener>>,
+    has_met_snapshots: Cell<bool>,
+    is_borrowed: Cell<bool>,
+    pending: RefCell<BTreeSet<SnapshotId>>,
+    holder: Cell<Option<ClientId>>,
+}
+
+impl World {
+    /// `end` is told whether the step has succeeded.
+    fn step(&self, name: Step, end: impl FnOnce(bool) + 'static) {
+        self.steps.borrow_mut().push(name);
+        let is_ok = self.failing.get() != name;
+        if !is_ok {
+            self.failing.set("");
+        }
+        if self.held.get() == name {
+            self.parked.borrow_mut().push(Box::new(move || end(is_ok)));
+        } else {
+            end(is_ok);
+        }
+    }
+
+    fn let_go(&self) {
+        self.held.set("");
+        self.parked.take().into_iter().for_each(|end| end());
+    }
+
+    fn push(&self, news: SnapshotNews) {
+        let (SnapshotNews::Prepare(attempt) | SnapshotNews::Pause(attempt)) = news;
+        self.pending.borrow_mut().insert(attempt);
+        self.has_met_snapshots.set(true);
+        self.listener.borrow().as_ref().unwrap()(news);
+    }
+
+    fn commit(&self, attempt: SnapshotId) {
+        self.pending.borrow_mut().remove(&attempt);
+        self.is_borrowed.set(true);
+    }
+
+    /// Exactly these steps begin next.
+    async fn expect(&self, wanted: &[Step]) {
+        let begun = async {
+            while self.steps.borrow().len() < wanted.len() {
+                sleep(Duration::from_millis(1)).await;
+            }
+        };
+        let _ = timeout(10 * PAUSE_MAX, begun).await;
+        sleep(Duration::from_millis(10)).await;
+        assert_eq!(self.steps.take(), wanted);
+    }
+
+    /// The answer is that of now, however late it arrives.
+    fn answer(&self, request: Request) -> (Option<Step>, Reply) {
+        let goes_on = |attempt: SnapshotId| Reply::Is(self.pending.borrow().contains(&attempt));
+        match request {
+            Request::IsBorrowed { .. } => (Some("ask"), Reply::Is(self.is_borrowed.get())),
+            Request::IsPending { attempt } => (None, goes_on(attempt)),
+            Request::Report { attempt, readiness: Readiness::Prepared } => (Some("prepared"), goes_on(attempt)),
+            Request::Report { attempt, readiness: Readiness::Paused } => (Some("paused"), goes_on(attempt)),
+            Request::Node { inode, .. } => {
+                let live = Source::Live { holder: self.holder.get() };
+                let source = if self.is_borrowed.get() { live } else { Source::Saved(SAVED) };
+                let node = SnapshotNode { attr: attr(inode), parent: inode, has_xattrs: false, key: None, source };
+                (None, Reply::Node(Box::new(node)))
+            }
+            other => panic!("{other:?}"),
+        }
+    }
+}
+
+fn attr(inode: InodeId) -> Attr {
+    Attr {
+        inode,
+        kind: InodeKind::File,
+        mode: 0o644,
+        uid: 0,
+        gid: 0,
+        nlink: 1,
+        size: SIZE,
+        allocated: 4096,
+        rdev: 0,
+        atime_ns: 1,
+        mtime_ns: 1,
+        ctime_ns: 1,
+    }
+}
+
+struct Fake(Rc<World>);
+
+impl Backend for Fake {
+    fn call(&self, request: MdsRequest, done: CallDone) {
+        let (step, reply) = match request {
+            MdsRequest::DirectorySnapshot(Request::Abort { .. }) => (Some("abort"), MdsReply::Done),
+            MdsRequest::DirectorySnapshot(request) => {
+                let (step, reply) = self.0.answer(request);
+                (step, MdsReply::DirectorySnapshot(reply))
+            }
+            MdsRequest::SetAttr { inode, set } => {
+                (Some(if set.size.is_some() { "resize" } else { "report" }), MdsReply::Attr(attr(inode)))
+            }
+            other => panic!("{other:?}"),
+        };
+        match step {
+            Some(step) => self.0.step(step, move |_| done(Ok(reply))),
+            None => done(Ok(reply)),
+        }
+    }
+
+    fn open(&self, volume: VolumeId, mode: LeaseMode, done: OpenDone) {
+        let content: Rc<dyn Volume> = Rc::new(Content { world: Rc::clone(&self.0), inode: InodeId(volume.0), mode });
+        done(Ok(content));
+    }
+
+    fn adopt(&self, _: LeaseGrant) -> Rc<dyn Volume> {
+        unreachable!("nothing is created")
+    }
+
+    fn on_session_end(&self, _: Box<dyn Fn()>) {}
+
+    fn on_snapshot_news(&self, notify: Listener) {
+        *self.0.listener.borrow_mut() = Some(notify);
+    }
+
+    fn has_met_snapshots(&self) -> bool {
+        self.0.has_met_snapshots.get()
+    }
+
+    fn preserve(&self, _: InodeId, done: LayersDone<()>) {
+        let world = Rc::clone(&self.0);
+        self.0.step("preserve", move |is_ok| {
+            world.is_borrowed.set(!is_ok);
+            let why = if world.is_slow.get() { "it was paused".to_owned() } else { BlockError::NoSpace.to_string() };
+            let failure = cairn_export::Error::Failed(format!("no snapshot was taken: {why}"));
+            done(if is_ok { Ok(()) } else { Err(failure) });
+        });
+    }
+}
+
+/// Each of its bytes is the number of its inode.
+struct Content {
+    world: Rc<World>,
+    inode: InodeId,
+    mode: LeaseMode,
+}
+
+impl Volume for Content {
+    fn size(&self) -> u64 {
+        if self.inode == EMPTY { 0 } else { SIZE }
+    }
+
+    fn set_size(&self, _: u64) {}
+
+    fn mode(&self) -> LeaseMode {
+        self.mode
+    }
+
+    fn has_remains(&self) -> bool {
+        false
+    }
+
+    fn submit(&self, op: BlockOp, done: BlockDone) {
+        let (step, reply) = match op {
+            BlockOp::Read { len, .. } => {
+                ("read", BlockReply::Data(vec![Buf::copy_from(&vec![self.inode.0 as u8; len as usize])]))
+            }
+            BlockOp::Write { .. } => ("write", BlockReply::Done),
+            BlockOp::Flush => ("flush", BlockReply::Done),
+            _ => ("zero", BlockReply::Done),
+        };
+        let error = if step == "flush" { BlockError::LostWrites } else { BlockError::NoSpace };
+        self.world.step(step, move |is_ok| done(if is_ok { Ok(reply) } else { Err(error) }));
+    }
+
+    fn on_recall(&self, _: Box<dyn FnMut(LeaseMode)>) {}
+
+    fn on_lost(&self, _: CloseDone) {}
+
+    fn close(&self, done: CloseDone) {
+        done();
+    }
+
+    fn release(&self, done: CloseDone) {
+        done();
+    }
+}
+
+fn mount() -> (Rc<World>, Rc<Core>) {
+    let world = Rc::new(World::default());
+    let backend = Rc::new(Fake(Rc::clone(&world)));
+    (world, Core::new(backend, Log::silent(), Settings::default(), std::sync::mpsc::channel().0))
+}
+
+fn run(test: impl Future<Output = ()>) {
+    cairn_env_real::block_on_local(test).unwrap();
+}
+
+async fn open(core: &Rc<Core>, inode: InodeId, flags: i32) -> u64 {
+    completion(|done| core.open(inode, flags, done)).await.unwrap().handle
+}
+
+fn begin<T: 'static>(start: impl FnOnce(Done<T>)) -> Outcome {
+    let outcome = Outcome::default();
+    let told = Rc::clone(&outcome);
+    start(Box::new(move |result: Result<T, Errno>| told.set(Some(result.map(drop)))));
+    outcome
+}
+
+fn write(core: &Rc<Core>, handle: u64) -> Outcome {
+    let (data, caller) = (Buf::copy_from(b"new"), Caller::Thread(0));
+    let write = WriteArgs { offset: 0, data, flags: 0, from_cache: false, caller, kill_privileges: false };
+    begin(|done| core.write(handle, write, done))
+}
+
+fn truncate(core: &Rc<Core>, size: u64) -> Outcome {
+    begin(|done| core.set_attributes(FILE, SetAttr { size: Some(size), ..SetAttr::default() }, done))
+}
+
+#[test]
+fn a_borrowed_file_is_preserved_once_under_each_lease_and_before_any_kind_of_change() {
+    run(async {
+        let (world, core) = mount();
+        let mut handle = open(&core, FILE, libc::O_RDWR).await;
+        write(&core, handle);
+        world.expect(&["write"]).await;
+        world.has_met_snapshots.set(true);
+        let changes: [&[Step]; 5] = [&["write", "write"], &["zero", "resize"], &["resize"], &["zero"], &[]];
+        for (kind, steps) in changes.into_iter().enumerate() {
+            core.release(handle);
+            core.let_go(&core.file(FILE));
+            world.steps.take();
+            world.is_borrowed.set(true);
+            handle = open(&core, FILE, libc::O_RDWR).await;
+            let outcome = match kind {
+                0 => {
+                    write(&core, handle);
+                    write(&core, handle)
+                }
+                1 => truncate(&core, 1),
+                2 => truncate(&core, 2 * SIZE),
+                3 => begin(|done| core.fallocate(handle, 0, 1, libc::FALLOC_FL_ZERO_RANGE, done)),
+                _ => begin(|done| core.fallocate(handle, 0, 2 * SIZE, 0, done)),
+            };
+            world.expect(&[&["ask", "preserve"][..], steps].concat()).await;
+            assert_eq!((outcome.get(), write(&core, handle).get()), (Some(Ok(())), Some(Ok(()))));
+            world.expect(&["write"]).await;
+        }
+        write(&core, open(&core, EMPTY, libc::O_RDWR).await);
+        world.expect(&["write"]).await;
+    });
+}
+
+#[test]
+fn a_change_fails_and_changes_nothing_if_its_file_cannot_be_preserved() {
+    run(async {
+        let (world, core) = mount();
+        let handle = open(&core, FILE, libc::O_RDWR).await;
+        world.has_met_snapshots.set(true);
+        world.is_borrowed.set(true);
+        for is_write in [true, false] {
+            world.failing.set("preserve");
+            let outcome = if is_write { write(&core, handle) } else { truncate(&core, 0) };
+            world.expect(&["ask", "preserve"]).await;
+            assert_eq!((outcome.get(), core.file(FILE).size()), (Some(Err(Errno::ENOSPC)), SIZE));
+        }
+        write(&core, handle);
+        world.expect(&["ask", "preserve", "write"]).await;
+    });
+}
+
+#[test]
+fn a_write_outlasts_a_cut_that_was_too_slow() {
+    run(async {
+        let (world, core) = mount();
+        let handle = open(&core, FILE, libc::O_RDWR).await;
+        world.has_met_snapshots.set(true);
+        world.is_borrowed.set(true);
+        world.is_slow.set(true);
+        world.failing.set("preserve");
+        let outcome = write(&core, handle);
+        world.expect(&["ask", "preserve", "ask", "preserve", "write"]).await;
+        assert_eq!(outcome.get(), Some(Ok(())));
+    });
+}
+
+#[test]
+fn a_pause_drains_and_flushes_and_holds_only_changes_back_until_every_attempt_has_ended() {
+    run(async {
+        let (world, core) = mount();
+        let handle = open(&core, FILE, libc::O_RDWR).await;
+        write(&core, handle);
+        world.push(SnapshotNews::Prepare(FIRST));
+        world.push(SnapshotNews::Prepare(FIRST));
+        world.expect(&["write", "flush", "report", "prepared"]).await;
+        world.held.set("write");
+        write(&core, handle);
+        world.push(SnapshotNews::Pause(FIRST));
+        let late = write(&core, handle);
+        world.expect(&["write"]).await;
+        world.let_go();
+        world.push(SnapshotNews::Pause(FIRST));
+        world.expect(&["flush", "report", "paused"]).await;
+        world.push(SnapshotNews::Pause(SECOND));
+        world.commit(FIRST);
+        assert_eq!(begin(|done| core.read(handle, 0, 1, done)).get(), Some(Ok(())));
+        world.expect(&["read", "paused"]).await;
+        world.commit(SECOND);
+        world.expect(&["ask", "preserve", "write"]).await;
+        assert_eq!(late.get(), Some(Ok(())));
+    });
+}
+
+#[test]
+fn an_answer_from_before_a_snapshot_neither_delays_it_nor_counts_after_it() {
+    run(async {
+        let (world, core) = mount();
+        let handle = open(&core, FILE, libc::O_RDWR).await;
+        world.has_met_snapshots.set(true);
+        world.held.set("ask");
+        write(&core, handle);
+        world.expect(&["ask"]).await;
+        world.push(SnapshotNews::Pause(FIRST));
+        world.expect(&["paused"]).await;
+        world.commit(FIRST);
+        // This one ends when the pause has.
+        write(&core, open(&core, EMPTY, libc::O_RDWR).await);
+        world.expect(&["write"]).await;
+        world.let_go();
+        world.expect(&["ask", "preserve", "write"]).await;
+    });
+}
+
+#[test]
+fn a_write_that_waits_for_space_passes_the_gate_again() {
+    run(async {
+        let (world, core) = mount();
+        world.failing.set("write");
+        let outcome = write(&core, open(&core, FILE, libc::O_RDWR).await);
+        world.push(SnapshotNews::Pause(FIRST));
+        core.try_for_room();
+        world.expect(&["write", "paused"]).await;
+        world.commit(FIRST);
+        world.expect(&["ask", "preserve", "write"]).await;
+        assert_eq!(outcome.get(), Some(Ok(())));
+    });
+}
+
+#[test]
+fn a_flush_that_fails_aborts_the_attempt_and_fails_the_next_fsync() {
+    run(async {
+        let (world, core) = mount();
+        let handle = open(&core, FILE, libc::O_RDWR).await;
+        write(&core, handle);
+        core.release(handle);
+        world.failing.set("flush");
+        world.push(SnapshotNews::Pause(FIRST));
+        world.expect(&["write", "flush", "abort"]).await;
+        let handle = open(&core, FILE, libc::O_RDWR).await;
+        for expected in [Err(Errno::EIO), Ok(())] {
+            assert_eq!(completion(|done| core.fsync(handle, false, done)).await, expected);
+        }
+    });
+}
+
+#[test]
+fn a_long_pause_ends_at_once_if_it_was_not_reported_and_otherwise_when_its_abort_is_answered() {
+    let reported = async {
+        let (world, core) = mount();
+        world.held.set("abort");
+        world.push(SnapshotNews::Pause(FIRST));
+        write(&core, open(&core, FILE, libc::O_RDWR).await);
+        world.expect(&["paused", "abort"]).await;
+        world.let_go();
+        world.expect(&["ask", "write"]).await;
+    };
+    let unreported = async {
+        let (world, core) = mount();
+        let handle = open(&core, FILE, libc::O_RDWR).await;
+        world.held.set("write");
+        write(&core, handle);
+        world.held.set("abort");
+        world.push(SnapshotNews::Pause(FIRST));
+        write(&core, handle);
+        world.expect(&["write", "abort", "ask", "write"]).await;
+        world.push(SnapshotNews::Pause(FIRST));
+        world.let_go();
+        world.expect(&[]).await;
+    };
+    run(async {
+        tokio::join!(reported, unreported);
+    });
+}
+
+#[test]
+fn what_was_read_from_a_live_file_counts_only_if_it_is_still_borrowed() {
+    run(async {
+        let (world, core) = mount();
+        world.is_borrowed.set(true);
+        let inode = number_of(&core, Place { snapshot: FIRST, inode: FILE }).unwrap();
+        let handle = open(&core, inode, libc::O_RDONLY).await;
+        let read = || completion(|done| core.read(handle, SIZE - 2, 10, done));
+        assert_eq!(join(read().await.unwrap())[..], [FILE.0 as u8; 2]);
+        world.expect(&["read"]).await;
+        world.held.set("read");
+        let (found, ()) = tokio::join!(read(), async {
+            world.expect(&["read"]).await;
+            world.is_borrowed.set(false);
+            world.let_go();
+        });
+        assert_eq!(join(found.unwrap())[..], [SAVED.0 as u8; 2]);
+        assert!(!core.file(FILE).is_open());
+        assert_eq!(begin(|done| core.open(inode, libc::O_RDWR, done)).get(), Some(Err(Errno::EROFS)));
+    });
+}
+
+#[test]
+fn readers_share_one_cut_of_a_file_that_another_session_holds_and_can_do_without_it() {
+    for (failing, source) in [("", SAVED), ("preserve", FILE)] {
+        run(async {
+            let (world, core) = mount();
+            world.is_borrowed.set(true);
+            world.holder.set(Some(ClientId(9)));
+            world.held.set("preserve");
+            world.failing.set(failing);
+            let inode = number_of(&core, Place { snapshot: FIRST, inode: FILE }).unwrap();
+            let handle = open(&core, inode, libc::O_RDONLY).await;
+            let read = || completion(|done| core.read(handle, 0, 1, done));
+            let (first, second, ()) = tokio::join!(read(), read(), async {
+                world.expect(&["preserve"]).await;
+                world.let_go();
+            });
+            world.expect(&["read", "read"]).await;
+            assert_eq!([first, second].map(|found| join(found.unwrap())[0]), [source.0 as u8; 2]);
+        });
+    }
+}

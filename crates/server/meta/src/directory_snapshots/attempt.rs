@@ -1,0 +1,220 @@
+//! Attempts to take a snapshot: the writers of a root prepare, then pause, and one commit makes it (N3).
+
+use super::{name_key, reply, root_name, snapshot, writers};
+use crate::command::{Answer, Recipient};
+use crate::directory_quotas;
+use crate::layers::snapshots::check_name_syntax;
+use crate::namespace::tree;
+use crate::nodes::sessions::{Sessions, session_alive};
+use crate::state::short;
+use crate::storage::keys;
+use crate::storage::kv::Kv;
+use crate::storage::record::SessionState;
+use crate::storage::versioned::{AttemptStage, decode_row};
+use crate::tx::Tx;
+use cairn_types::{ClientId, InodeId};
+use cairn_wire::mds::directory_snapshots::{
+    DirectorySnapshot, DirectorySnapshotReply as Reply, Progress, Readiness, SNAPSHOTS_MAX, SnapshotId, SnapshotNews,
+    Writer,
+};
+use cairn_wire::mds::{MdsError, Push, Severity};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// An attempt that nobody has asked about for so long is forgotten, in nanoseconds.
+const UNPOLLED_MAX_NS: u64 = 15_000_000_000;
+const ATTEMPTS_MAX: usize = 256;
+/// Most writers in one answer.
+const WRITERS_LISTED_MAX: usize = 16;
+
+/// The record of an attempt.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Attempt {
+    requester: ClientId,
+    pub directory: InodeId,
+    name: String,
+    stage: AttemptStage,
+    /// On the clock of ticks.
+    polled_ns: u64,
+    reports: BTreeMap<ClientId, Readiness>,
+}
+
+impl Attempt {
+    fn is_pending(&self) -> bool {
+        !matches!(self.stage, AttemptStage::Aborted(_))
+    }
+}
+
+fn key(id: SnapshotId) -> [u8; 9] {
+    keys::one(keys::SNAPSHOT_ATTEMPT, id.0)
+}
+
+pub(super) fn pending<K: Kv>(tx: &Tx<K>, id: SnapshotId) -> Option<Attempt> {
+    tx.row(&key(id)).filter(Attempt::is_pending)
+}
+
+pub(super) fn all<K: Kv>(tx: &Tx<K>) -> impl Iterator<Item = (SnapshotId, Attempt)> + use<K> {
+    let rows = crate::check::table(tx, keys::SNAPSHOT_ATTEMPT).into_iter();
+    rows.map(|(key, value)| (SnapshotId(keys::number(&key, 1)), decode_row(&value)))
+}
+
+/// The root of an attempt that the next [`take`] may finish.
+pub(super) fn counted_root<K: Kv>(tx: &Tx<K>, id: SnapshotId) -> Option<InodeId> {
+    pending(tx, id).filter(|it| it.stage != AttemptStage::Counting).map(|it| it.directory)
+}
+
+pub(super) fn begin<K: Kv>(
+    tx: &mut Tx<K>,
+    requester: ClientId,
+    directory: InodeId,
+    path: Vec<u8>,
+    name: String,
+) -> Answer {
+    tree::named_directory(tx, directory)?;
+    check_name_syntax(&name)?;
+    if name == "." || name == ".." {
+        return Err(MdsError::Invalid("a snapshot of a directory cannot be named `.` or `..`".into()));
+    }
+    if tx.kv().get(&name_key(directory, &name)).is_some() {
+        return Err(MdsError::Exists(format!("snapshot `{name}` of {}", root_name(tx, directory))));
+    }
+    if tx.snapshots.of(directory).count() >= SNAPSHOTS_MAX {
+        let root = root_name(tx, directory);
+        return Err(MdsError::Refused(format!("{root} has {SNAPSHOTS_MAX} snapshots, the limit; delete some first")));
+    }
+    let others: Vec<InodeId> = all(tx).filter(|(_, it)| it.is_pending()).map(|(_, it)| it.directory).collect();
+    if others.contains(&directory) || others.len() >= ATTEMPTS_MAX {
+        return reply(Reply::Busy);
+    }
+    if !tx.snapshots.has_snapshots(directory) {
+        refuse_if_nested(tx, directory, &others)?;
+    }
+    directory_quotas::ensure(tx, directory, path)?;
+    let id = SnapshotId(tx.globals.next_inode);
+    tx.globals.next_inode += 1;
+    let is_counting = directory_quotas::counted_so_far(tx, directory).is_some();
+    let stage = if is_counting { AttemptStage::Counting } else { AttemptStage::Preparing };
+    let attempt =
+        Attempt { requester, directory, name, stage, polled_ns: tx.globals.clock_ns, reports: BTreeMap::new() };
+    tx.put_row(&key(id), &attempt);
+    reply(Reply::Begun(id))
+}
+
+/// `pending` are about to become roots.
+fn refuse_if_nested<K: Kv>(tx: &Tx<K>, directory: InodeId, pending: &[InodeId]) -> Result<(), MdsError> {
+    let above: Vec<InodeId> = directory_quotas::ancestry(tx, directory).collect();
+    for root in tx.snapshots.live.keys().chain(pending) {
+        let place = match above.contains(root) {
+            true => "above",
+            false if directory_quotas::ancestry(tx, *root).any(|it| it == directory) => "below",
+            false => continue,
+        };
+        return Err(MdsError::Refused(format!(
+            "{}, which is {place} this directory, has snapshots, and directories with snapshots cannot be nested",
+            root_name(tx, *root)
+        )));
+    }
+    Ok(())
+}
+
+pub(super) fn take<K: Kv>(tx: &mut Tx<K>, sessions: &Sessions, id: SnapshotId) -> Progress {
+    let Some(mut attempt) = tx.row::<Attempt>(&key(id)) else {
+        return snapshot(tx, id).map_or_else(|_| Progress::Aborted("the attempt has ended".into()), Progress::Taken);
+    };
+    if attempt.is_pending() && tree::named_directory(tx, attempt.directory).is_err() {
+        attempt.stage = AttemptStage::Aborted("the directory was removed".into());
+    }
+    let progress = match &attempt.stage {
+        AttemptStage::Aborted(reason) => Progress::Aborted(reason.clone()),
+        // The leader has let this call pass without recalling directory leases, so it must not take the snapshot.
+        AttemptStage::Counting => {
+            let counted = directory_quotas::counted_so_far(tx, attempt.directory);
+            if counted.is_none() {
+                attempt.stage = AttemptStage::Preparing;
+            }
+            Progress::Counting(counted.unwrap_or_default())
+        }
+        AttemptStage::Preparing | AttemptStage::Pausing => match ask_writers(tx, sessions, id, &mut attempt) {
+            Some(progress) => progress,
+            None => return Progress::Taken(commit(tx, id, attempt)),
+        },
+    };
+    attempt.polled_ns = tx.globals.clock_ns;
+    tx.put_row(&key(id), &attempt);
+    progress
+}
+
+/// None when all writers have paused.
+fn ask_writers<K: Kv>(tx: &mut Tx<K>, sessions: &Sessions, id: SnapshotId, attempt: &mut Attempt) -> Option<Progress> {
+    loop {
+        let mut waiting = late_writers(tx, sessions, attempt);
+        let is_pausing = attempt.stage == AttemptStage::Pausing;
+        if waiting.is_empty() && is_pausing {
+            return None;
+        }
+        if waiting.is_empty() {
+            attempt.stage = AttemptStage::Pausing;
+            continue;
+        }
+        let news = if is_pausing { SnapshotNews::Pause(id) } else { SnapshotNews::Prepare(id) };
+        waiting.iter().for_each(|writer| tx.push(Recipient::Session(writer.client), Push::DirectorySnapshot(news)));
+        waiting.truncate(WRITERS_LISTED_MAX);
+        return Some(if is_pausing { Progress::Pausing(waiting) } else { Progress::Preparing(waiting) });
+    }
+}
+
+/// The writers that have not reported what the present stage needs.
+fn late_writers<K: Kv>(tx: &Tx<K>, sessions: &Sessions, attempt: &Attempt) -> Vec<Writer> {
+    let mut late = Vec::new();
+    for (client, session) in sessions.iter().filter(|(_, it)| it.leases > 0 && it.state != SessionState::Freeing) {
+        // One that has ended may write again, until its leases are void.
+        let report = attempt.reports.get(client).filter(|_| session.state == SessionState::Live);
+        let is_bystander = match report {
+            Some(Readiness::Paused) => continue,
+            Some(Readiness::Prepared) if attempt.stage == AttemptStage::Preparing => continue,
+            report => report == Some(&Readiness::Bystander),
+        };
+        late.extend(writers::writer(tx, attempt.directory, (*client, session), is_bystander));
+    }
+    late
+}
+
+fn commit<K: Kv>(tx: &mut Tx<K>, id: SnapshotId, Attempt { directory, name, .. }: Attempt) -> DirectorySnapshot {
+    assert!(tx.snapshots.newest(directory) < Some(id), "N1: the snapshots of {directory} are out of order");
+    if !tx.snapshots.has_snapshots(directory) {
+        super::touch_root(tx, directory);
+    }
+    tx.delete(&key(id));
+    tx.put(&keys::two(keys::ROOT_SNAPSHOT, directory.0, id.0), Vec::new());
+    tx.put_row(&name_key(directory, &name), &id.0);
+    tx.snapshots.live.entry(directory).or_default().insert(id);
+    tx.event(Severity::Info, "MDS-6005", format!("snapshot {name} of {} was created", root_name(tx, directory)));
+    let taken = DirectorySnapshot { id, directory, name, created_ns: tx.globals.wall_ns, is_inexact: false };
+    tx.put_row(&super::key(id), &taken);
+    taken
+}
+
+pub(super) fn abort<K: Kv>(tx: &mut Tx<K>, id: SnapshotId, reason: &str) {
+    if let Some(attempt) = pending(tx, id) {
+        tx.put_row(&key(id), &Attempt { stage: AttemptStage::Aborted(short(reason)), ..attempt });
+    }
+}
+
+/// True while the attempt goes on.
+pub(super) fn report<K: Kv>(tx: &mut Tx<K>, id: SnapshotId, client: ClientId, readiness: Readiness) -> bool {
+    let Some(mut attempt) = pending(tx, id) else { return false };
+    // An earlier report may come later.
+    if attempt.reports.insert(client, readiness) != Some(Readiness::Paused) {
+        tx.put_row(&key(id), &attempt);
+    }
+    true
+}
+
+pub(super) fn clear_abandoned<K: Kv>(tx: &mut Tx<K>, sessions: &Sessions) {
+    for (id, attempt) in all(tx) {
+        if !session_alive(sessions, attempt.requester) || tx.globals.clock_ns > attempt.polled_ns + UNPOLLED_MAX_NS {
+            tx.delete(&key(id));
+            directory_quotas::remove_if_unused(tx, attempt.directory);
+        }
+    }
+}

@@ -1,0 +1,34 @@
+//! The chunk servers as they are kept in memory, with what placement derives from them.
+
+use crate::command::{MetaEffect, Recipient};
+use crate::redundancy::placement::{Domains, Slot};
+use crate::redundancy::probation::Probation;
+use crate::storage::kv::Kv;
+use crate::storage::record::Server;
+use crate::tx::Tx;
+use cairn_types::CsId;
+use cairn_wire::mds::Push;
+use cairn_wire::mds::services::Change;
+use std::cell::OnceCell;
+use std::collections::BTreeMap;
+
+#[derive(Debug, Default)]
+pub(crate) struct Fleet {
+    pub servers: BTreeMap<CsId, Server>,
+    /// Numbers of the disks of chunk servers that do not have their first one.
+    pub disks: BTreeMap<CsId, u32>,
+    /// The failure domains of the servers, in their order; found anew when the topology changed.
+    pub domains: OnceCell<Vec<Domains>>,
+    /// What placement sees of the servers; rebuilt from `servers` when one of them changed.
+    pub slots: OnceCell<Vec<Slot>>,
+    pub probation: Probation,
+}
+
+/// The topology changed: everyone may want to know.
+pub(crate) fn topology_changed<K: Kv>(tx: &mut Tx<K>, fleet: &mut Fleet) {
+    fleet.domains.take();
+    fleet.slots.take();
+    tx.globals.topology_revision += 1;
+    tx.note(Change::Servers);
+    tx.effect_once(MetaEffect::Push { to: Recipient::Everyone, push: Push::TopologyChanged });
+}

@@ -1,0 +1,22 @@
+//! The indexes in memory that follow the records of chunks.
+
+use crate::damage::DamageIndex;
+use crate::monitor::census::Census;
+use crate::redundancy::orders::OrderIndex;
+use crate::redundancy::queue::QueueHeads;
+use cairn_types::{ChunkId, CsId};
+use std::collections::BTreeSet;
+
+/// What repair needs to know about all chunks without reading them.
+#[derive(Debug, Default)]
+pub(crate) struct Upkeep {
+    /// Copies with a damaged block, current or such that may be again. Each is replaced, and serves its other blocks
+    /// until then.
+    pub damaged: BTreeSet<(ChunkId, CsId)>,
+    pub damage: DamageIndex,
+    /// Where the lines of the repair queue begin.
+    pub queue_heads: QueueHeads,
+    /// Where the orders to chunk servers are.
+    pub orders: OrderIndex,
+    pub census: Census,
+}

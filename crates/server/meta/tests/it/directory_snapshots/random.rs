@@ -1,0 +1,159 @@
+//! Random changes of a tree, whose snapshots are compared with copies made at their instants.
+
+use super::Site;
+use cairn_stdx::Rng;
+use cairn_types::{FailureDomain, InodeId, VolumeId};
+use cairn_wire::mds::directory_snapshots::{
+    Changed, DirectorySnapshotReply as Reply, DirectorySnapshotRequest as Request, SnapshotId, Source,
+};
+use cairn_wire::mds::small_files::{
+    Content, Pointer, SmallFileReply, SmallFileRequest, Step, StepDone, StorageClass, Written,
+};
+use cairn_wire::mds::{Attr, InodeKind, LeaseMode, MdsReply, MdsRequest, RenameMode, SetAttr};
+use std::collections::BTreeMap;
+
+const CLASS: StorageClass =
+    StorageClass { replicas: 3, minimum: 2, domain: FailureDomain::Host, tier: 0, encoding: None };
+const XATTR: &[u8] = b"user.a";
+
+/// By directory and name: the attributes, the extended attribute, and the checksum of the content.
+type Tree = BTreeMap<(InodeId, Vec<u8>), (Attr, Option<MdsReply>, Option<u32>)>;
+
+fn live_tree(site: &Site, top: InodeId) -> Tree {
+    let (mut tree, mut directories, ask) = (Tree::new(), vec![top], |request| site.world.meta.query(&request).ok());
+    while let Some(inode) = directories.pop() {
+        let listing = ask(MdsRequest::ReadDir { inode, cookie: 0, limit: u32::MAX, attributes: true });
+        let Some(MdsReply::Entries { entries, .. }) = listing else { panic!("{listing:?}") };
+        for entry in entries {
+            directories.extend((entry.kind == InodeKind::Directory).then_some(entry.inode));
+            let described = ask(MdsRequest::SmallFile(SmallFileRequest::Describe { inode: entry.inode }));
+            let Some(MdsReply::SmallFile(SmallFileReply::Described(it))) = described else { panic!() };
+            let checksum = if let Content::Packed(at) = it.own.unwrap().content { Some(at.checksum) } else { None };
+            let xattr = ask(MdsRequest::GetXattr { inode: entry.inode, name: XATTR.into() });
+            tree.insert((inode, entry.name), (entry.attr.unwrap(), xattr, checksum));
+        }
+    }
+    tree
+}
+
+fn tree_of(site: &Site, snapshot: SnapshotId) -> Tree {
+    let (mut tree, mut pages) = (Tree::new(), vec![(site.top, 0)]);
+    while let Some((inode, cookie)) = pages.pop() {
+        let page = site.ask(Request::ReadDir { snapshot, inode, cookie, limit: 2 });
+        let Ok(Reply::Entries { entries, next }) = page else { panic!("{page:?}") };
+        pages.extend(next.map(|cookie| (inode, cookie)));
+        for (entry, node) in entries {
+            pages.extend((entry.kind == InodeKind::Directory).then_some((entry.inode, 0)));
+            let found = site.ask(Request::Lookup { snapshot, parent: inode, name: entry.name.clone() });
+            assert_eq!(found, Ok(Reply::Node(Box::new(node.clone()))));
+            let checksum = if let Source::Packed { pointer, .. } = node.source { Some(pointer.checksum) } else { None };
+            let xattr = Request::GetXattr { snapshot, inode: entry.inode, name: XATTR.into() };
+            let xattr = site.world.meta.query(&MdsRequest::DirectorySnapshot(xattr)).ok();
+            assert_eq!(tree.insert((inode, entry.name), (node.attr, xattr, checksum)), None, "listed twice");
+        }
+    }
+    tree
+}
+
+/// Whatever differs between the two trees is listed, or lies in a new directory.
+fn check_changes(site: &Site, (from, old): &(SnapshotId, Tree), (to, new): &(SnapshotId, Tree)) {
+    let (mut listed, mut from_key) = (Vec::new(), Some(Vec::new()));
+    while let Some(after) = from_key {
+        let Ok(Reply::Changes { changes, next }) = site.ask(Request::Changes { from: *from, to: *to, after }) else {
+            panic!("no changes")
+        };
+        listed.extend(changes);
+        from_key = next;
+    }
+    let has = |tree: &Tree, inode: InodeId| inode == site.top || tree.values().any(|(attr, ..)| attr.inode == inode);
+    for key @ (parent, name) in old.keys().chain(new.keys()).filter(|key| old.get(key) != new.get(key)) {
+        let [before, after] = [old, new].map(|tree| tree.get(key).map(|(attr, ..)| attr.inode));
+        let expected = match before.filter(|_| before == after) {
+            Some(inode) => Changed::Inode(inode),
+            None if has(old, *parent) => Changed::Entry(*parent, name.clone()),
+            None => Changed::Inode(*parent),
+        };
+        assert!(listed.contains(&expected), "{expected:?} is not among {listed:?}");
+    }
+}
+
+/// Gives a file new content in a pack.
+fn rewrite(site: &mut Site, inode: InodeId, checksum: u32) {
+    let (admin, volume) = (site.admin, VolumeId::of_inode(inode));
+    site.call(admin, MdsRequest::SetAttr { inode, set: SetAttr { size: Some(0), ..SetAttr::default() } }).unwrap();
+    let held = site.world.acquire(admin, volume, LeaseMode::Exclusive).unwrap().epoch;
+    let taken = site.call(admin, MdsRequest::SmallFile(SmallFileRequest::TakePack { class: CLASS }));
+    let Ok(MdsReply::SmallFile(SmallFileReply::Pack { pack, epoch, end, .. })) = taken else { panic!("{taken:?}") };
+    let pointer = Pointer { pack, offset: end as u32, len: 1 + checksum % 999, checksum, stamp_ns: 2, key: None };
+    let step = Step::SetAttr { inode, set: SetAttr::default(), record: Some(Written { pointer, epoch }) };
+    let stored = site.call(admin, MdsRequest::SmallFile(SmallFileRequest::Batch(vec![(7, step)])));
+    assert!(
+        matches!(stored, Ok(MdsReply::SmallFile(SmallFileReply::Batch(it))) if matches!(it[0], StepDone::Changed(_)))
+    );
+    site.call(admin, MdsRequest::LeaseRelease { leases: vec![(pack, epoch), (volume, held)] }).unwrap();
+}
+
+/// Changes something inside or outside of the root. Many of these calls are refused.
+fn change(site: &mut Site, rng: &mut Rng) {
+    let all = live_tree(site, InodeId::ROOT);
+    let inodes =
+        |kind| Vec::from_iter(all.values().filter(|(attr, ..)| attr.kind == kind).map(|(attr, ..)| attr.inode));
+    let (files, mut directories) = (inodes(InodeKind::File), inodes(InodeKind::Directory));
+    directories.extend([InodeId::ROOT, site.top]);
+    let mut pick = |ids: &[InodeId]| ids.get(rng.below(ids.len().max(1) as u64) as usize).copied();
+    let [parent, new_parent] = [(); 2].map(|()| pick(&directories).unwrap());
+    let file = pick(&files);
+    let inode = file.filter(|_| rng.chance(3, 4)).unwrap_or(parent);
+    let [name, new_name] = [(); 2].map(|()| vec![b'a' + rng.below(5) as u8]);
+    let create =
+        |kind, name| MdsRequest::Create { parent, name, kind, mode: 0o644, uid: 1, gid: 2, rdev: 0, lease: false };
+    let request = match (rng.below(14), file) {
+        (0..=2, _) => create(InodeKind::File, name),
+        (3, _) if directories.len() < 7 => create(InodeKind::Directory, name),
+        (4, _) => MdsRequest::Link { inode, parent, name },
+        (5, _) => MdsRequest::Unlink { parent, name },
+        (6, _) => MdsRequest::Rmdir { parent, name },
+        (7 | 8, _) => MdsRequest::Rename { parent, name, new_parent, new_name, mode: RenameMode::Replace },
+        (9, _) => MdsRequest::Rename { parent, name, new_parent, new_name, mode: RenameMode::Exchange },
+        (10, _) => MdsRequest::SetXattr { inode, name: XATTR.into(), value: name, exists: None },
+        (11, _) => MdsRequest::RemoveXattr { inode, name: XATTR.into() },
+        (12, Some(file)) => return rewrite(site, file, rng.below(1 << 30) as u32),
+        _ => MdsRequest::SetAttr { inode, set: SetAttr { mode: Some(rng.below(0o777) as u32), ..SetAttr::default() } },
+    };
+    // Calls that have the same time leave the same change time.
+    site.world.wall_ns -= rng.below(2);
+    _ = site.call(site.admin, request);
+}
+
+#[test]
+pub fn every_snapshot_stays_as_the_tree_was_while_others_come_and_go() {
+    // Pages and sweeps then have three rows.
+    cairn_stdx::planted::set_small_limits(true);
+    for seed in 0..6 {
+        let (mut site, mut rng) = (Site::new(), Rng::new(seed));
+        let mut copies: Vec<(SnapshotId, Tree)> = Vec::new();
+        for step in 0..500 {
+            match rng.below(40) {
+                0 | 1 if copies.len() < 5 => {
+                    copies.push((site.snapshot(&step.to_string()), live_tree(&site, site.top)))
+                }
+                2 if !copies.is_empty() => {
+                    let (snapshot, _) = copies.remove(rng.below(copies.len() as u64) as usize);
+                    site.send(site.admin, Request::Delete { snapshot }).unwrap();
+                }
+                3..=8 => site.world.tick(1),
+                _ => change(&mut site, &mut rng),
+            }
+            if step % 10 == 0 {
+                for (snapshot, copy) in &copies {
+                    assert_eq!(&tree_of(&site, *snapshot), copy, "seed {seed}, step {step}");
+                }
+                copies.windows(2).for_each(|pair| check_changes(&site, &pair[0], &pair[1]));
+            }
+        }
+        copies.into_iter().for_each(|(snapshot, _)| site.delete(snapshot));
+        site.world.settle();
+        let rows = site.world.meta.image_page(None, usize::MAX);
+        assert_eq!(rows.iter().find(|(key, _)| b":/];<=_?[()".contains(&key[0])), None, "seed {seed}");
+    }
+}

@@ -1,0 +1,269 @@
+//! Snapshots of directories. Paths are as in [`crate::directories`]. Design: `docs/design/directory-snapshots.md`.
+
+mod restore;
+pub(crate) mod search;
+mod staging;
+
+pub use restore::{Restoration, RestoreRequest, plan_restore, restore};
+pub use staging::{is_record, sweep};
+
+use crate::directories::{check_path, is, joined, names_of, walk};
+use crate::files::FileEntry;
+use crate::{Error, Local, Result, quotas};
+use cairn_export::Error::{Mds, NeedsUpgrade};
+use cairn_types::{InodeId, hex};
+use cairn_wire::mds::directory_snapshots::{
+    self as wire, DirectorySnapshotReply as Reply, DirectorySnapshotRequest as Request, SnapshotId, SnapshotNode,
+};
+use cairn_wire::mds::{DirEntry, InodeKind, MdsError};
+use futures::{StreamExt, TryStreamExt, stream};
+use serde::Serialize;
+use std::io::ErrorKind;
+use std::path::Path;
+use utoipa::ToSchema;
+
+/// Roots or snapshots that are asked about at once.
+const QUESTIONS_MAX: usize = 8;
+
+/// A snapshot of a directory.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
+pub struct DirectorySnapshot {
+    /// Its id, which is never used again. A later snapshot of a directory has a higher one.
+    pub id: u64,
+    /// The path of its directory from the root of the cluster.
+    pub path: String,
+    /// The inode number of its directory.
+    pub inode: u64,
+    /// Its name, unique within its directory.
+    pub name: String,
+    /// Its instant in nanoseconds since 1970.
+    pub created_ns: u64,
+    /// It came back with a recovery of the metadata, so its files may have later content.
+    pub inexact: bool,
+    /// Files and directories that were changed or removed between it and the next snapshot; null unless counted.
+    pub kept_files: Option<u64>,
+    /// At most so many bytes are kept for those, before redundancy; null unless counted.
+    pub kept_bytes: Option<u64>,
+}
+
+impl DirectorySnapshot {
+    fn new(path: &str, snapshot: wire::DirectorySnapshot) -> Self {
+        Self {
+            id: snapshot.id.0,
+            path: path.to_owned(),
+            inode: snapshot.directory.0,
+            name: snapshot.name,
+            created_ns: snapshot.created_ns,
+            inexact: snapshot.is_inexact,
+            kept_files: None,
+            kept_bytes: None,
+        }
+    }
+}
+
+/// A directory that has snapshots.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Root {
+    /// Its path from the root of the cluster.
+    pub path: String,
+    /// Its inode.
+    pub inode: InodeId,
+    /// How many snapshots it has.
+    pub snapshots: u32,
+}
+
+/// An entry of a directory in a snapshot.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+pub struct SnapshotFile {
+    /// Its name and its attributes at the instant of the snapshot.
+    #[serde(flatten)]
+    pub entry: FileEntry,
+    /// Its path within the snapshot in hexadecimal, by which it can be browsed and restored even if that is not UTF-8.
+    pub file_hex: String,
+}
+
+/// Takes a snapshot. The first one of a directory waits until its files are counted.
+pub async fn create(local: &Local, path: &str, name: &str) -> Result<DirectorySnapshot> {
+    let (inode, path) = directory(local, path).await?;
+    match local.cluster.snapshot_directory(inode, path.as_bytes(), name).await {
+        Err(Mds(MdsError::Exists(_))) => Err(Error::Exists(format!("{path:?} has a snapshot {name:?} already"))),
+        taken => Ok(DirectorySnapshot::new(&path, taken?)),
+    }
+}
+
+/// The directories that have snapshots, by path. A cluster that is not upgraded has none.
+pub async fn roots(local: &Local) -> Result<Vec<Root>> {
+    let infos = match local.cluster.snapshot_roots().await {
+        Err(NeedsUpgrade) => Vec::new(),
+        infos => infos?,
+    };
+    let (mut paths, mut roots) = (quotas::Paths::default(), Vec::new());
+    for info in infos {
+        let path = paths.current(local, info.directory, info.path.as_deref()).await?;
+        roots.extend(path.map(|path| Root { path, inode: info.directory, snapshots: info.snapshots }));
+    }
+    roots.sort_by(|one, other| one.path.cmp(&other.path));
+    Ok(roots)
+}
+
+/// The snapshots of one directory or of all, by path and then the oldest first. What they keep is not counted.
+pub async fn list(local: &Local, path: Option<&str>) -> Result<Vec<DirectorySnapshot>> {
+    let directories: Vec<(InodeId, String)> = match path {
+        Some(path) => vec![directory(local, path).await?],
+        None => roots(local).await?.into_iter().map(|root| (root.inode, root.path)).collect(),
+    };
+    let lists = stream::iter(directories).map(|(inode, path)| snapshots_of(local, inode, path));
+    lists.buffered(QUESTIONS_MAX).try_concat().await
+}
+
+/// Counts what each snapshot keeps, and leaves out those that were deleted meanwhile. The time that takes grows with
+/// the number of files that have changed.
+pub async fn with_kept(local: &Local, snapshots: Vec<DirectorySnapshot>) -> Result<Vec<DirectorySnapshot>> {
+    let counts = stream::iter(snapshots).map(|snapshot| count_kept(local, snapshot));
+    let counted: Vec<Option<DirectorySnapshot>> = counts.buffered(QUESTIONS_MAX).try_collect().await?;
+    Ok(counted.into_iter().flatten().collect())
+}
+
+/// One snapshot. What it keeps is not counted.
+pub async fn find(local: &Local, path: &str, name: &str) -> Result<DirectorySnapshot> {
+    let found = list(local, Some(path)).await?.into_iter().find(|snapshot| snapshot.name == name);
+    found.ok_or_else(|| missing(path, name))
+}
+
+/// The snapshot with this id. What it keeps is not counted.
+pub async fn find_by_id(local: &Local, id: u64) -> Result<DirectorySnapshot> {
+    let pick = |reply| if let Reply::Snapshots(all) = reply { Ok(all) } else { Err(reply) };
+    let found = local.cluster.ask_snapshots(Request::Get { snapshot: SnapshotId(id) }, pick).await?.pop();
+    let found = found.ok_or_else(|| Error::NotFound(format!("no directory has a snapshot with id {id}")))?;
+    Ok(DirectorySnapshot::new(&quotas::path_of(local, found.directory).await?, found))
+}
+
+/// One snapshot, with what it keeps.
+pub async fn show(local: &Local, path: &str, name: &str) -> Result<DirectorySnapshot> {
+    count_kept(local, find(local, path, name).await?).await?.ok_or_else(|| missing(path, name))
+}
+
+/// Deletes the snapshot with this id, and so never another that has taken its name. Its space returns in the
+/// background.
+pub async fn delete(local: &Local, id: u64) -> Result<()> {
+    local.cluster.call_snapshots(Request::Delete { snapshot: SnapshotId(id) }).await?;
+    Ok(())
+}
+
+/// At most `limit` entries of the directory `file` of a snapshot after the position `cookie`, and the position of the
+/// next page, if any. `file` is relative to the directory of the snapshot.
+pub async fn browse(
+    local: &Local,
+    snapshot: &DirectorySnapshot,
+    file: &[u8],
+    mut cookie: u64,
+    limit: u32,
+) -> Result<(Vec<SnapshotFile>, Option<u64>)> {
+    let names = names_within(file)?;
+    let directory = node_at(local, snapshot, &names).await?;
+    check_is_directory(snapshot, &directory, &names)?;
+    let describe = |(entry, node): (DirEntry, SnapshotNode)| {
+        let path: Vec<&[u8]> = names.iter().copied().chain([entry.name.as_slice()]).collect();
+        let file_hex = hex::encode(&path.join(&b'/'));
+        FileEntry::new(DirEntry { attr: Some(node.attr), ..entry }).map(|entry| SnapshotFile { entry, file_hex })
+    };
+    loop {
+        let request =
+            Request::ReadDir { snapshot: SnapshotId(snapshot.id), inode: directory.attr.inode, cookie, limit };
+        let pick = |reply| if let Reply::Entries { entries, next } = reply { Ok((entries, next)) } else { Err(reply) };
+        match local.cluster.ask_snapshots(request, pick).await? {
+            (entries, Some(next)) if entries.is_empty() => cookie = next,
+            (entries, next) => return Ok((entries.into_iter().filter_map(describe).collect(), next)),
+        }
+    }
+}
+
+/// Refuses the deletion of a directory that has snapshots, or that has such a directory below it.
+pub async fn check_none_within(local: &Local, path: &str) -> Result<()> {
+    let names = names_of(path)?;
+    let path = joined(&names);
+    let is_within = |root: &Root| Path::new(&root.path).starts_with(&path);
+    let Some(root) = roots(local).await?.into_iter().find(is_within) else { return Ok(()) };
+    Err(Error::Refused(format!(
+        "{:?} has snapshots, so nothing was deleted; delete them first: `cairn directory snapshot list` shows them",
+        root.path
+    )))
+}
+
+async fn directory(local: &Local, path: &str) -> Result<(InodeId, String)> {
+    let names = names_of(path)?;
+    Ok((walk(local, &names, false).await?.inode, joined(&names)))
+}
+
+fn missing(path: &str, name: &str) -> Error {
+    Error::NotFound(format!("{path:?} has no snapshot {name:?}"))
+}
+
+async fn snapshots_of(local: &Local, inode: InodeId, path: String) -> Result<Vec<DirectorySnapshot>> {
+    match local.cluster.directory_snapshots(inode).await {
+        Err(NeedsUpgrade) => Ok(Vec::new()),
+        all => Ok(all?.into_iter().map(|snapshot| DirectorySnapshot::new(&path, snapshot)).collect()),
+    }
+}
+
+async fn count_kept(local: &Local, snapshot: DirectorySnapshot) -> Result<Option<DirectorySnapshot>> {
+    match local.cluster.kept_by_snapshot(SnapshotId(snapshot.id)).await {
+        Ok((files, bytes)) => {
+            Ok(Some(DirectorySnapshot { kept_files: Some(files), kept_bytes: Some(bytes), ..snapshot }))
+        }
+        Err(error) if error.is_not_found() => Ok(None),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// The names of a path within a snapshot. The path of its directory itself is empty.
+fn names_within(file: &[u8]) -> Result<Vec<&[u8]>> {
+    check_path(file)?;
+    Ok(file.split(|byte| *byte == b'/').filter(|name| !name.is_empty() && *name != b".").collect())
+}
+
+/// The path that a file of a snapshot had, for people.
+fn former_path(snapshot: &DirectorySnapshot, names: &[&[u8]]) -> String {
+    match names {
+        [] => snapshot.path.clone(),
+        _ => format!("{}{}", snapshot.path.trim_end_matches('/'), joined(names)),
+    }
+}
+
+fn check_is_directory(snapshot: &DirectorySnapshot, node: &SnapshotNode, names: &[&[u8]]) -> Result<()> {
+    if node.attr.kind == InodeKind::Directory {
+        return Ok(());
+    }
+    let path = former_path(snapshot, names);
+    Err(Error::Invalid(format!("{path:?} is not a directory in the snapshot {:?}", snapshot.name)))
+}
+
+async fn node_at(local: &Local, snapshot: &DirectorySnapshot, names: &[&[u8]]) -> Result<SnapshotNode> {
+    let id = SnapshotId(snapshot.id);
+    let mut node = local.cluster.snapshot_node(id, InodeId(snapshot.inode)).await?;
+    for (depth, name) in names.iter().enumerate() {
+        check_is_directory(snapshot, &node, &names[..depth])?;
+        node = match local.cluster.snapshot_lookup(id, node.attr.inode, name).await {
+            Err(Mds(error)) if is(&error, ErrorKind::NotFound) => {
+                let path = former_path(snapshot, &names[..=depth]);
+                return Err(Error::NotFound(format!("{path:?} does not exist in the snapshot {:?}", snapshot.name)));
+            }
+            found => found?,
+        };
+    }
+    Ok(node)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_path_within_a_snapshot_may_have_any_bytes_but_cannot_leave_it() {
+        assert_eq!(names_within(b"/a//./\xff b/").unwrap(), [&b"a"[..], &b"\xff b"[..]]);
+        assert!(names_within(b"").unwrap().is_empty() && names_within(b".").unwrap().is_empty());
+        for bad in [&b"../a"[..], &b"a/.."[..], &b"a\0"[..], &[b'n'; 256][..]] {
+            assert!(matches!(names_within(bad), Err(Error::Invalid(_))), "{bad:?}");
+        }
+    }
+}

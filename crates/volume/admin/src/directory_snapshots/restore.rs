@@ -1,0 +1,166 @@
+//! Brings back a file or a tree of a snapshot as clones, which copy no data.
+
+use super::staging::{self, Staging};
+use super::{DirectorySnapshot, former_path, names_within, node_at};
+use crate::directories::{attr, explained, is, joined, names_of, walk};
+use crate::file_clones::described;
+use crate::file_clones::tree::{self, Original};
+use crate::files::kind_name;
+use crate::jobs::activities::{Kind, Tracker};
+use crate::{Error, Local, Result};
+use cairn_types::InodeId;
+use cairn_types::text::escape;
+use cairn_wire::mds::directory_snapshots::{SnapshotId, SnapshotNode};
+use cairn_wire::mds::{InodeKind, MdsRequest, RenameMode};
+use futures::FutureExt;
+use serde::Serialize;
+use std::io::ErrorKind;
+use utoipa::ToSchema;
+
+/// The name of the result within its staging directory.
+const UNFINISHED: &[u8] = b"unfinished";
+
+/// What to restore, and where to.
+#[derive(Clone, Copy, Debug)]
+pub struct RestoreRequest<'a> {
+    /// The snapshot.
+    pub snapshot: &'a DirectorySnapshot,
+    /// The path of a file or directory, relative to the directory of the snapshot. Empty for that directory itself.
+    pub file: &'a [u8],
+    /// The path that it gets, from the root of the cluster. By default the one that it had.
+    pub to: Option<&'a str>,
+    /// A file replaces another that has this path, atomically. A directory neither replaces nor is replaced.
+    pub overwrite: bool,
+}
+
+/// What a restore has done, or would do.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
+pub struct Restoration {
+    /// The path of the result from the root of the cluster.
+    pub path: String,
+    /// `file`, `directory`, `symlink` or `special`.
+    pub kind: &'static str,
+    /// It takes the place of another file.
+    pub replaces: bool,
+    /// The inode number of the result; null in a dry run.
+    pub inode: Option<u64>,
+    /// Names that were restored, including that of the result; 0 in a dry run.
+    pub restored: u64,
+}
+
+/// A request whose paths were found.
+struct Resolved {
+    snapshot: SnapshotId,
+    node: SnapshotNode,
+    source_path: String,
+    parent: InodeId,
+    name: Vec<u8>,
+    path: String,
+    overwrite: bool,
+}
+
+/// Fails where [`restore`] would because of a path, and changes nothing.
+pub async fn plan_restore(local: &Local, request: RestoreRequest<'_>) -> Result<Restoration> {
+    Resolved::new(local, request).await?.plan(local).await
+}
+
+/// Restores a file or a tree. The result gets its name when it is complete. A failure leaves nothing, and neither does
+/// the end of `stop`. What a process leaves when it dies is removed by the next restore, or by [`super::sweep`].
+///
+/// A restore that takes more than a moment is a job, and can be cancelled as one.
+pub async fn restore(
+    local: &Local,
+    request: RestoreRequest<'_>,
+    stop: impl Future<Output = ()>,
+) -> Result<Restoration> {
+    let resolved = Resolved::new(local, request).await?;
+    let job = Tracker::new(local, Kind::RestoreFiles, resolved.path.clone());
+    let stop = job.stopped(stop).shared();
+    let check_stop = || match stop.clone().now_or_never() {
+        Some(()) => Err(Error::Refused("the restore was interrupted, and nothing was restored".to_owned())),
+        None => Ok(()),
+    };
+    job.run(Box::pin(resolved.run(local, &job, &check_stop))).await
+}
+
+impl Resolved {
+    async fn new(local: &Local, request: RestoreRequest<'_>) -> Result<Self> {
+        let RestoreRequest { snapshot, file, to, overwrite } = request;
+        let within = names_within(file)?;
+        let node = node_at(local, snapshot, &within).await?;
+        let mut names: Vec<&[u8]> = names_of(to.unwrap_or(&snapshot.path))?.into_iter().map(str::as_bytes).collect();
+        if to.is_none() {
+            names.extend_from_slice(&within);
+        }
+        let Some((name, above)) = names.split_last() else {
+            return Err(Error::Exists("\"/\" exists already; restore to another path".to_owned()));
+        };
+        let parent = match walk(local, above, false).await {
+            Err(Error::NotFound(text)) => {
+                return Err(Error::NotFound(format!("{text}; restore or create it first, or restore to another path")));
+            }
+            found => found?.inode,
+        };
+        let (source_path, name, path) = (former_path(snapshot, &within), name.to_vec(), joined(&names));
+        Ok(Self { snapshot: SnapshotId(snapshot.id), node, source_path, parent, name, path, overwrite })
+    }
+
+    async fn plan(&self, local: &Local) -> Result<Restoration> {
+        let (path, kind) = (self.path.clone(), self.node.attr.kind);
+        let present = match attr(local, MdsRequest::Lookup { parent: self.parent, name: self.name.clone() }).await {
+            Ok(present) => Some(present.kind),
+            Err(error) if is(&error, ErrorKind::NotFound) => None,
+            Err(error) => return Err(explained(error, &path)),
+        };
+        let advice = match present {
+            Some(present) if [present, kind].contains(&InodeKind::Directory) => {
+                "only a file can overwrite a file, so restore to another path, or restore single files"
+            }
+            Some(_) if !self.overwrite => "overwrite it, or restore to another path",
+            _ => {
+                let replaces = present.is_some();
+                return Ok(Restoration { path, kind: kind_name(kind), replaces, inode: None, restored: 0 });
+            }
+        };
+        Err(Error::Exists(format!("{path:?} exists already; {advice}")))
+    }
+
+    async fn run(&self, local: &Local, job: &Tracker, check_stop: &dyn Fn() -> Result<()>) -> Result<Restoration> {
+        check_stop()?;
+        // What other restores have left is no reason to refuse this one.
+        let _ = staging::sweep(local).await;
+        let staging = Staging::claim(local, (self.parent, self.name.as_slice()), &self.path, check_stop).await?;
+        let outcome = self.build(local, &staging, job, check_stop).await;
+        let Err(left) = staging.end().await else { return outcome };
+        let what = outcome.map_or_else(|error| error.to_string(), |done| format!("{:?} was restored", done.path));
+        let text = format!("{what}; its temporary directory may be left, which the next restore removes: {left}");
+        Err(Error::Partial(Box::new(Error::Refused(text))))
+    }
+
+    async fn build(
+        &self,
+        local: &Local,
+        staging: &Staging,
+        job: &Tracker,
+        check_stop: &dyn Fn() -> Result<()>,
+    ) -> Result<Restoration> {
+        let plan = self.plan(local).await?;
+        let directory = staging.create(self.parent, &self.path).await?;
+        let original = Original::InSnapshot(self.snapshot, Box::new(self.node.clone()));
+        let failed = |error| described(error, original.failure(&self.source_path));
+        let inode = original.clone_to(local, directory, UNFINISHED).await.map_err(failed)?;
+        let on_progress = |names: u64, bytes: u64| {
+            job.set_progress(&format!("{names} files and directories restored"), bytes, None);
+            check_stop()
+        };
+        let below = tree::clone_below(local, (original, inode), &self.source_path, &on_progress).await?;
+        check_stop()?;
+        staging.check_claim().await?;
+        let mode = if plan.replaces { RenameMode::Replace } else { RenameMode::NoReplace };
+        let (new_parent, new_name) = (self.parent, self.name.clone());
+        let rename = MdsRequest::Rename { parent: directory, name: UNFINISHED.to_vec(), new_parent, new_name, mode };
+        let failed = |error| described(error, format!("name the restored {}", escape(&self.path)));
+        local.cluster.call(rename).await.map_err(failed)?;
+        Ok(Restoration { inode: Some(inode.0), restored: 1 + below, ..plan })
+    }
+}

@@ -1,0 +1,280 @@
+//! Taking and reading snapshots of directories. Design: `docs/design/directory-snapshots.md`.
+
+use crate::cluster::Backoff;
+use crate::{Cluster, Error};
+use cairn_types::{Duration, InodeId, LayerId, Level, VolumeId};
+use cairn_wire::mds::directory_snapshots::{
+    DirectorySnapshot, DirectorySnapshotReply as Reply, DirectorySnapshotRequest as Request, ENTRIES_MAX, Progress,
+    ROOTS_PAGE_MAX, RootInfo, SnapshotId, SnapshotNode, Source, Writer,
+};
+use cairn_wire::mds::file_layers::CloneBasis;
+use cairn_wire::mds::layers::LayerReply;
+use cairn_wire::mds::{Attr, DirEntry, MdsError, MdsReply, MdsRequest};
+
+/// How long a snapshot waits for writers. It outlasts the session of one that has died.
+const WAIT_MAX: Duration = Duration::from_secs(30);
+/// Each attempt that is aborted may have paused the writers in vain.
+const ATTEMPTS_MAX: usize = 4;
+const POLL_EVERY_MAX: Duration = Duration::from_millis(100);
+/// Writers wait for the next poll.
+const PAUSED_POLL_EVERY_MAX: Duration = Duration::from_millis(8);
+const WRITERS_NAMED_MAX: usize = 5;
+
+/// A page of a directory, and the cookie after which it goes on.
+pub type SnapshotEntries = (Vec<(DirEntry, SnapshotNode)>, Option<u64>);
+
+impl Cluster {
+    /// Sends a request about the snapshots of directories.
+    ///
+    /// # Errors
+    /// [`Error::NeedsUpgrade`] below their level, [`Error::Mds`] when it is refused.
+    pub async fn call_snapshots(&self, request: Request) -> Result<MdsReply, Error> {
+        if !self.reaches(Level::DIRECTORY_SNAPSHOTS, Duration::ZERO).await? {
+            return Err(Error::NeedsUpgrade);
+        }
+        self.call(MdsRequest::DirectorySnapshot(request)).await
+    }
+
+    /// As [`Cluster::call_snapshots`], for a request that a [`Reply`] answers. `pick` returns what it did not expect.
+    ///
+    /// # Errors
+    /// As [`Cluster::call_snapshots`].
+    pub async fn ask_snapshots<T>(
+        &self,
+        request: Request,
+        pick: impl FnOnce(Reply) -> Result<T, Reply>,
+    ) -> Result<T, Error> {
+        match self.call_snapshots(request).await? {
+            MdsReply::DirectorySnapshot(reply) => {
+                pick(reply).map_err(|reply| Error::unexpected(&MdsReply::DirectorySnapshot(reply)))
+            }
+            other => Err(Error::unexpected(&other)),
+        }
+    }
+
+    /// Takes a snapshot of a directory. `path` is kept for listings.
+    ///
+    /// # Errors
+    /// [`Error::Mds`] when it is refused, [`Error::Failed`] when a writer does not pause.
+    pub async fn snapshot_directory(
+        &self,
+        directory: InodeId,
+        path: &[u8],
+        name: &str,
+    ) -> Result<DirectorySnapshot, Error> {
+        let mut reason = String::new();
+        for _ in 0..ATTEMPTS_MAX {
+            let attempt =
+                self.begin_attempt(Request::Begin { directory, path: path.into(), name: name.into() }).await?;
+            match self.follow_attempt(attempt).await? {
+                Ok(snapshot) => return Ok(snapshot),
+                Err(why) => reason = why,
+            }
+        }
+        Err(Error::Failed(format!("no snapshot was taken: {reason}")))
+    }
+
+    async fn begin_attempt(&self, request: Request) -> Result<SnapshotId, Error> {
+        let mut backoff = Backoff::up_to(POLL_EVERY_MAX);
+        loop {
+            let pick = |reply| match reply {
+                Reply::Begun(attempt) => Ok(Some(attempt)),
+                Reply::Busy => Ok(None),
+                other => Err(other),
+            };
+            // The other attempt ends in time, or with its count.
+            match self.ask_snapshots(request.clone(), pick).await? {
+                Some(attempt) => return Ok(attempt),
+                None => backoff.pause(self).await,
+            }
+        }
+    }
+
+    /// Returns the snapshot, or why the attempt was aborted.
+    async fn follow_attempt(&self, attempt: SnapshotId) -> Result<Result<DirectorySnapshot, String>, Error> {
+        let (mut backoff, mut quick) = (Backoff::up_to(POLL_EVERY_MAX), Backoff::up_to(PAUSED_POLL_EVERY_MAX));
+        let (mut since, mut waiting) = (self.backend().now(), Vec::new());
+        while self.backend().now() < since + WAIT_MAX {
+            let pick = |reply| if let Reply::Progress(progress) = reply { Ok(progress) } else { Err(reply) };
+            match self.ask_snapshots(Request::Take { attempt }, pick).await? {
+                Progress::Taken(snapshot) => return Ok(Ok(snapshot)),
+                Progress::Aborted(reason) if waiting.is_empty() => return Ok(Err(reason)),
+                Progress::Aborted(reason) => return Ok(Err(format!("{reason}; it waited for {}", names(&waiting)))),
+                Progress::Counting(_) => {
+                    backoff.pause(self).await;
+                    since = self.backend().now();
+                }
+                Progress::Preparing(writers) => {
+                    waiting = writers;
+                    backoff.pause(self).await;
+                }
+                Progress::Pausing(writers) => {
+                    waiting = writers;
+                    quick.pause(self).await;
+                }
+            }
+        }
+        self.call_snapshots(Request::Abort { attempt, reason: "it took too long".into() }).await?;
+        Err(Error::Failed(format!(
+            "no snapshot was taken: it waited {} s for {}. A writer must be connected and able to write, and must \
+             have opened its file through a mount or NFS",
+            WAIT_MAX.as_secs(),
+            names(&waiting)
+        )))
+    }
+
+    /// Makes all snapshots independent of the content of a file, whoever has that open. It may then be changed, until
+    /// the next snapshot.
+    ///
+    /// # Errors
+    /// As [`Cluster::clone_inode`].
+    pub async fn preserve_file(&self, file: InodeId) -> Result<(), Error> {
+        let volume = VolumeId::of_inode(file);
+        let request = |cut| MdsRequest::DirectorySnapshot(Request::Preserve { file, cut });
+        // Each further round needs a snapshot that was taken or deleted during the one before.
+        for _ in 0..ATTEMPTS_MAX {
+            let borrower = match self.call(request(None)).await? {
+                MdsReply::Done => return Ok(()),
+                MdsReply::DirectorySnapshot(Reply::NeedsCut(borrower)) => borrower,
+                other => return Err(Error::unexpected(&other)),
+            };
+            let basis = self.empty_head(volume).await;
+            if let Ok(basis @ CloneBasis::BelowHead(..)) = basis
+                && self.call(request(Some((borrower, basis)))).await? == MdsReply::Done
+            {
+                return Ok(());
+            }
+            let on_cut = |layer: LayerId| request(Some((borrower, CloneBasis::Cut(layer))));
+            match self.cut_and(vec![(volume, None)], Some(&on_cut)).await {
+                Ok(MdsReply::Done) => return Ok(()),
+                // It has moved into a pack, or somebody else was faster and it has been freed.
+                Ok(_) | Err(Error::Mds(MdsError::Packed(_) | MdsError::NotFound(_))) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Err(Error::Stale)
+    }
+
+    /// Creates `name` in the directory `parent` as a clone of an inode of a snapshot. That of a directory is empty.
+    ///
+    /// # Errors
+    /// As [`Cluster::clone_inode`].
+    pub async fn clone_from_snapshot(
+        &self,
+        snapshot: SnapshotId,
+        node: &SnapshotNode,
+        (parent, name): (InodeId, &[u8]),
+    ) -> Result<Attr, Error> {
+        let (source, mut content) = (node.attr.inode, node.source);
+        let request = |basis| {
+            MdsRequest::DirectorySnapshot(Request::Clone { snapshot, source, parent, name: name.to_vec(), basis })
+        };
+        for _ in 0..ATTEMPTS_MAX {
+            let reply = match content {
+                Source::Saved(saved) => self.clone_content(Some(VolumeId::of_inode(saved)), &request).await?,
+                _ => self.call(request(CloneBasis::Nothing)).await?,
+            };
+            if reply != MdsReply::Layer(LayerReply::Busy) {
+                return self.finish_clone(reply).await;
+            }
+            if matches!(content, Source::Live { .. }) {
+                self.preserve_file(source).await?;
+            }
+            content = self.snapshot_node(snapshot, source).await?.source;
+        }
+        Err(Error::Stale)
+    }
+
+    /// The snapshots of a directory, the oldest first.
+    ///
+    /// # Errors
+    /// As [`Cluster::call_snapshots`].
+    pub async fn directory_snapshots(&self, directory: InodeId) -> Result<Vec<DirectorySnapshot>, Error> {
+        let pick = |reply| if let Reply::Snapshots(all) = reply { Ok(all) } else { Err(reply) };
+        self.ask_snapshots(Request::List { directory }, pick).await
+    }
+
+    /// All directories that have snapshots.
+    ///
+    /// # Errors
+    /// As [`Cluster::call_snapshots`].
+    pub async fn snapshot_roots(&self) -> Result<Vec<RootInfo>, Error> {
+        let mut roots: Vec<RootInfo> = Vec::new();
+        loop {
+            let after = roots.last().map_or(InodeId(0), |root| root.directory);
+            let pick = |reply| if let Reply::Roots(page) = reply { Ok(page) } else { Err(reply) };
+            let page = self.ask_snapshots(Request::Roots { after }, pick).await?;
+            let is_last = page.len() < ROOTS_PAGE_MAX;
+            roots.extend(page);
+            if is_last {
+                return Ok(roots);
+            }
+        }
+    }
+
+    /// An inode of a snapshot.
+    ///
+    /// # Errors
+    /// As [`Cluster::call_snapshots`].
+    pub async fn snapshot_node(&self, snapshot: SnapshotId, inode: InodeId) -> Result<SnapshotNode, Error> {
+        self.ask_snapshots(Request::Node { snapshot, inode }, pick_node).await
+    }
+
+    /// What a name leads to in a snapshot.
+    ///
+    /// # Errors
+    /// As [`Cluster::call_snapshots`].
+    pub async fn snapshot_lookup(
+        &self,
+        snapshot: SnapshotId,
+        parent: InodeId,
+        name: &[u8],
+    ) -> Result<SnapshotNode, Error> {
+        self.ask_snapshots(Request::Lookup { snapshot, parent, name: name.to_vec() }, pick_node).await
+    }
+
+    /// A page of a directory of a snapshot, which may be empty. The first cookie is 0.
+    ///
+    /// # Errors
+    /// As [`Cluster::call_snapshots`].
+    pub async fn snapshot_entries(
+        &self,
+        snapshot: SnapshotId,
+        inode: InodeId,
+        cookie: u64,
+    ) -> Result<SnapshotEntries, Error> {
+        let pick = |reply| if let Reply::Entries { entries, next } = reply { Ok((entries, next)) } else { Err(reply) };
+        self.ask_snapshots(Request::ReadDir { snapshot, inode, cookie, limit: ENTRIES_MAX as u32 }, pick).await
+    }
+
+    /// How many inodes were changed or removed between a snapshot and the next, and at most how many bytes it keeps.
+    ///
+    /// # Errors
+    /// As [`Cluster::call_snapshots`].
+    pub async fn kept_by_snapshot(&self, snapshot: SnapshotId) -> Result<(u64, u64), Error> {
+        let (mut sums, mut from) = ((0, 0u64), Some(InodeId(0)));
+        while let Some(after) = from {
+            let pick = |reply| match reply {
+                Reply::Kept { inodes, bytes, next } => Ok((inodes, bytes, next)),
+                other => Err(other),
+            };
+            let (inodes, bytes, next) = self.ask_snapshots(Request::Kept { snapshot, after }, pick).await?;
+            (sums, from) = ((sums.0 + inodes, sums.1.saturating_add(bytes)), next);
+        }
+        Ok(sums)
+    }
+}
+
+fn pick_node(reply: Reply) -> Result<SnapshotNode, Reply> {
+    if let Reply::Node(node) = reply { Ok(*node) } else { Err(reply) }
+}
+
+fn names(writers: &[Writer]) -> String {
+    let name = |Writer { client, host_name, purpose, file }: &Writer| {
+        let holds = file.map_or(String::new(), |file| format!(", which holds {file}"));
+        format!("{client} ({purpose} on {host_name}){holds}")
+    };
+    let more = writers.len().saturating_sub(WRITERS_NAMED_MAX);
+    let named = writers.iter().take(WRITERS_NAMED_MAX).map(name);
+    named.chain((more > 0).then(|| format!("{more} more"))).collect::<Vec<_>>().join("; ")
+}

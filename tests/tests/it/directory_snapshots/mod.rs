@@ -1,0 +1,4 @@
+//! Snapshots of directories.
+
+mod commands;
+mod mounts;
