@@ -60,6 +60,8 @@ pub const LEASE_TERM: Duration = Duration::from_secs(4);
 pub const CALL_WINDOW: u64 = 256;
 /// Largest extended attribute value, in bytes (as Linux).
 pub const XATTR_VALUE_MAX: usize = 65536;
+/// The extended attribute that holds the flags of chattr(1). Format: `docs/formats/shared-files.md`.
+pub const FLAGS_XATTR: &[u8] = b"system.cairn.flags";
 /// Largest value in the key-value store, in bytes.
 pub const KV_VALUE_MAX: usize = 1 << 20;
 

@@ -13,6 +13,8 @@ use serde::{Deserialize, Serialize};
 pub const SNAPSHOTS_MAX: usize = 500;
 /// The name under which a root shows its snapshots.
 pub const SNAPSHOTS_DIRECTORY: &[u8] = b".snapshots";
+/// The attributes that can be changed in a snapshot.
+pub const REDUNDANCY_ATTRIBUTES: [&str; 4] = ["replicas", "encoding", "failure-domain", "tier"];
 /// A mount that has paused for so long aborts the attempt.
 pub const PAUSE_MAX: Duration = Duration::from_secs(2);
 /// Most entries in one [`DirectorySnapshotReply::Entries`].
@@ -186,6 +188,9 @@ pub enum DirectorySnapshotRequest {
     Changes { from: SnapshotId, to: SnapshotId, after: Vec<u8> },
     /// Looks for a saved file with this key. `after` is 0 at first. Answered by [`DirectorySnapshotReply::KeyUser`].
     KeyUser { key: KeyId, after: InodeId },
+    /// As [`super::MdsRequest::AttributesSet`], for what the snapshots of a root have saved. It takes only
+    /// [`REDUNDANCY_ATTRIBUTES`]. `after` is empty at first. Answered by [`DirectorySnapshotReply::RedundancySet`].
+    SetRedundancy { directory: InodeId, pairs: Vec<(String, String)>, after: Vec<u8> },
 }
 
 impl DirectorySnapshotRequest {
@@ -202,6 +207,7 @@ impl DirectorySnapshotRequest {
                 | Join
                 | Preserve { .. }
                 | Clone { .. }
+                | SetRedundancy { .. }
         )
     }
 }
@@ -235,6 +241,8 @@ pub enum DirectorySnapshotReply {
     Changes { changes: Vec<Changed>, next: Option<Vec<u8>> },
     /// The root whose snapshots need the key. Without one, the search goes on after `next`.
     KeyUser { directory: Option<InodeId>, next: Option<InodeId> },
+    /// A page was changed, up to the first inode that met a `refusal`. More follows after `next`.
+    RedundancySet { refusal: Option<String>, next: Option<Vec<u8>> },
 }
 
 /// What a writer is asked for. It comes again with each [`DirectorySnapshotRequest::Take`] until the writer has

@@ -18,7 +18,7 @@ pub const IMMUTABLE: u32 = 0x10;
 /// `FS_APPEND_FL`.
 pub const APPEND_ONLY: u32 = 0x20;
 /// The extended attribute that holds the flags. Format: `docs/formats/shared-files.md`.
-pub(crate) const FLAGS_ATTRIBUTE: &[u8] = b"system.cairn.flags";
+pub(crate) const FLAGS_ATTRIBUTE: &[u8] = cairn_wire::mds::FLAGS_XATTR;
 
 impl Core {
     /// The flags of an inode. A file keeps them under its exclusive lease, until another mount opens it.

@@ -8,6 +8,7 @@ use super::{Shared, leases, unexpected};
 use crate::backend::{Backend, CallDone};
 use cairn_env_real::clock::monotonic;
 use cairn_types::{CHUNK_SIZE_DEFAULT, Epoch, InodeId, Redundancy, VolumeId};
+use cairn_wire::mds::directory_snapshots::SNAPSHOTS_DIRECTORY;
 use cairn_wire::mds::small_files::{
     self, Node, Question, RESERVED_INODES, SmallFileReply, SmallFileRequest, Step, StepDone,
 };
@@ -241,7 +242,9 @@ fn lose_on_error(inode: InodeId) -> StepEnd {
 /// Looks the name up first if it is not known: that costs less than a commit.
 fn defer_or_send(shared: &Rc<Shared>, request: MdsRequest, done: CallDone) {
     let is_deferrable = |(_, name): &(InodeId, &Vec<u8>)| {
-        is_plain_name(name) && !matches!(request, MdsRequest::Symlink { .. } | MdsRequest::Unlink { .. })
+        // Only the metadata servers know whether snapshots have taken this name.
+        let is_certain = is_plain_name(name) && name.as_slice() != SNAPSHOTS_DIRECTORY;
+        is_certain && !matches!(request, MdsRequest::Symlink { .. } | MdsRequest::Unlink { .. })
     };
     let Some((parent, name)) = name_of(&request).filter(is_deferrable) else {
         return send_in_order(shared, request, done);

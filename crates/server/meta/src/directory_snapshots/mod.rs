@@ -10,6 +10,7 @@ mod check;
 mod content;
 mod deletion;
 mod reading;
+mod redundancy;
 mod saved;
 mod writers;
 
@@ -184,6 +185,9 @@ pub(crate) fn call<K: Kv>(meta: &mut Meta<K>, client: ClientId, request: Request
             let clone = FileLayerRequest::Clone { source: found.holder, parent, name: name.clone(), basis };
             meta.admit(&MdsRequest::Layer(LayerRequest::File(clone)))?;
             meta.namespace().clone_inode(client, found.holder, (parent, &name), needed)
+        }
+        Request::SetRedundancy { directory, pairs, after } => {
+            redundancy::set(&mut meta.namespace(), directory, &pairs, &after)
         }
         request => query(&meta.tx, &meta.sessions, &request),
     }

@@ -161,7 +161,7 @@ fn read_dir<K: Kv>(
 }
 
 /// At most how many bytes of content a saved inode has that its original has not.
-fn kept_bytes<K: Kv>(tx: &Tx<K>, sessions: &Sessions, found: &Found) -> u64 {
+fn kept_bytes<K: Kv>(tx: &Tx<K>, sessions: &Sessions, of: &DirectorySnapshot, found: &Found) -> u64 {
     let whole = directory_quotas::cost(&found.inode);
     match found.source(tx, sessions) {
         Source::Packed { pointer, .. } => match packs::pointer(tx, found.original) {
@@ -170,19 +170,32 @@ fn kept_bytes<K: Kv>(tx: &Tx<K>, sessions: &Sessions, found: &Found) -> u64 {
         },
         Source::Live { .. } if tx.inode(found.original).is_ok_and(|inode| inode.nlink == 0) => whole,
         Source::Live { .. } | Source::None => 0,
-        // What was written over it is in the next layer of the original.
-        Source::Saved(copy) => {
-            let below = layers::head(tx, VolumeId::of_inode(copy)).and_then(|(_, head)| head.parent);
-            let above = below.map_or(Vec::new(), |below| layers::children(tx, below, SIBLINGS_MAX));
-            let mut above = above.into_iter().filter_map(|id| layers::layer(tx, id).ok());
-            let next = above.find(|layer| layer.volume == VolumeId::of_inode(found.original));
-            next.map_or(whole, |layer| used::of_layer(tx, sessions, &layer).min(whole))
-        }
+        Source::Saved(_) => replaced_bytes(tx, sessions, of, found).map_or(whole, |bytes| bytes.min(whole)),
     }
 }
 
-/// Children of a layer that are examined for the one of its own file, which is among the oldest.
-const SIBLINGS_MAX: usize = 8;
+/// At most how much of a preserved file was overwritten or discarded until the next snapshot, or now. None if the file
+/// does not read its layers any more then.
+fn replaced_bytes<K: Kv>(tx: &Tx<K>, sessions: &Sessions, of: &DirectorySnapshot, found: &Found) -> Option<u64> {
+    let shared = layers::head(tx, VolumeId::of_inode(found.holder))?.1.parent?;
+    let next = tx.snapshots.of(of.directory).find(|id| *id > of.id).unwrap_or(SnapshotId(u64::MAX));
+    let holder = holder(tx, of.directory, next, found.original)?;
+    let later = Found { original: found.original, holder, inode: tx.inode(holder).ok()? };
+    let file = match later.source(tx, sessions) {
+        Source::Saved(copy) => copy,
+        Source::Live { .. } => found.original,
+        Source::None | Source::Packed { .. } => return None,
+    };
+    // Discards take no chunks. They show as a loss of allocated bytes, unless as much was written.
+    let mut bytes = directory_quotas::cost(&found.inode).saturating_sub(directory_quotas::cost(&later.inode));
+    for (id, layer) in layers::ancestry(tx, layers::extras(tx, VolumeId::of_inode(file)).head?) {
+        if id == shared {
+            return Some(bytes);
+        }
+        bytes = bytes.saturating_add(used::of_layer(tx, sessions, &layer));
+    }
+    None
+}
 
 fn kept<K: Kv>(tx: &Tx<K>, sessions: &Sessions, of: &DirectorySnapshot, after: InodeId) -> Reply {
     let key = |live: &[u8]| History { root: of.directory, live }.index_key(of.id);
@@ -190,7 +203,7 @@ fn kept<K: Kv>(tx: &Tx<K>, sessions: &Sessions, of: &DirectorySnapshot, after: I
     let page = tx.kv().scan(&from, &to, page_rows());
     let mut ids = page.iter().map(|(key, _)| InodeId(keys::number(key, 10)));
     let found: Vec<Found> = ids.clone().filter_map(|id| find(tx, of, id).ok()).collect();
-    let bytes = found.iter().map(|found| kept_bytes(tx, sessions, found)).fold(0, u64::saturating_add);
+    let bytes = found.iter().map(|found| kept_bytes(tx, sessions, of, found)).fold(0, u64::saturating_add);
     Reply::Kept { inodes: found.len() as u64, bytes, next: ids.nth(page_rows() - 1) }
 }
 

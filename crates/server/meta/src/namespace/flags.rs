@@ -11,7 +11,7 @@ use cairn_wire::mds::file_layers::FileLayerRequest;
 use cairn_wire::mds::layers::LayerRequest;
 use cairn_wire::mds::{MdsError, MdsRequest};
 
-pub(super) const ATTRIBUTE: &[u8] = b"system.cairn.flags";
+pub(super) const ATTRIBUTE: &[u8] = cairn_wire::mds::FLAGS_XATTR;
 const IMMUTABLE: u8 = 0x10;
 const APPEND_ONLY: u8 = 0x20;
 

@@ -11,6 +11,7 @@ use crate::storage::kv::Kv;
 use crate::storage::record::{Dentry, Inode, Policy};
 use crate::tx::Tx;
 use cairn_types::{ClientId, ClusterId, InodeId, VolumeId};
+use cairn_wire::mds::directory_snapshots::SNAPSHOTS_DIRECTORY;
 use cairn_wire::mds::{
     DirEntry, InodeKind, LIST_MAX, LeaseMode, MdsError, MdsInfo, MdsReply, NAME_MAX, SYMLINK_MAX, SessionKind, Severity,
 };
@@ -280,6 +281,10 @@ pub(crate) fn entry_or_enoent<K: Kv>(tx: &Tx<K>, parent: InodeId, name: &[u8]) -
 
 /// Where a new entry goes: the key, and the slot among names of the same hash.
 fn free_slot<K: Kv>(tx: &Tx<K>, parent: InodeId, name: &[u8]) -> Result<(Vec<u8>, u8), MdsError> {
+    // A real entry of this name would hide the snapshots, or pass for them.
+    if name == SNAPSHOTS_DIRECTORY && tx.snapshots.has_snapshots(parent) {
+        return Err(posix(errno::EEXIST));
+    }
     let key = keys::dentry(parent, name);
     let prefix = &key[..keys::DENTRY_PREFIX];
     let same = tx.kv().scan(prefix, &keys::after(prefix), SLOTS_MAX);

@@ -1,6 +1,7 @@
 //! Snapshots of directories. `Meta::check` walks the tree of each, and the tests play the mounts.
 
 pub mod random;
+mod upkeep;
 
 use crate::recover::{copy, listing, options};
 use crate::support::{SECOND, World, posix};
