@@ -47,7 +47,8 @@ impl Error {
         matches!(self, Self::Block(BlockError::Damaged { .. }))
     }
 
-    pub(crate) fn lacks_space(&self) -> bool {
+    /// True when the cluster has no space for the operation.
+    pub fn lacks_space(&self) -> bool {
         matches!(self, Self::Block(BlockError::NoSpace) | Self::Mds(MdsError::NoSpace(_)))
     }
 

@@ -5,6 +5,7 @@ use crate::Errno;
 use crate::convert::FILE_SIZE_MAX;
 use crate::core::{Core, Done};
 use crate::file::table::File;
+use crate::kernel::interrupts::Caller;
 use crate::snapshots::gate;
 use cairn_env::block::BlockOp;
 use cairn_wire::mds::{LeaseMode, MdsRequest, SetAttr};
@@ -13,10 +14,11 @@ use std::rc::Rc;
 impl Core {
     /// Runs `change` as soon as content may change: the lease is exclusive, no truncation is under way, no snapshot
     /// stands in the way, and F6 holds. Meanwhile a lease may be lost, so `change` has to look at its handle again.
-    /// Otherwise `done` is told why.
+    /// Otherwise `done` is told why. With a `writer`, it waits for the space of a snapshot's cut as a write does.
     pub fn begin_change<T: 'static>(
         self: &Rc<Self>,
         file: &Rc<File>,
+        writer: Option<Caller>,
         done: Done<T>,
         change: impl FnOnce(&Rc<Self>, Done<T>) + 'static,
     ) {
@@ -25,24 +27,29 @@ impl Core {
             // One whose lease is lost meanwhile is refused anyway: it must not wait for the next lease first.
             let fences = file.fences.get();
             let later = move |core: &Rc<Self>| match changed.fences.get() == fences {
-                true => core.begin_change(&changed, done, change),
+                true => core.begin_change(&changed, writer, done, change),
                 false => done(Err(Errno::EIO)),
             };
             file.after_truncations.borrow_mut().push(Box::new(later));
         } else if file.held(LeaseMode::Exclusive).is_none() {
             self.with_volume(file, LeaseMode::Exclusive, move |core, volume| match volume {
-                Ok(_) => core.begin_change(&changed, done, change),
+                Ok(_) => core.begin_change(&changed, writer, done, change),
                 Err(errno) => done(Err(errno)),
             });
         } else if !gate::may_change(self, file) {
-            gate::wait(self, file, move |core, cleared| match cleared {
-                Ok(()) => core.begin_change(&changed, done, change),
+            let resume = move |core: &Rc<Self>, outcome: Result<(), Errno>| match outcome {
+                Ok(()) => core.begin_change(&changed, writer, done, change),
                 Err(errno) => done(Err(errno)),
+            };
+            let (waited, fences) = (Rc::clone(file), file.fences.get());
+            gate::wait(self, file, move |core, cleared| match writer.filter(|_| cleared == Err(Errno::ENOSPC)) {
+                Some(caller) => core.wait_for_room(&waited, (fences, caller), Box::new(resume)),
+                None => resume(core, cleared),
             });
         } else if file.has_remains.get() {
             // Zeroing counts as a truncation, so this call only queues the change behind it, like all that follow.
             file.truncations.set(1);
-            self.begin_change(file, done, change);
+            self.begin_change(file, writer, done, change);
             let zeroed = |core: &Rc<Self>, file: Rc<File>| {
                 core.truncation_ended(&file);
                 core.leave_attr(&file);

@@ -6,7 +6,7 @@
 
 use crate::Errno;
 use crate::core::Core;
-use crate::file::table::File;
+use crate::file::table::{File, Kept};
 use crate::kernel::interrupts::Caller;
 use crate::snapshots::gate;
 use cairn_env::block::{BlockOp, BlockReply};
@@ -19,9 +19,9 @@ type IoDone = Box<dyn FnOnce(&Rc<Core>, Result<BlockReply, Errno>)>;
 pub struct Waiting {
     file: Rc<File>,
     fences: u64,
-    op: BlockOp,
     caller: Caller,
-    done: IoDone,
+    /// Tries it again, or fails it.
+    resume: Kept,
 }
 
 impl Core {
@@ -36,25 +36,38 @@ impl Core {
         if self.fail_on_no_space {
             return gate::io(self, file, op, done);
         }
-        let waiting = Waiting { file: Rc::clone(file), fences: file.fences.get(), op, caller, done: Box::new(done) };
-        self.try_waiting(waiting);
+        self.try_io(file, (file.fences.get(), caller), op, Box::new(done));
     }
 
-    fn try_waiting(self: &Rc<Self>, waiting: Waiting) {
-        let (file, op) = (Rc::clone(&waiting.file), waiting.op.clone());
-        gate::io(self, &file, op, move |core, result| match result {
-            Err(errno) if errno == Errno::ENOSPC && !core.is_closing() => {
-                let mut all = core.no_room.borrow_mut();
-                if all.is_empty() {
-                    core.log.line(format_args!(
-                        "writes are waiting: there is no free space, or there are too few failure domains, for their \
-                         replicas; `cairn stat` shows which"
-                    ));
-                }
-                all.push(waiting);
+    fn try_io(self: &Rc<Self>, file: &Rc<File>, (fences, caller): (u64, Caller), op: BlockOp, done: IoDone) {
+        let written = Rc::clone(file);
+        gate::io(self, file, op.clone(), move |core, result| match result {
+            Err(errno) if errno == Errno::ENOSPC => {
+                let file = Rc::clone(&written);
+                let resume = move |core: &Rc<Self>, outcome: Result<(), Errno>| match outcome {
+                    Ok(()) => core.try_io(&file, (fences, caller), op, done),
+                    Err(errno) => done(core, Err(errno)),
+                };
+                core.wait_for_room(&written, (fences, caller), Box::new(resume));
             }
-            result => (waiting.done)(core, result),
+            result => done(core, result),
         });
+    }
+
+    /// Keeps a write that has found no room, and began after so many `fences`, for its next attempt. It fails at once
+    /// if the mount does not wait.
+    pub fn wait_for_room(self: &Rc<Self>, file: &Rc<File>, (fences, caller): (u64, Caller), resume: Kept) {
+        if self.fail_on_no_space || self.is_closing() {
+            return resume(self, Err(Errno::ENOSPC));
+        }
+        let mut all = self.no_room.borrow_mut();
+        if all.is_empty() {
+            self.log.line(format_args!(
+                "writes are waiting: there is no free space, or there are too few failure domains, for their \
+                 replicas; `cairn stat` shows which"
+            ));
+        }
+        all.push(Waiting { file: Rc::clone(file), fences, caller, resume });
     }
 
     /// Tries the writes again that found no room, except those nobody waits for any more.
@@ -62,11 +75,11 @@ impl Core {
         let all = std::mem::take(&mut *self.no_room.borrow_mut());
         for waiting in all {
             if self.has_left(waiting.caller) {
-                (waiting.done)(self, Err(Errno::EINTR));
+                (waiting.resume)(self, Err(Errno::EINTR));
             } else if waiting.fences != waiting.file.fences.get() {
-                (waiting.done)(self, Err(Errno::EIO));
+                (waiting.resume)(self, Err(Errno::EIO));
             } else {
-                self.try_waiting(waiting);
+                (waiting.resume)(self, Ok(()));
             }
         }
     }
@@ -74,6 +87,6 @@ impl Core {
     /// The mount ends: nobody waits any more.
     pub fn give_up_on_room(self: &Rc<Self>) {
         let all = std::mem::take(&mut *self.no_room.borrow_mut());
-        all.into_iter().for_each(|waiting| (waiting.done)(self, Err(Errno::ENOSPC)));
+        all.into_iter().for_each(|waiting| (waiting.resume)(self, Err(Errno::ENOSPC)));
     }
 }

@@ -279,7 +279,9 @@ impl Core {
         let again = move |core: &Rc<Self>, done| core.begin_write(number, repeated, done);
         let done = self.or_forward(&handle.file, (action, write.data.clone()), done, finish, again);
         let done = if write.from_cache { done } else { handle.unless_locks_are_lost(done) };
-        self.begin_change(&handle.file, done, move |core, done| core.write_now(number, write, done));
+        self.begin_change(&handle.file, Some(write.caller), done, move |core, done| {
+            core.write_now(number, write, done)
+        });
     }
 
     fn writing_handle(&self, number: u64, write: &WriteArgs) -> Result<Rc<Handle>, Errno> {

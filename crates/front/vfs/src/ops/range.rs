@@ -53,7 +53,9 @@ impl Core {
                 // It reserves nothing, but a range that could not be filled is refused.
                 let range = (offset, if mode & !libc::FALLOC_FL_KEEP_SIZE == 0 { len } else { 0 });
                 let (file, done) = (Rc::clone(&handle.file), handle.unless_locks_are_lost(done));
-                quotas::admit(self, &handle.file, range, done, move |core, done| core.begin_change(&file, done, then));
+                quotas::admit(self, &handle.file, range, done, move |core, done| {
+                    core.begin_change(&file, None, done, then)
+                });
             }
             Err(errno) => done(Err(errno)),
         }
@@ -168,7 +170,9 @@ impl Core {
                 let range = (to.offset, len.min(COPY_MAX).min(source.file.size().saturating_sub(from.offset)));
                 let then = move |core: &Rc<Self>, done| core.copy_range_now(from, to, len, caller, done);
                 let file = Rc::clone(&target.file);
-                quotas::admit(self, &target.file, range, done, move |core, done| core.begin_change(&file, done, then));
+                quotas::admit(self, &target.file, range, done, move |core, done| {
+                    core.begin_change(&file, Some(caller), done, then)
+                });
             }
             (Err(errno), _) | (_, Err(errno)) => done(Err(errno)),
         }

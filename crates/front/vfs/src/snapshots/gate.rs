@@ -206,8 +206,7 @@ async fn clear(core: &Core, file: &File) -> Result<(), Errno> {
         let is_outage = matches!(error, Error::Mds(MdsError::Unavailable(_) | MdsError::Unknown));
         if has_same_lease && !is_outage && core.backend.is_served() {
             core.log.line(format_args!("{}: cannot be preserved for a snapshot: {error}", file.inode));
-            // Why a cut was aborted is known only in words.
-            if error.to_string().contains("no space") {
+            if error.lacks_space() {
                 return Err(Errno::ENOSPC);
             }
             failures += 1;

@@ -174,8 +174,10 @@ impl Backend for Fake {
         let world = Rc::clone(&self.0);
         self.0.step("preserve", move |is_ok| {
             world.is_borrowed.set(!is_ok);
-            let why = if world.is_slow.get() { "it was paused".to_owned() } else { BlockError::NoSpace.to_string() };
-            let failure = cairn_export::Error::Failed(format!("no snapshot was taken: {why}"));
+            let failure = match world.is_slow.get() {
+                true => cairn_export::Error::Failed("no snapshot was taken: it was paused".to_owned()),
+                false => cairn_export::Error::Block(BlockError::NoSpace),
+            };
             done(if is_ok { Ok(()) } else { Err(failure) });
         });
     }
@@ -230,9 +232,13 @@ impl Volume for Content {
 }
 
 fn mount() -> (Rc<World>, Rc<Core>) {
+    mount_with(Settings::default())
+}
+
+fn mount_with(settings: Settings) -> (Rc<World>, Rc<Core>) {
     let world = Rc::new(World::default());
     let backend = Rc::new(Fake(Rc::clone(&world)));
-    (world, Core::new(backend, Log::silent(), Settings::default(), std::sync::mpsc::channel().0))
+    (world, Core::new(backend, Log::silent(), settings, std::sync::mpsc::channel().0))
 }
 
 fn run(test: impl Future<Output = ()>) {
@@ -297,7 +303,7 @@ fn a_borrowed_file_is_preserved_once_under_each_lease_and_before_any_kind_of_cha
 #[test]
 fn a_change_fails_and_changes_nothing_if_its_file_cannot_be_preserved() {
     run(async {
-        let (world, core) = mount();
+        let (world, core) = mount_with(Settings { fail_on_no_space: true, ..Settings::default() });
         let handle = open(&core, FILE, libc::O_RDWR).await;
         world.has_met_snapshots.set(true);
         world.is_borrowed.set(true);
@@ -309,6 +315,26 @@ fn a_change_fails_and_changes_nothing_if_its_file_cannot_be_preserved() {
         }
         write(&core, handle);
         world.expect(&["ask", "preserve", "write"]).await;
+    });
+}
+
+#[test]
+fn a_write_waits_for_the_space_of_its_cut_and_holds_up_no_pause() {
+    run(async {
+        let (world, core) = mount();
+        let handle = open(&core, FILE, libc::O_RDWR).await;
+        world.has_met_snapshots.set(true);
+        world.is_borrowed.set(true);
+        world.failing.set("preserve");
+        let outcome = write(&core, handle);
+        world.expect(&["ask", "preserve"]).await;
+        world.push(SnapshotNews::Pause(FIRST));
+        core.try_for_room();
+        world.expect(&["paused"]).await;
+        assert_eq!(outcome.get(), None);
+        world.commit(FIRST);
+        world.expect(&["ask", "preserve", "write"]).await;
+        assert_eq!(outcome.get(), Some(Ok(())));
     });
 }
 

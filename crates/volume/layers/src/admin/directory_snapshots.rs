@@ -13,6 +13,8 @@ use cairn_wire::mds::{Attr, DirEntry, MdsError, MdsReply, MdsRequest};
 
 /// How long a snapshot waits for writers. It outlasts the session of one that has died.
 const WAIT_MAX: Duration = Duration::from_secs(30);
+/// How long a snapshot waits for other attempts on its directory.
+const BUSY_MAX: Duration = Duration::from_secs(120);
 /// Each attempt that is aborted may have paused the writers in vain.
 const ATTEMPTS_MAX: usize = 4;
 const POLL_EVERY_MAX: Duration = Duration::from_millis(100);
@@ -75,19 +77,23 @@ impl Cluster {
     }
 
     async fn begin_attempt(&self, request: Request) -> Result<SnapshotId, Error> {
-        let mut backoff = Backoff::up_to(POLL_EVERY_MAX);
-        loop {
+        let (mut backoff, deadline) = (Backoff::up_to(POLL_EVERY_MAX), self.backend().now() + BUSY_MAX);
+        while self.backend().now() < deadline {
             let pick = |reply| match reply {
                 Reply::Begun(attempt) => Ok(Some(attempt)),
                 Reply::Busy => Ok(None),
                 other => Err(other),
             };
-            // The other attempt ends in time, or with its count.
             match self.ask_snapshots(request.clone(), pick).await? {
                 Some(attempt) => return Ok(attempt),
                 None => backoff.pause(self).await,
             }
         }
+        Err(Error::Failed(format!(
+            "no snapshot was taken: it waited {} s for other snapshots that are being taken; try again later. The \
+             first one of a directory takes until its files are counted",
+            BUSY_MAX.as_secs()
+        )))
     }
 
     /// Returns the snapshot, or why the attempt was aborted.
@@ -127,7 +133,7 @@ impl Cluster {
     /// the next snapshot.
     ///
     /// # Errors
-    /// As [`Cluster::clone_inode`].
+    /// As [`Cluster::clone_inode`]. [`Error::lacks_space`] holds if the cut has failed for that reason.
     pub async fn preserve_file(&self, file: InodeId) -> Result<(), Error> {
         let volume = VolumeId::of_inode(file);
         let request = |cut| MdsRequest::DirectorySnapshot(Request::Preserve { file, cut });
@@ -149,7 +155,7 @@ impl Cluster {
                 Ok(MdsReply::Done) => return Ok(()),
                 // It has moved into a pack, or somebody else was faster and it has been freed.
                 Ok(_) | Err(Error::Mds(MdsError::Packed(_) | MdsError::NotFound(_))) => {}
-                Err(error) => return Err(error),
+                Err(error) => return Err(typed(error)),
             }
         }
         Err(Error::Stale)
@@ -265,6 +271,12 @@ impl Cluster {
     }
 }
 
+/// The protocol carries the reason for which a holder has aborted a cut only as text.
+fn typed(error: Error) -> Error {
+    let text = error.to_string();
+    if !error.lacks_space() && text.contains("no space") { Error::Mds(MdsError::NoSpace(text)) } else { error }
+}
+
 fn pick_node(reply: Reply) -> Result<SnapshotNode, Reply> {
     if let Reply::Node(node) = reply { Ok(*node) } else { Err(reply) }
 }
@@ -277,4 +289,18 @@ fn names(writers: &[Writer]) -> String {
     let more = writers.len().saturating_sub(WRITERS_NAMED_MAX);
     let named = writers.iter().take(WRITERS_NAMED_MAX).map(name);
     named.chain((more > 0).then(|| format!("{more} more"))).collect::<Vec<_>>().join("; ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use cairn_env::block::BlockError;
+
+    #[test]
+    fn a_cut_that_was_aborted_for_lack_of_space_is_known_by_its_type() {
+        let aborted = |reason: String| typed(Error::Failed(format!("no snapshot was taken: {reason}")));
+        assert!(aborted(BlockError::NoSpace.to_string()).lacks_space());
+        assert!(aborted(MdsError::NoSpace("all are full".into()).to_string()).lacks_space());
+        assert!(matches!(aborted("it was paused for too long".into()), Error::Failed(_)));
+    }
 }
