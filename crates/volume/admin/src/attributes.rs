@@ -4,7 +4,7 @@ use crate::directories::is;
 use crate::files::all_entries;
 use crate::placement::unmet;
 use crate::protection::Protection;
-use crate::{Local, Result, config, keys, quotas, volumes};
+use crate::{Local, Result, config, directory_snapshots, keys, quotas, volumes};
 use cairn_types::InodeId;
 use cairn_wire::mds::{InodeKind, MdsReply, MdsRequest};
 use serde::Serialize;
@@ -97,6 +97,9 @@ pub async fn set(
             let stored = entries.filter(|it| matches!(it.kind, InodeKind::File | InodeKind::Directory));
             queue.extend(stored.map(|it| it.inode));
         }
+    }
+    if recursive {
+        change.notes.extend(directory_snapshots::set_redundancy(local, top, &pairs).await?);
     }
     Ok(())
 }

@@ -1,21 +1,25 @@
 //! Snapshots of directories. Paths are as in [`crate::directories`]. Design: `docs/design/directory-snapshots.md`.
 
+mod redundancy;
 mod restore;
 pub(crate) mod search;
 mod staging;
 
+pub(crate) use redundancy::set_redundancy;
 pub use restore::{Restoration, RestoreRequest, plan_restore, restore};
+pub(crate) use staging::quota_refusal;
 pub use staging::{is_record, sweep};
 
-use crate::directories::{check_path, is, joined, names_of, walk};
+use crate::directories::{attr, check_path, is, joined, names_of, walk};
 use crate::files::FileEntry;
 use crate::{Error, Local, Result, quotas};
 use cairn_export::Error::{Mds, NeedsUpgrade};
 use cairn_types::{InodeId, hex};
 use cairn_wire::mds::directory_snapshots::{
-    self as wire, DirectorySnapshotReply as Reply, DirectorySnapshotRequest as Request, SnapshotId, SnapshotNode,
+    self as wire, DirectorySnapshotReply as Reply, DirectorySnapshotRequest as Request, SNAPSHOTS_DIRECTORY,
+    SnapshotId, SnapshotNode,
 };
-use cairn_wire::mds::{DirEntry, InodeKind, MdsError};
+use cairn_wire::mds::{DirEntry, InodeKind, MdsError, MdsRequest};
 use futures::{StreamExt, TryStreamExt, stream};
 use serde::Serialize;
 use std::io::ErrorKind;
@@ -88,6 +92,17 @@ pub async fn create(local: &Local, path: &str, name: &str) -> Result<DirectorySn
     match local.cluster.snapshot_directory(inode, path.as_bytes(), name).await {
         Err(Mds(MdsError::Exists(_))) => Err(Error::Exists(format!("{path:?} has a snapshot {name:?} already"))),
         taken => Ok(DirectorySnapshot::new(&path, taken?)),
+    }
+}
+
+/// Warns if the directory of a snapshot has a real `.snapshots`, which mounts show in the place of its snapshots.
+pub async fn warning_if_hidden(local: &Local, snapshot: &DirectorySnapshot) -> Option<String> {
+    let lookup = MdsRequest::Lookup { parent: InodeId(snapshot.inode), name: SNAPSHOTS_DIRECTORY.to_vec() };
+    let path = former_path(snapshot, &[SNAPSHOTS_DIRECTORY]);
+    match attr(local, lookup).await {
+        Ok(_) => Some(format!("{path:?} exists, so mounts show it and not the snapshots; rename or remove it")),
+        Err(error) if is(&error, ErrorKind::NotFound) => None,
+        Err(error) => Some(format!("could not check whether a real {path:?} hides the snapshots: {error}")),
     }
 }
 

@@ -12,11 +12,16 @@ use cairn_client::LocalClient;
 use cairn_command::facts::Facts;
 use cairn_fuse::MountEntry;
 use cairn_types::InodeId;
-use cairn_wire::mds::{MdsReply, MdsRequest};
+use cairn_wire::mds::directory_snapshots::SNAPSHOTS_DIRECTORY;
+use cairn_wire::mds::{MdsError, MdsReply, MdsRequest};
 use clap::{Args, Subcommand};
 use serde_json::json;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+
+const IN_SNAPSHOT: &str = "snapshots are read-only, and this command cannot reach into them. `cairn directory snapshot \
+                           restore` clones their files, and `cairn file set -R` on their directory changes their \
+                           redundancy";
 
 /// Commands for files and directories.
 #[derive(Subcommand, Debug)]
@@ -93,6 +98,9 @@ pub(super) fn target_of(context: &Context, path: &Path, in_cluster: bool) -> Res
     let Some(cluster) = MountEntry::of_device(meta.dev()).and_then(|mount| mount.cluster(path)) else {
         bail!("{shown} is not on a mounted cluster; mount it, or use -p with a path inside the cluster");
     };
+    if cairn_vfs::snapshots::is_in_snapshot(InodeId(meta.ino())) {
+        bail!("{shown}: {IN_SNAPSHOT}");
+    }
     let context = context.or_cluster(&cluster);
     let named = context.name()?;
     if named != cluster {
@@ -111,7 +119,12 @@ pub(super) async fn inode_of(client: &LocalClient, known: Option<InodeId>, path:
     }
     let path = std::os::unix::ffi::OsStrExt::as_bytes(path.as_os_str()).to_vec();
     let named = || format!("look up {} in the cluster", String::from_utf8_lossy(&path));
-    match client.call(MdsRequest::Resolve { path: path.clone() }).await.with_context(named)? {
+    let found = client.call(MdsRequest::Resolve { path: path.clone() }).await;
+    let names_snapshots = path.split(|byte| *byte == b'/').any(|name| name == SNAPSHOTS_DIRECTORY);
+    if names_snapshots && matches!(found, Err(MdsError::Posix(libc::ENOENT))) {
+        bail!("{}: it is not in the live tree; {IN_SNAPSHOT}", named());
+    }
+    match found.with_context(named)? {
         MdsReply::Attr(attr) => Ok(attr.inode),
         other => Err(unexpected(&other)),
     }

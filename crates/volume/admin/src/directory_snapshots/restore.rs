@@ -7,11 +7,11 @@ use crate::file_clones::described;
 use crate::file_clones::tree::{self, Original};
 use crate::files::kind_name;
 use crate::jobs::activities::{Kind, Tracker};
-use crate::{Error, Local, Result};
+use crate::{Error, Local, Result, config};
 use cairn_types::InodeId;
 use cairn_types::text::escape;
-use cairn_wire::mds::directory_snapshots::{SnapshotId, SnapshotNode};
-use cairn_wire::mds::{InodeKind, MdsRequest, RenameMode};
+use cairn_wire::mds::directory_snapshots::{SNAPSHOTS_DIRECTORY, SnapshotId, SnapshotNode};
+use cairn_wire::mds::{FLAGS_XATTR, InodeKind, MdsError, MdsReply, MdsRequest, RenameMode};
 use futures::FutureExt;
 use serde::Serialize;
 use std::io::ErrorKind;
@@ -117,12 +117,35 @@ impl Resolved {
                 "only a file can overwrite a file, so restore to another path, or restore single files"
             }
             Some(_) if !self.overwrite => "overwrite it, or restore to another path",
+            None if self.name == SNAPSHOTS_DIRECTORY
+                && !local.cluster.directory_snapshots(self.parent).await?.is_empty() =>
+            {
+                "it has the snapshots of its directory, so restore to another path"
+            }
             _ => {
+                self.check_directory(local).await?;
                 let replaces = present.is_some();
                 return Ok(Restoration { path, kind: kind_name(kind), replaces, inode: None, restored: 0 });
             }
         };
         Err(Error::Exists(format!("{path:?} exists already; {advice}")))
+    }
+
+    /// Refuses a directory that could not take the result, or could not lose the staging directory again.
+    async fn check_directory(&self, local: &Local) -> Result<()> {
+        let flags =
+            match local.client.call(MdsRequest::GetXattr { inode: self.parent, name: FLAGS_XATTR.to_vec() }).await {
+                Ok(MdsReply::Bytes(flags)) => flags,
+                Ok(_) | Err(MdsError::Posix(_)) => Vec::new(),
+                Err(error) => return Err(error.into()),
+            };
+        let pairs = config::pairs(&local.client, MdsRequest::AttributesGet { inode: self.parent }).await?;
+        let key = pairs.into_iter().find(|(name, _)| name == "encryption").map(|(_, key)| key);
+        let source = (self.node.attr.kind, self.node.key.map(|key| key.to_string()));
+        match obstacle(&flags, key, source) {
+            Some(why) => Err(Error::Refused(format!("cannot restore to {:?}: its directory is {why}", self.path))),
+            None => Ok(()),
+        }
     }
 
     async fn run(&self, local: &Local, job: &Tracker, check_stop: &dyn Fn() -> Result<()>) -> Result<Restoration> {
@@ -147,7 +170,7 @@ impl Resolved {
         let plan = self.plan(local).await?;
         let directory = staging.create(self.parent, &self.path).await?;
         let original = Original::InSnapshot(self.snapshot, Box::new(self.node.clone()));
-        let failed = |error| described(error, original.failure(&self.source_path));
+        let failed = |error| original.failure(error, &self.source_path);
         let inode = original.clone_to(local, directory, UNFINISHED).await.map_err(failed)?;
         let on_progress = |names: u64, bytes: u64| {
             job.set_progress(&format!("{names} files and directories restored"), bytes, None);
@@ -162,5 +185,31 @@ impl Resolved {
         let failed = |error| described(error, format!("name the restored {}", escape(&self.path)));
         local.cluster.call(rename).await.map_err(failed)?;
         Ok(Restoration { inode: Some(inode.0), restored: 1 + below, ..plan })
+    }
+}
+
+/// Why an inode of this kind and key cannot be restored into a directory with these flags of chattr(1) and this key.
+fn obstacle(flags: &[u8], key: Option<String>, (kind, own_key): (InodeKind, Option<String>)) -> Option<&'static str> {
+    if flags.iter().any(|byte| *byte != 0) {
+        return Some("append-only or immutable; clear that with chattr(1), or restore to another path");
+    }
+    let is_foreign = matches!(kind, InodeKind::File | InodeKind::Directory) && key.is_some() && key != own_key;
+    is_foreign.then_some("encrypted, and the source is not encrypted with its key; copy it from `.snapshots` instead")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_directory_with_flags_or_with_another_key_takes_no_restore() {
+        let key = |name: &str| Some(name.to_owned());
+        assert!(obstacle(&[0x20, 0, 0, 0], None, (InodeKind::File, None)).unwrap().contains("append-only"));
+        for own_key in [None, key("b")] {
+            assert!(obstacle(&[], key("a"), (InodeKind::File, own_key)).unwrap().contains("encrypted"));
+        }
+        assert_eq!(obstacle(&[0; 4], key("a"), (InodeKind::Directory, key("a"))), None);
+        assert_eq!(obstacle(&[], key("a"), (InodeKind::Symlink, None)), None);
+        assert_eq!(obstacle(&[], None, (InodeKind::File, key("a"))), None);
     }
 }

@@ -10,7 +10,7 @@ use crate::{Error, Local, Result, keys, table};
 use cairn_env_real::runtime;
 use cairn_service::{Batch, Record, Store};
 use cairn_types::InodeId;
-use cairn_wire::mds::MdsRequest;
+use cairn_wire::mds::{MdsError, MdsRequest};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use std::io::ErrorKind;
@@ -94,7 +94,8 @@ impl Staging {
         let record = StagingRecord { parent: parent.0, name: format!("{NAME_PREFIX}{}", new_id()), inode: None };
         self.commit(Batch::new().put(&self.key, &record)).await?;
         let made = attr(&self.local, mkdir(parent, record.name.as_bytes(), (0o700, 0, 0))).await;
-        let inode = made.map_err(|error| explained(error, target))?.inode;
+        let inode =
+            made.map_err(|error| quota_refusal(&error, target).unwrap_or_else(|| explained(error, target)))?.inode;
         self.commit(Batch::new().put(&self.key, &StagingRecord { inode: Some(inode.0), ..record })).await?;
         Ok(inode)
     }
@@ -122,6 +123,17 @@ impl Staging {
     }
 }
 
+/// Says what a restore of `path` needs, if a quota has refused it.
+pub(crate) fn quota_refusal(error: &MdsError, path: &str) -> Option<Error> {
+    is(error, ErrorKind::QuotaExceeded).then(|| {
+        Error::Refused(format!(
+            "{path:?} does not fit into a quota, so nothing was restored. A restore needs space for its result beside \
+             the file that it overwrites, and one more name for a temporary directory. Raise the quota, remove files \
+             first, or restore to a path outside it"
+        ))
+    })
+}
+
 fn lost() -> Error {
     Error::Refused("the session with the cluster was lost; try again".to_owned())
 }
@@ -146,6 +158,17 @@ pub async fn sweep(local: &Local) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_the_refusal_of_a_quota_says_what_a_restore_needs() {
+        let [over_quota, missing] = [122, 2].map(|errno| quota_refusal(&MdsError::Posix(errno), "/q/f"));
+        let text = over_quota.unwrap().to_string();
+        assert!(
+            ["/q/f", "overwrites", "one more name", "Raise the quota"].iter().all(|it| text.contains(it)),
+            "{text}"
+        );
+        assert!(missing.is_none());
+    }
 
     #[test]
     fn a_stored_restore_is_read() {

@@ -2,8 +2,9 @@
 
 use super::described;
 use crate::directories::is;
+use crate::directory_snapshots::quota_refusal;
 use crate::files::all_entries;
-use crate::{Local, Result};
+use crate::{Error, Local, Result};
 use cairn_export::Error::Mds;
 use cairn_types::InodeId;
 use cairn_types::text::escape;
@@ -51,11 +52,15 @@ impl Original {
         Ok(clone.inode)
     }
 
-    /// What has failed when this inode of a tree, at `path`, could not be cloned.
-    pub(crate) fn failure(&self, path: &str) -> String {
+    /// The error when this inode of a tree, at `path`, could not be cloned.
+    pub(crate) fn failure(&self, error: cairn_export::Error, path: &str) -> Error {
         match self {
-            Self::Live(_) => format!("clone {}; the target is incomplete", escape(path)),
-            Self::InSnapshot(..) => format!("restore {}; nothing was restored", escape(path)),
+            Self::Live(_) => described(error, format!("clone {}; the target is incomplete", escape(path))),
+            Self::InSnapshot(..) => {
+                let over_quota = if let Mds(error) = &error { quota_refusal(error, path) } else { None };
+                over_quota
+                    .unwrap_or_else(|| described(error, format!("restore {}; nothing was restored", escape(path))))
+            }
         }
     }
 
@@ -163,7 +168,7 @@ impl Tree<'_> {
             Ok(clone) => clone,
             Err(error) => {
                 let has_gone = original.has_gone(self.local, &error).await;
-                return if has_gone { Ok(None) } else { Err(described(error, original.failure(&path))) };
+                return if has_gone { Ok(None) } else { Err(original.failure(error, &path)) };
             }
         };
         let Attr { kind, size, .. } = *original.attr();

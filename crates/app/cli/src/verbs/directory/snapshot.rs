@@ -81,9 +81,11 @@ pub struct RestoreArgs {
 
 pub(super) fn run(context: &Context, verb: &SnapshotVerb) -> Result<Report> {
     match verb {
-        SnapshotVerb::Create(Named { path, name }) => {
-            context.with_local(async |local| Ok(show(snapshots::create(local, path, name).await?)))
-        }
+        SnapshotVerb::Create(Named { path, name }) => context.with_local(async |local| {
+            let snapshot = snapshots::create(local, path, name).await?;
+            let warning = snapshots::warning_if_hidden(local, &snapshot).await;
+            Ok(show(snapshot).remarks("warning", warning))
+        }),
         SnapshotVerb::List { path, no_count } => context.with_local(async |local| {
             let all = snapshots::list(local, path.as_deref()).await?;
             Ok(list(if *no_count { all } else { snapshots::with_kept(local, all).await? }))
