@@ -37,6 +37,14 @@ pub(crate) fn has_borrowers<K: Kv>(tx: &Tx<K>, file: InodeId) -> bool {
     !borrowers(tx, file, 1).is_empty()
 }
 
+/// Ends the claim of a saved inode on the chunks of its original. Other inodes have none.
+pub(crate) fn stop_borrowing<K: Kv>(tx: &mut Tx<K>, copy: InodeId) {
+    let key = saved::original_of(tx, copy).map(|(_, file)| borrow_key(file, copy));
+    if let Some(key) = key.filter(|key| tx.kv().get(key).is_some()) {
+        tx.delete(&key);
+    }
+}
+
 /// True when a snapshot reads the chunks of this file, or its holes.
 pub(super) fn is_borrowed<K: Kv>(tx: &Tx<K>, file: InodeId) -> bool {
     let is_read_live = || {

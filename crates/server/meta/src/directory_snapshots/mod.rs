@@ -16,7 +16,7 @@ mod writers;
 
 pub(crate) use attempt::Attempt;
 pub(crate) use check::check;
-pub(crate) use content::{has_borrowers, note_pointer, refuse_unless_joined, set_attr_of_saved};
+pub(crate) use content::{has_borrowers, note_pointer, refuse_unless_joined, set_attr_of_saved, stop_borrowing};
 pub(crate) use reading::query;
 pub(crate) use saved::{Saved, entered, left, note_row, original_of};
 pub(crate) use writers::{forget_session, note_earlier_writers, note_writer};

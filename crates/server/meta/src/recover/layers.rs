@@ -4,6 +4,7 @@
 //! contributes names and the layers that were never written. Rules: `docs/design/layers.md`, "Recovery".
 
 use super::{Claims, Listing, Place, Problem, Recovery};
+use crate::directory_snapshots::{has_borrowers, stop_borrowing};
 use crate::layers::{self, files};
 use crate::storage::keys;
 use crate::storage::record::Inode;
@@ -116,6 +117,10 @@ impl Recovery<'_> {
         }
         self.install(layers, &old);
         self.find_incomplete(&old);
+        // A saved inode that has a head was preserved after the old state.
+        for volume in self.heads.keys() {
+            stop_borrowing(&mut self.meta.tx, InodeId(volume.0));
+        }
     }
 
     /// Chunks of layers that no head reads do not count: they go with each snapshot that is deleted.
@@ -193,7 +198,8 @@ impl Recovery<'_> {
             None => (1, header.parent, data.0),
         });
         for (data, header) in claims {
-            let is_there = self.inodes.get(&InodeId(data.0)).is_some_and(|inode| inode.nlink > 0 && inode.chunks > 0);
+            let is_kept = |inode: &Inode| inode.nlink > 0 || has_borrowers(&self.meta.tx, InodeId(data.0));
+            let is_there = self.inodes.get(&InodeId(data.0)).is_some_and(|inode| is_kept(inode) && inode.chunks > 0);
             let LayerHeader { layer: mut id, volume, parent, marker, size, span, .. } = *header;
             let state = if header.is_head { LayerState::Head } else { LayerState::Frozen };
             let snapshot = header.snapshot.clone();

@@ -1,6 +1,7 @@
 //! Snapshots of directories. `Meta::check` walks the tree of each, and the tests play the mounts.
 
 pub mod random;
+mod recovery;
 mod upkeep;
 
 use crate::recover::{copy, listing, options};

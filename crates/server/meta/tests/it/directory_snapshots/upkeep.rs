@@ -13,7 +13,7 @@ const EEXIST: i32 = 17;
 
 impl Site {
     /// Preserves a borrowed file, and returns its newest saved inode.
-    fn preserved(&mut self, file: InodeId) -> InodeId {
+    pub(super) fn preserved(&mut self, file: InodeId) -> InodeId {
         let (witness, (cut, basis)) = (self.preserve(file, None).unwrap(), self.cut(file));
         assert_eq!(self.preserve(file, Some((witness, basis))), None);
         self.call(self.admin, MdsRequest::Layer(LayerRequest::CutEnd { cut })).unwrap();

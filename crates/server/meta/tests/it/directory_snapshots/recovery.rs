@@ -1,0 +1,45 @@
+//! A recovery from a backup in which a file was still borrowed.
+
+use super::Site;
+use crate::recover::{copy, listing, options};
+use crate::support::{SECOND, World};
+use cairn_meta::recover::{FoundCopy, FoundHeader, Listing, Problem, recover_with_layers};
+use cairn_types::{BLOCK_SIZE_U64, ChunkVersion, CsId, VolumeId};
+use cairn_wire::layer_header::LayerHeader;
+use cairn_wire::mds::directory_snapshots::Source;
+use cairn_wire::mds::layers::LAYER_HEADER_OFFSET;
+
+#[test]
+fn a_removed_file_that_was_preserved_after_the_backup_stays_in_its_snapshot() {
+    for has_own_header in [true, false] {
+        let mut site = Site::new();
+        let file = site.closed("a");
+        let (snapshot, volume) = (site.snapshot("s"), VolumeId::of_inode(file));
+        site.unlink("a");
+        let (chunk, backup) = (site.world.chunks(volume)[0].chunk.0, site.world.meta.into_kv());
+        site.world = World::resume(backup.clone(), SECOND);
+        let saved = site.preserved(file);
+        let chain = site.chain(VolumeId::of_inode(saved));
+        let (block_count, mut headers) = ((chain.chunk_size / BLOCK_SIZE_U64) as u32, Vec::new());
+        let mut copies = vec![FoundCopy { block_count, ..copy(chunk, volume, 0, 1) }];
+        for (later, layer) in (chunk + 1..).zip(&chain.layers) {
+            // The file's own head has a header too, until it is freed.
+            let owner = if has_own_header { layer.volume } else { volume };
+            let header = Some(LayerHeader { volume: owner, ..LayerHeader::of(layer, [7; 32]) });
+            headers.push(FoundHeader { data: layer.data, version: ChunkVersion(1), header, stripe: None });
+            let index = LAYER_HEADER_OFFSET / chain.chunk_size;
+            copies.push(FoundCopy { block_count, ..copy(later, layer.data, index, 1) });
+        }
+        let listings = Vec::from_iter((1025..1028).map(|cs| Listing { copies: copies.clone(), ..listing(CsId(cs)) }));
+        let (state, report) = recover_with_layers(&options(), &listings, &headers, Some(backup)).unwrap();
+        assert!(!report.problems.iter().any(|it| matches!(it, Problem::LayerLost { .. })), "{:?}", report.problems);
+        site.world = World::resume(state, SECOND);
+        site.world.meta.check();
+        let (source, reader) = match has_own_header {
+            true => (Source::Saved(saved), saved),
+            false => (Source::Live { holder: None }, file),
+        };
+        assert_eq!(site.node(snapshot, file).source, source);
+        assert_eq!(site.chain(VolumeId::of_inode(reader)).layers[1].data, volume);
+    }
+}
