@@ -1,6 +1,10 @@
 //! Streams bodies to and from their shard, a few pieces at a time. Checksums and encryption are applied here, at the
 //! gateway that talks to the client.
 
+mod portable;
+
+pub use portable::{Export, Import, Version};
+
 use crate::encryption::Cipher;
 use crate::protocol::{BLOCK_SIZE, Blob, Call, Outcome, PIECE_SIZE, Piece, Reply, Request, block_sums, tags_of};
 use crate::{Error, Found, Objects, lock};

@@ -537,6 +537,21 @@ impl Catalog {
         self.change(plan).await
     }
 
+    /// Gives a bucket the name and the settings of `new`, and keeps its objects. Returns false if that name is taken.
+    pub async fn rename_bucket(&self, bucket: &Bucket, new: &Bucket) -> Result<bool, Error> {
+        let plan = move |view: Arc<View>| async move {
+            if let Some(existing) = view.bucket(&new.name).await? {
+                return Ok::<_, Error>((None, existing.id == bucket.id));
+            }
+            let old = view.bucket(&bucket.name).await?.filter(|it| it.id == bucket.id);
+            let old = old.ok_or_else(|| MdsError::NotFound(format!("bucket `{}`", bucket.name)))?;
+            let new = Bucket { id: old.id, epoch: old.epoch, owner: old.owner.clone(), ..new.clone() };
+            let batch = self.audit.clone().delete(format!("{BUCKETS}{}", old.name));
+            Ok((Some(batch.put(format!("{BUCKETS}{}", new.name), &new)), true))
+        };
+        self.change(plan).await
+    }
+
     /// Deletes a bucket if it still has this epoch, and has the shards remove its content. Returns whether it did.
     pub(crate) async fn remove_bucket(&self, bucket: &Bucket, epoch: Option<u64>) -> Result<bool, Error> {
         let plan = move |view: Arc<View>| async move {

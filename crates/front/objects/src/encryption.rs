@@ -94,6 +94,12 @@ impl Envelope {
         Some(Self { source, salt: *salt, check: *check })
     }
 
+    /// Takes the place of the envelope that an object had.
+    pub(crate) fn replace(&self, attributes: &mut Attributes) {
+        attributes.headers.retain(|(name, _)| name != PROPERTY);
+        self.attach(attributes);
+    }
+
     /// Marks a new object as encrypted.
     pub fn attach(&self, attributes: &mut Attributes) {
         let (kind, rest) = match &self.source {

@@ -19,7 +19,7 @@ pub fn key_name(key_id: &str) -> &str {
 }
 
 /// The name or id of the master key in a bucket's default encryption. The gateway has written that document itself.
-fn default_key(bucket: &Bucket) -> Option<&str> {
+pub fn default_key(bucket: &Bucket) -> Option<&str> {
     let document = bucket.documents.get("encryption")?;
     let text = |element: &str| document.split_once(&format!("<{element}>"))?.1.split('<').next();
     let key_id = text("KMSMasterKeyID").filter(|it| !it.is_empty()).unwrap_or(DEFAULT_KEY);

@@ -32,7 +32,7 @@ mod shard_map;
 mod splits;
 
 pub use access_keys::NewKey;
-pub use body::{Body, BodyWriter};
+pub use body::{Body, BodyWriter, Export, Import, Version};
 pub use cairn_export::keys::MasterKey;
 pub use error::Error;
 pub use listing::{After, Entry, Kind, Listing, Page};

@@ -155,7 +155,7 @@ impl Objects {
         Ok(self.send(Call { shard, request, piece: None }, Buf::default()).await?.0)
     }
 
-    async fn on_key(
+    pub(crate) async fn on_key(
         &self,
         bucket: &Bucket,
         key: &str,

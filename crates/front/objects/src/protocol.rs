@@ -125,6 +125,13 @@ pub enum KeyRequest {
     Reserve {
         condition: Condition,
     },
+    /// Adds a version or a delete marker with its id, its time and its parts. With the sequence number 0 it becomes a
+    /// new version, if the condition holds. From level 5.
+    Import {
+        object: Box<Object>,
+        parts: Vec<Part>,
+        condition: Condition,
+    },
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -47,6 +47,33 @@ fn a_repeated_piece_does_not_turn_an_object_into_garbage() {
 }
 
 #[test]
+fn an_imported_version_keeps_its_id_its_time_and_its_parts_and_later_writes_are_newer() {
+    let (mut index, ahead) = (with_piece(), 1 << 62);
+    let part = Part { number: 3, size: 5000, modified_ms: 4, ..Part::default() };
+    let attributes = Attributes { legal_hold: Some(true), ..Attributes::default() };
+    let stored = Object { body: BLOB.body, size: 5000, parts: 1, etag: "e-1".into(), attributes, ..Object::default() };
+    let stored = Object { sequence: ahead, modified_ms: 9, ..stored };
+    let marker = |sequence: u64| Object { sequence, is_delete_marker: true, is_null: true, ..Object::default() };
+    let import = |index: &mut Index, object: &Object, parts: Vec<Part>| {
+        let (object, condition) = (Box::new(object.clone()), Condition::default());
+        on_key(index, 1, KeyRequest::Import { object, parts, condition })
+    };
+    assert_eq!(import(&mut index, &stored, Vec::new()), Err(Error::InvalidPart));
+    import(&mut index, &stored, vec![part.clone()]).unwrap();
+    assert_eq!(import(&mut index, &stored, vec![part.clone()]), Err(Error::Conflict));
+    for (sequence, outcome) in [(5, Ok(())), (7, Ok(())), (6, Err(Error::Conflict))] {
+        assert_eq!(import(&mut index, &marker(sequence), Vec::new()), outcome);
+    }
+    assert_eq!(versions::find(&index, 1, "k", Which::Latest).unwrap(), Some(stored));
+    assert_eq!(versions::find(&index, 1, "k", Which::Null).unwrap(), Some(marker(7)));
+    assert_eq!(versions::parts_of(&index, BLOB.body).unwrap(), [part]);
+    let usage = index.get::<Usage>(&keys::numbered(keys::USAGE, 1)).unwrap();
+    assert_eq!(usage, Some(Usage { objects: 1, bytes: 5000 }));
+    assert_eq!(collect(&mut index, &[]), []);
+    assert!(versions::next_sequence(&mut index).unwrap() > ahead);
+}
+
+#[test]
 fn a_lost_range_names_the_objects_that_overlap_it() {
     use crate::damage::{bodies_in, keys_with};
     use crate::protocol::Reply;

@@ -6,7 +6,7 @@ use crate::keys::{self, UPLOADS, VERSIONS};
 use crate::model::{Attributes, Condition, Object, Part, Usage, Versioning, Which};
 use crate::protocol::{Blob, KeyRequest, Reply, Target, verified_tags};
 use crate::shard_map::Share;
-use crate::{Error, now_ms};
+use crate::{Error, Version, now_ms};
 use std::collections::BTreeMap;
 
 /// Entries that one transaction removes from a deleted bucket.
@@ -133,6 +133,41 @@ fn add_version(index: &mut Index, at: &Target, mut object: Object, condition: &C
     Ok(described(object))
 }
 
+/// See [`KeyRequest::Import`]. Versions may arrive in any order.
+fn import(index: &mut Index, at: &Target, version: Version, condition: &Condition) -> Result<Reply, Error> {
+    if !version.is_sound() {
+        return Err(Error::InvalidPart);
+    }
+    if !version.object.is_delete_marker {
+        version.blobs().into_iter().try_for_each(|(blob, size)| blobs::claim(index, blob, size))?;
+        account(index, at.bucket, 1, version.object.size.cast_signed())?;
+    }
+    let Version { object, parts } = version;
+    parts.iter().for_each(|part| index.put(keys::part(object.body, part.number), part));
+    if object.sequence == 0 {
+        return add_version(index, at, object, condition);
+    }
+    check_open(index, at)?;
+    let position = keys::entry(VERSIONS, at.bucket, &at.key, object.sequence);
+    if index.get::<Object>(&position)?.is_some() {
+        return Err(Error::Conflict);
+    }
+    if object.is_null
+        && let Some(old) = find(index, at.bucket, &at.key, Which::Null)?
+    {
+        if old.sequence > object.sequence || old.is_locked(now_ms(), false) {
+            return Err(Error::Conflict);
+        }
+        remove_version(index, at.bucket, &at.key, &old)?;
+    }
+    // Later writes must be newer, also if the clock of the other cluster was ahead.
+    if index.get::<u64>(keys::SEQUENCE)? < Some(object.sequence) {
+        index.put(keys::SEQUENCE.to_vec(), &object.sequence);
+    }
+    index.put(position, &object);
+    Ok(described(object))
+}
+
 fn described(object: Object) -> Reply {
     Reply::Object(Box::new(object), Vec::new(), None)
 }
@@ -253,6 +288,9 @@ pub fn apply(index: &mut Index, at: &Target, request: KeyRequest) -> Result<Repl
         KeyRequest::Reserve { condition } => {
             check(&condition, find(index, at.bucket, &at.key, Which::Latest)?.as_ref())?;
             Ok(described(Object { sequence: next_sequence(index)?, ..Object::default() }))
+        }
+        KeyRequest::Import { object, parts, condition } => {
+            import(index, at, Version { object: *object, parts }, &condition)
         }
         KeyRequest::Abort { upload } => {
             let (key, object) = upload_of(index, at, upload)?;
