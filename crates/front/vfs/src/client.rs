@@ -84,7 +84,8 @@ impl ClientBackend {
         &self.client
     }
 
-    pub(crate) fn cluster(&self) -> &cairn_export::Cluster {
+    /// The cluster as its client sees it.
+    pub fn cluster(&self) -> &cairn_export::Cluster {
         self.files.cluster()
     }
 }

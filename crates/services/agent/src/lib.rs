@@ -84,7 +84,7 @@ impl Agent {
 
     fn run_duties(self, client: &LocalClient) -> LocalBoxFuture<'static, ()> {
         let local = Local { client: client.clone(), cluster: cairn_export::attach(client) };
-        let Self { options: Options { host_id, route, command, .. }, host, .. } = self;
+        let Self { options: Options { host_id, client: config, route, command, .. }, host, .. } = self;
         Box::pin(async move {
             let handle = Handle::attach(&local.client, &local.cluster);
             let alerts = cairn_alerts::Alerts::new(&handle);
@@ -97,7 +97,7 @@ impl Agent {
                 () = host.run(&local, route, forget) => {}
                 never = attachments::run(&local, &command) => match never {},
                 never = cairn_bridge::manager::attest(cairn_bridge::Site::new(&local)) => match never {},
-                never = cairn_backup::run(local.clone()) => match never {},
+                never = cairn_backup::run(local.clone(), config) => match never {},
                 () = jobs::run(&local.cluster) => {}
                 never = duty::publish(handle.store(), "agent") => match never {},
             }

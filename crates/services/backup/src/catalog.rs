@@ -18,9 +18,12 @@ const NAMED_MAX: usize = 5;
 pub struct Backup {
     /// Its id.
     pub id: String,
-    /// The name that its volume had.
+    /// What it holds: `volume`, `directory`, `bucket` or `metadata`.
+    #[schema(required = false)]
+    pub kind: &'static str,
+    /// The name that its volume had, the path of its directory, or `bucket/NAME`.
     pub volume: String,
-    /// The id that its volume had; 0 for a backup of the metadata.
+    /// The id that its volume or bucket had, or the inode of its directory; 0 for a backup of the metadata.
     pub volume_id: u64,
     /// The name of the snapshot that it holds.
     pub snapshot: Option<String>,
@@ -30,9 +33,9 @@ pub struct Backup {
     pub own: bool,
     /// The moment whose data it holds, in nanoseconds since 1970.
     pub created_ns: u64,
-    /// The size of the volume in bytes.
+    /// The size of the volume in bytes, or the sum of those of the files or versions.
     pub size: u64,
-    /// Bytes of the volume that are not zeros.
+    /// Bytes of the volume that are not zeros. For a directory or a bucket, its size.
     pub data_bytes: u64,
     /// Bytes that it added to the target.
     pub sent_bytes: u64,
@@ -55,6 +58,10 @@ pub struct Backup {
     pub verified_ns: Option<u64>,
     /// The damage.
     pub damage: Option<String>,
+    /// The number of its files and directories, or of its versions and delete markers.
+    pub entries: Option<u64>,
+    /// The name of the user who owned its bucket.
+    pub owner: Option<String>,
 }
 
 /// `local` and `check` are absent without a cluster.
@@ -66,6 +73,7 @@ pub(crate) fn describe(
 ) -> Backup {
     let known = Backup {
         id: id.to_string(),
+        kind: if id.series.volume == Series::METADATA { "metadata" } else { id.series.kind.name() },
         own: local.is_some_and(|local| id.series.is_own(local)),
         volume_id: id.series.volume,
         created_ns: id.time_ns,
@@ -89,6 +97,8 @@ pub(crate) fn describe(
             encryption_key: it.key,
             policy: it.policy,
             tags: it.settings.tags,
+            entries: it.archive.as_ref().map(|archive| archive.entries),
+            owner: it.archive.and_then(|archive| archive.owner),
             ..known
         },
     }
@@ -174,7 +184,8 @@ impl Filter {
     }
 }
 
-/// The backups that `words` and `tags` mean. A word is an id, `VOLUME` or `VOLUME@SNAPSHOT`.
+/// The backups that `words` and `tags` mean. A word is an id, `VOLUME`, `VOLUME@SNAPSHOT`, the path of a directory, or
+/// `bucket/NAME`.
 pub(crate) async fn select(repository: &Repository, wanted: Wanted<'_>, several: Several) -> Result<Vec<Listed>> {
     pick(&candidates(repository, wanted).await?, wanted, several)
 }
@@ -332,13 +343,13 @@ impl Everything {
         let mut wanted = BTreeMap::new();
         for it in &newest {
             let mut namesakes = newest.iter().filter(|other| other.name == it.name && other.id != it.id);
-            let subject = format!("{} ({})", it.name, it.id);
+            let (subject, kind) = (format!("{} ({})", it.name, it.id), it.id.series.kind.name());
             if namesakes.clone().any(|other| other.id.series.cluster != it.id.series.cluster) {
                 found
                     .skipped
-                    .push(format!("{subject}: another cluster has a volume of that name; give --from-cluster"));
+                    .push(format!("{subject}: another cluster has a {kind} of that name; give --from-cluster"));
             } else if namesakes.any(|other| other.id > it.id) {
-                found.warnings.push(format!("{subject} is left out, because a later volume had its name"));
+                found.warnings.push(format!("{subject} is left out, because a later {kind} had its name"));
             } else {
                 wanted.extend(series.remove_entry(&it.id.series));
             }
@@ -358,10 +369,11 @@ pub(crate) fn subject(id: &BackupId, manifest: &Result<Manifest, String>) -> Str
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
-    use crate::format::{Reference, SnapshotRecord, VolumeSettings};
+    use crate::format::{Reference, SnapshotRecord, SourceKind, VolumeSettings};
 
     pub fn backup(cluster: char, (volume, name): (u64, &str), second: u64, group: &[u64]) -> Listed {
-        let id = Series { cluster: cluster.to_string().repeat(32), volume }.backup(second * 1_000_000_000);
+        let series = Series { cluster: cluster.to_string().repeat(32), volume, kind: SourceKind::Volume };
+        let id = series.backup(second * 1_000_000_000);
         let manifest = Manifest {
             version: 1,
             id: id.clone(),
@@ -379,6 +391,7 @@ pub(crate) mod tests {
             key: None,
             root: Reference { time_ns: 0, number: 0, checksum: 0 },
             settings: VolumeSettings { tags: [("vm".into(), "web".into())].into(), ..VolumeSettings::default() },
+            archive: None,
         };
         (id, Ok(manifest))
     }

@@ -10,6 +10,9 @@ pub(crate) enum Error {
     /// This host lacks the secret of a key. The job waits for that, or for another agent.
     #[error("{0}")]
     NoKey(String),
+    /// Something else that the job needs is away, such as the S3 gateways. Other jobs go on.
+    #[error("{0}")]
+    Waiting(String),
     /// An object is missing, or is not what was written.
     #[error("{0}")]
     Damaged(String),
@@ -32,6 +35,12 @@ impl From<cairn_service::Error> for Error {
 
 impl From<cairn_export::Error> for Error {
     fn from(error: cairn_export::Error) -> Self {
+        Self::Other(error.into())
+    }
+}
+
+impl From<cairn_wire::mds::MdsError> for Error {
+    fn from(error: cairn_wire::mds::MdsError) -> Self {
         Self::Other(error.into())
     }
 }

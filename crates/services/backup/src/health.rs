@@ -80,9 +80,8 @@ pub(crate) async fn record(store: &Store, batch: Batch, job: &BackupJob) -> Resu
     match (&job.state, job.kind) {
         (State::Done(_), Kind::Backup) => {
             outcome.success_ns = Some(job.created_ns);
-            if let Ok(Task::Save(task)) = Task::of(job) {
-                outcome.policies.extend(task.policy.map(|policy| (policy, job.created_ns)));
-            }
+            let policy = Task::of(job).ok().and_then(Task::into_policy);
+            outcome.policies.extend(policy.map(|policy| (policy, job.created_ns)));
         }
         (State::Done(_), Kind::Verify | Kind::Prune) => {
             let verified_ns = Task::of(job).ok().and_then(Task::into_read).map(|backup| backup.time_ns);

@@ -1,12 +1,16 @@
-//! Backups of volumes and of the metadata to S3 buckets and directories. Guide: `docs/guide/backups.md`. Format:
-//! `docs/formats/backup.md`.
+//! Backups of volumes, directories, buckets and the metadata to S3 buckets and directories. Guide:
+//! `docs/guide/backups.md`. Format: `docs/formats/backup.md`.
 //!
 //! A backup is a manifest and a tree of immutable objects, most of which it shares with earlier backups of its volume.
 //! The manifest is written last and deleted first. A cluster writes only below its own id.
 //!
 //! Start at [`requests`], which queues jobs; [`run`] is the part of an agent that does them.
 
+mod access;
+mod archive;
+pub mod browse;
 pub mod catalog;
+mod changes;
 mod checks;
 mod contents;
 mod cuts;
@@ -43,10 +47,11 @@ pub(crate) use error::{Error, Result};
 pub const PREFIX: &str = "backup/";
 
 /// Schedules and runs backup jobs for as long as it is polled. A cluster without backups causes it no work.
-pub async fn run(local: cairn_admin::Local) -> std::convert::Infallible {
+/// `config` is that of the client of `local`.
+pub async fn run(local: cairn_admin::Local, config: cairn_client::ClientConfig) -> std::convert::Infallible {
     tokio::select! {
         never = Box::pin(scheduler::run(&local)) => never,
-        never = Box::pin(worker::run(&local)) => never,
+        never = Box::pin(worker::run(&local, config)) => never,
         never = Box::pin(probes::run(&local)) => never,
     }
 }

@@ -160,6 +160,7 @@ pub(crate) async fn save(attempt: &Attempt, key: Option<String>) -> Result<()> {
         key,
         root,
         settings: VolumeSettings::default(),
+        archive: None,
     };
     repository.publish(&manifest).await?;
     newest::record(attempt, manifest.id.time_ns).await?;

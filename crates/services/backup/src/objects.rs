@@ -1,6 +1,6 @@
 //! The objects of one series: compressed, encrypted, checksummed, and moved within a bandwidth limit.
 
-use crate::format::{Page, Part, Reference, Root, SEGMENT_SIZE, Series};
+use crate::format::{Bundle, CataloguePage, Page, Part, Reference, Root, SEGMENT_SIZE, Series};
 use crate::storage::Storage;
 use crate::{Error, Result};
 use cairn_export::keys::MasterKey;
@@ -115,6 +115,20 @@ impl Objects {
 
     pub async fn page(&self, number: u64, object: Reference) -> Result<Page> {
         self.get(object, (Class::Index, Page::SIZE_MAX), move |bytes| Page::decode(number, &bytes)).await
+    }
+
+    pub async fn catalogue_page(&self, object: Reference) -> Result<CataloguePage> {
+        self.get(object, (Class::Index, CataloguePage::SIZE_MAX), CataloguePage::decode).await
+    }
+
+    pub async fn bundle(&self, object: Reference) -> Result<Bundle> {
+        self.get(object, (Class::Data, Bundle::SIZE_MAX), |bytes| Some(Bundle(bytes))).await
+    }
+
+    /// The error for an object that was read, and does not fit what refers to it.
+    pub fn misfit(&self, object: Reference) -> Error {
+        let name = self.name(object.time_ns, object.number);
+        Error::Damaged(format!("object {name} is damaged: its content is not what the catalogue says"))
     }
 
     /// The live runs of a part, each with its offset in the volume.

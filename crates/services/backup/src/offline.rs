@@ -16,7 +16,7 @@ use crate::storage::REQUESTS_MAX;
 use crate::targets::BackupTarget;
 use cairn_admin::images::{self, Format, OnProgress, Output, Progress};
 use cairn_admin::{Error, Result};
-use futures::{StreamExt, TryStreamExt};
+use futures::{Stream, StreamExt, TryStreamExt};
 use std::cell::RefCell;
 
 /// The backups on a target, oldest first. `target` has its secret key.
@@ -28,6 +28,19 @@ pub async fn list(target: &BackupTarget) -> Result<Vec<Backup>> {
         catalog::describe(None, it, is_protected, None)
     };
     Ok(repository.read(ids).await?.into_iter().map(describe).collect())
+}
+
+/// The backup that a word means, and a warning if its name has a newer one.
+pub(crate) async fn choose(repository: &Repository, word: &str, filter: &Filter) -> Result<(Manifest, Option<String>)> {
+    let words = [word.to_owned()];
+    let (all, _) = filter.split(catalog::candidates(repository, (&words, &[])).await?)?;
+    let (id, manifest) = catalog::pick(&all, (&words, &[]), Several::Newest)?.remove(0);
+    if id.series.volume == Series::METADATA {
+        return Err(Error::Invalid(format!("{id} holds metadata; get it with `cairn backup fetch-metadata`")));
+    }
+    let manifest = manifest.map_err(Error::Refused)?;
+    let warning = omissions::newer_backups(&all, &[&manifest]).pop().filter(|_| manifest.name == word);
+    Ok((manifest, warning.map(|it| it.text)))
 }
 
 /// A backup of a volume, ready to be read.
@@ -42,16 +55,14 @@ pub struct OpenBackup {
 impl OpenBackup {
     /// Opens the backup that `word` means: an id, `VOLUME@SNAPSHOT`, or a volume for its newest.
     pub async fn open(target: &BackupTarget, word: &str, filter: &Filter, key: &KeyMaterial) -> Result<Self> {
-        let (repository, words) = (Repository::new(target)?, [word.to_owned()]);
-        let (all, _) = filter.split(catalog::candidates(&repository, (&words, &[])).await?)?;
-        let (id, manifest) = catalog::pick(&all, (&words, &[]), Several::Newest)?.remove(0);
-        if id.series.volume == Series::METADATA {
-            return Err(Error::Invalid(format!("{id} holds metadata; get it with `cairn backup fetch-metadata`")));
+        let repository = Repository::new(target)?;
+        let (manifest, warning) = choose(&repository, word, filter).await?;
+        if !manifest.id.series.kind.is_volume() {
+            let (id, kind) = (&manifest.id, manifest.id.series.kind.name());
+            return Err(Error::Invalid(format!("{id} holds a {kind}; extract a part of it with --path or --key")));
         }
-        let manifest = manifest.map_err(Error::Refused)?;
-        let warning = omissions::newer_backups(&all, &[&manifest]).pop().filter(|_| manifest.name == word);
         let objects = key.objects(&repository.storage, &manifest).await?;
-        Ok(Self { root: objects.root(manifest.root).await?, objects, manifest, warning: warning.map(|it| it.text) })
+        Ok(Self { root: objects.root(manifest.root).await?, objects, manifest, warning })
     }
 
     /// Its id.
@@ -76,21 +87,32 @@ impl OpenBackup {
         salvage: bool,
         on_progress: OnProgress<'_>,
     ) -> images::Result<(u64, Holes)> {
-        let (holes, size) = (RefCell::new(Holes::default()), self.size());
-        let take = |content: crate::Result<contents::Content>| {
-            let advise = |error| Error::Refused(format!("{error}; --salvage extracts the rest"));
-            let content = content.map_err(Error::from)?.checked(salvage).map_err(advise)?;
-            if content.runs.last().is_some_and(|(offset, data)| offset + data.len() as u64 > size) {
-                return Err(Error::Refused("the backup has data beyond the end of its volume".to_owned()).into());
-            }
-            holes.borrow_mut().add(&content, size);
-            on_progress(Progress { step: "extracting", done: content.end.min(size), total: Some(size) });
-            images::Result::Ok(futures::stream::iter(content.runs).map(Ok))
-        };
-        let runs = contents::reads(&self.objects, &self.root, 0).buffered(REQUESTS_MAX).map(take).try_flatten();
-        let image_size = output.write_runs(size, format, Box::pin(runs)).await?;
-        Ok((image_size, holes.take()))
+        let pieces = contents::reads(&self.objects, &self.root, 0).buffered(REQUESTS_MAX);
+        write_image((pieces, self.size()), (output, format), salvage, on_progress).await
     }
+}
+
+/// Writes content of `size` bytes, and returns the size of its image.
+pub(crate) async fn write_image(
+    (pieces, size): (impl Stream<Item = crate::Result<contents::Content>>, u64),
+    (output, format): (Output, Format),
+    salvage: bool,
+    on_progress: OnProgress<'_>,
+) -> images::Result<(u64, Holes)> {
+    let holes = RefCell::new(Holes::default());
+    let take = |content: crate::Result<contents::Content>| {
+        let advise = |error| Error::Refused(format!("{error}; --salvage extracts the rest"));
+        let content = content.map_err(Error::from)?.checked(salvage).map_err(advise)?;
+        if content.runs.last().is_some_and(|(offset, data)| offset + data.len() as u64 > size) {
+            return Err(Error::Refused("the backup has data beyond the end of its volume".to_owned()).into());
+        }
+        holes.borrow_mut().add(&content, size);
+        on_progress(Progress { step: "extracting", done: content.end.min(size), total: Some(size) });
+        images::Result::Ok(futures::stream::iter(content.runs).map(Ok))
+    };
+    let runs = pieces.map(take).try_flatten();
+    let image_size = output.write_runs(size, format, Box::pin(runs)).await?;
+    Ok((image_size, holes.take()))
 }
 
 #[cfg(test)]

@@ -1,11 +1,13 @@
-//! Backup policies: which volumes go to a target, how often, and how many of their backups are kept.
+//! Backup policies: what goes to a target, how often, and how many of its backups are kept.
 
 use crate::format::Series;
+use crate::requests::{self, Subject};
 use crate::scheduler::{self, BackupPolicyStatus};
 use crate::targets;
 use crate::tasks::prune;
 use cairn_admin::jobs::Job;
 use cairn_admin::{Error, Local, Result};
+use cairn_objects::catalog::check_bucket_name;
 use cairn_policy::{Policy, Retention};
 use cairn_service::{Batch, Record, Store};
 use serde::{Deserialize, Serialize};
@@ -14,7 +16,8 @@ use utoipa::ToSchema;
 
 const POLICIES: &str = "backup/schedule/policies/";
 
-/// When volumes are backed up, and how long the backups are kept. Several policies may apply to one volume.
+/// When volumes, directories and buckets are backed up, and how long the backups are kept. Several policies may apply
+/// to each.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct BackupPolicy {
@@ -49,6 +52,15 @@ pub struct BackupPolicy {
     /// The first backup of a volume in each period of so many seconds is read back.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub verify_every_seconds: Option<u64>,
+    /// It applies to these directories, each by its path from the root of the cluster.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub directories: Vec<String>,
+    /// It applies to these buckets.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub buckets: Vec<String>,
+    /// It applies to all buckets.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub all_buckets: bool,
 }
 
 impl Record for BackupPolicy {}
@@ -107,6 +119,12 @@ impl BackupPolicy {
         cairn_policy::choose(&[cairn_policy::PolicyInfo::new(self.schedule(), None)], volume).is_some()
     }
 
+    /// Its directories and buckets, or why one is not found.
+    pub(crate) async fn subjects(&self, local: &Local) -> Result<Vec<Result<Subject>>> {
+        let buckets = if self.all_buckets { Subject::all_buckets(local).await? } else { self.buckets.clone() };
+        Ok(Subject::find(local, &self.directories, &buckets).await)
+    }
+
     /// True for a backup that is queued at `now_ns`, after one at `last_ns`.
     pub(crate) fn is_verification_due(&self, last_ns: Option<u64>, now_ns: u64) -> bool {
         let period = |time_ns: u64| (time_ns / 1_000_000_000).checked_div(self.verify_every_seconds?);
@@ -126,8 +144,16 @@ impl BackupPolicy {
             crate::require_level(local, "a policy with full backups or verifications").await?;
         }
         self.schedule().check_for("backups").map_err(Error::Invalid)?;
-        if !self.all && self.tags.is_empty() && self.templates.is_empty() {
-            return Err(Error::Invalid("the policy applies to no volume; give tags, templates or all".to_owned()));
+        requests::check_counts([&self.directories, &self.buckets])?;
+        self.directories.iter().try_for_each(|path| cairn_admin::directories::normalized(path).map(drop))?;
+        for name in &self.buckets {
+            check_bucket_name(name).map_err(|rule| Error::Invalid(format!("{name:?}: {rule}")))?;
+        }
+        if self.all_buckets || !self.directories.is_empty() || !self.buckets.is_empty() {
+            crate::require_level(local, requests::FEATURE).await?;
+        } else if !self.all && self.tags.is_empty() && self.templates.is_empty() {
+            let advice = "give tags, templates or all, or directories or buckets";
+            return Err(Error::Invalid(format!("the policy applies to no volume; {advice}")));
         }
         Ok(())
     }
@@ -171,12 +197,14 @@ pub async fn impact(local: &Local, policy: &BackupPolicy, always: bool) -> Resul
         return Ok(None);
     }
     let volumes = cairn_policy::select(local, &policy.schedule()).await?.concat();
+    let archives = policy.subjects(local).await?.into_iter().flatten().map(|subject| subject.series);
+    let all = Vec::from_iter(volumes.iter().map(|it| Series::own(local, it.volume.0)).chain(archives));
     let count = async {
         let (repository, mut count) = (targets::open(&store, &policy.target).await?, 0);
         let stored = BTreeSet::from_iter(repository.ids(None).await?.into_iter().map(|id| id.series));
-        for series in volumes.iter().map(|it| Series::own(local, it.volume.0)).filter(|it| stored.contains(it)) {
+        for series in all.iter().filter(|it| stored.contains(*it)) {
             let rules = (Some(&policy.name), policy.keep, policy.time_zone.as_deref());
-            count += prune::expired(&repository, &series, rules).await?.len() as u64;
+            count += prune::expired(&repository, series, rules).await?.len() as u64;
         }
         Ok::<_, crate::Error>(count)
     };
@@ -247,5 +275,6 @@ mod tests {
     fn a_policy_without_the_settings_of_level_5_is_stored_without_their_fields() {
         let stored = serde_json::to_string(&BackupPolicy::default()).unwrap();
         assert!(!stored.contains("full_every") && !stored.contains("verify"), "{stored}");
+        assert!(!stored.contains("directories") && !stored.contains("buckets"), "{stored}");
     }
 }

@@ -1,9 +1,10 @@
 //! Which objects backups need, and whether the target still has them. Only the index is read; the data is listed.
 
-use crate::format::{Manifest, Reference, Series};
+use crate::format::{Content, Manifest, Reference, Series};
 use crate::objects::{GROUP_BITS, Objects, group_directory};
 use crate::storage::{Depth, REQUESTS_MAX, Storage};
 use crate::{Error, Result};
+use futures::future::try_join_all;
 use futures::{StreamExt, TryStreamExt};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,9 +30,33 @@ impl Marks {
 
     /// Adds the objects of a backup. A page that is marked already is not read again.
     pub async fn add(&mut self, objects: &Objects, backup: &Manifest) -> Result<()> {
-        let root = objects.root(backup.root).await?;
-        self.insert(backup.root);
-        let unseen = Vec::from_iter(root.0.into_iter().filter(|(_, (object, _))| self.insert(*object)));
+        let is_new = self.insert(backup.root);
+        if backup.id.series.kind.is_volume() {
+            return self.add_below_roots(objects, &[backup.root]).await;
+        }
+        let mut unseen = Vec::from_iter(is_new.then_some(backup.root));
+        while !unseen.is_empty() {
+            let (some, mut roots) = (unseen.split_off(unseen.len().saturating_sub(REQUESTS_MAX)), Vec::new());
+            let pages = try_join_all(some.into_iter().map(|page| objects.catalogue_page(page))).await?;
+            for row in pages.iter().flat_map(|page| page.rows()) {
+                match row.content {
+                    Content::Empty => {}
+                    Content::Bundled { bundle, .. } => _ = self.insert(bundle),
+                    Content::Indexed { root, .. } => roots.extend(self.insert(root).then_some(root)),
+                    Content::Page(page) => unseen.extend(self.insert(page).then_some(page)),
+                }
+            }
+            for some in roots.chunks(REQUESTS_MAX) {
+                self.add_below_roots(objects, some).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn add_below_roots(&mut self, objects: &Objects, roots: &[Reference]) -> Result<()> {
+        let roots = try_join_all(roots.iter().map(|root| objects.root(*root))).await?;
+        let pages = roots.into_iter().flat_map(|root| root.0);
+        let unseen = Vec::from_iter(pages.filter(|(_, (object, _))| self.insert(*object)));
         let reads = futures::stream::iter(unseen).map(|(number, (object, _))| objects.page(number, object));
         let mut pages = reads.buffer_unordered(REQUESTS_MAX);
         while let Some(page) = pages.try_next().await? {

@@ -1,7 +1,9 @@
 //! What users ask for. Each request is checked, and becomes jobs for the agents.
 
+mod archives;
 mod restores;
 
+pub(crate) use archives::{FEATURE, Subject};
 pub use restores::{NewRestore, Restoring, restore};
 
 use crate::catalog::{self, Several, Wanted};
@@ -38,11 +40,16 @@ pub struct NewBackup {
     pub volumes: Vec<String>,
     /// Adds the volumes that have all of these tags, each `KEY` or `KEY=VALUE`.
     pub tags: Vec<String>,
+    /// Directories, each by its path from the root of the cluster. Each gets a snapshot.
+    pub directories: Vec<String>,
+    /// Buckets.
+    pub buckets: Vec<String>,
     /// Backs up the metadata of the cluster too.
     pub metadata: bool,
     /// Sends all data, and shares nothing with earlier backups.
     pub full: bool,
-    /// The key that encrypts them. The default is that of the target, and then that of each volume.
+    /// The key that encrypts them. The default is that of the target, and then that of each volume, directory or
+    /// bucket.
     pub encryption_key: Option<String>,
     /// Most bytes per second; 0 for no limit. The default is that of the target.
     pub bandwidth_limit: Option<u64>,
@@ -69,8 +76,8 @@ impl<'a> Order<'a> {
         Ok(Some(keys::find(local, key).await?.id))
     }
 
-    fn job(&self, local: &Local, (volume, name): (u64, &str), subject: &str, task: &Task) -> BackupJob {
-        let job = tasks::job(local, &self.target.name, (&Series::own(local, volume), name), task);
+    fn job(&self, local: &Local, (series, name): (&Series, &str), subject: &str, task: &Task) -> BackupJob {
+        let job = tasks::job(local, &self.target.name, (series, name), task);
         let subject = format!("{subject} to {}", self.target.name);
         BackupJob { subject, bandwidth_limit: self.bandwidth_limit, late_ns: self.late_ns, ..job }
     }
@@ -133,7 +140,7 @@ impl<'a> Order<'a> {
             };
             let name = &snapshot.volume_name;
             let subject = if is_own { name.clone() } else { format!("{name}@{}", snapshot.label.name) };
-            self.job(local, (task.volume, name), &subject, &Task::Save(task))
+            self.job(local, (&Series::own(local, task.volume), name), &subject, &Task::Save(task))
         };
         backup_jobs::submit(&crate::store(local), all.iter().zip(details).map(job).collect()).await
     }
@@ -142,24 +149,31 @@ impl<'a> Order<'a> {
     pub async fn submit_metadata(&self, local: &Local) -> Result<Vec<Job>> {
         let (task, name) = (Task::Metadata { key: self.key_id(local).await? }, crate::metadata::NAME);
         // The metadata servers keep their copy of the state only while it is being read.
-        let job = BackupJob { bandwidth_limit: 0, ..self.job(local, (Series::METADATA, name), name, &task) };
+        let job = self.job(local, (&Series::own(local, Series::METADATA), name), name, &task);
+        let job = BackupJob { bandwidth_limit: 0, ..job };
         backup_jobs::submit(&crate::store(local), vec![job]).await
     }
 }
 
-fn check_counts(lists: [&[String]; 2]) -> Result<()> {
+pub(crate) fn check_counts(lists: [&[String]; 2]) -> Result<()> {
     if lists.iter().any(|list| list.len() > NAMES_MAX) {
-        return Err(Error::Invalid(format!("a request names at most {NAMES_MAX} volumes, backups or tags")));
+        return Err(Error::Invalid(format!(
+            "a request names at most {NAMES_MAX} volumes, backups, tags, directories or buckets"
+        )));
     }
     Ok(())
 }
 
-/// Takes the snapshots, and queues a job for each volume.
+/// Takes the snapshots, and queues a job for each volume, directory and bucket.
 pub async fn create(local: &Local, target: &str, new: &NewBackup) -> Result<Vec<Job>> {
     let (cluster, target) = (&local.cluster, targets::get(&crate::store(local), Some(target)).await?);
     check_counts([&new.volumes, &new.tags])?;
-    if new.volumes.is_empty() && new.tags.is_empty() && !new.metadata {
-        return Err(Error::Invalid("name a volume, a snapshot or a tag".to_owned()));
+    check_counts([&new.directories, &new.buckets])?;
+    let has_archives = !new.directories.is_empty() || !new.buckets.is_empty();
+    if has_archives {
+        crate::require_level(local, FEATURE).await?;
+    } else if new.volumes.is_empty() && new.tags.is_empty() && !new.metadata {
+        return Err(Error::Invalid("name a volume, a snapshot, a tag, a directory or a bucket".to_owned()));
     }
     let mut order = Order { full: new.full, ..Order::new(&target) };
     order.key = new.encryption_key.as_deref().or(order.key).filter(|key| *key != cairn_admin::inheritance::NO_KEY);
@@ -185,7 +199,21 @@ pub async fn create(local: &Local, target: &str, new: &NewBackup) -> Result<Vec<
         }
         infos.extend(tagged);
     }
+    let subjects =
+        Subject::find(local, &new.directories, &new.buckets).await.into_iter().collect::<Result<Vec<_>>>()?;
+    for subject in &subjects {
+        order.key_for(local, subject).await?;
+    }
     let mut jobs = order.submit(local, &Vec::from_iter(infos.into_values()), snapshots.into_values().collect()).await?;
+    for subject in &subjects {
+        match order.submit_archive(local, subject).await {
+            Err(error) if !jobs.is_empty() => {
+                let text = format!("only {} backup(s) were queued: {}: {error}", jobs.len(), subject.name);
+                return Err(Error::Partial(Box::new(Error::Refused(text))));
+            }
+            queued => jobs.extend(queued?),
+        }
+    }
     if new.metadata {
         jobs.extend(order.submit_metadata(local).await?);
     }
@@ -201,9 +229,9 @@ async fn select(local: &Local, target: &str, names: Wanted<'_>, several: Several
 #[derive(Clone, Debug, Default, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct NewVerification {
-    /// Ids of backups, `VOLUME@SNAPSHOT`, or names of volumes, which mean their newest backups.
+    /// Ids of backups, or `VOLUME@SNAPSHOT`. A volume, the path of a directory or `bucket/NAME` means its newest.
     pub backups: Vec<String>,
-    /// Takes the newest backup of every volume, and of the metadata, of every cluster.
+    /// Takes the newest backup of every volume, directory and bucket, and of the metadata, of every cluster.
     pub all: bool,
     /// Most bytes per second; 0 for no limit.
     pub bandwidth_limit: u64,

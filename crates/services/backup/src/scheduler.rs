@@ -7,6 +7,7 @@ use crate::health::{self, Outcome};
 use crate::policies::{self, BackupPolicy, BackupPolicyInfo};
 use crate::requests::Order;
 use crate::targets::{self, BackupTarget};
+use crate::tasks::Task;
 use cairn_admin::backup_jobs::{self, Kind};
 use cairn_admin::jobs::Job;
 use cairn_admin::{Local, Result};
@@ -190,8 +191,8 @@ async fn pending(local: &Local, order: &Order<'_>) -> Result<BTreeSet<String>> {
     let (target, policy, key) = (order.target.name.as_str(), order.policy, order.key_id(local).await?);
     let jobs = backup_jobs::queued(&crate::store(local)).await?.into_iter().map(|it| it.value);
     let jobs = jobs.filter(|job| key.is_none() || job.encryption_key() == key.as_deref());
-    let is_same = |job: &backup_jobs::BackupJob| match crate::tasks::Task::of(job) {
-        Ok(crate::tasks::Task::Save(task)) => task.policy.as_deref() == policy,
+    let is_same = |job: &backup_jobs::BackupJob| match Task::of(job) {
+        Ok(task @ (Task::Save(_) | Task::SaveArchive(_))) => task.into_policy().as_deref() == policy,
         _ => job.kind == Kind::Backup,
     };
     Ok(jobs.filter(|job| job.target == target && is_same(job)).map(|job| job.series).collect())
@@ -205,26 +206,40 @@ async fn run_metadata(local: &Local, target: &BackupTarget) -> Result<()> {
     Ok(())
 }
 
-/// Queues a backup of each volume of a policy. Without `force`, one that has a backup of this period gets none.
+/// Queues a backup of all that a policy selects. Without `force`, what has a backup of this period gets none.
 pub(crate) async fn run_policy(local: &Local, policy: &BackupPolicy, force: bool) -> Result<Run> {
     let (store, timing, now) = (crate::store(local), policy.schedule(), wall_ns());
     let target = targets::get(&store, Some(&policy.target)).await?;
     let late_ns = Some(late_ns(timing.period_seconds(), now));
     let order = Order { policy: Some(&policy.name), late_ns, ..Order::new(&target) };
     let (pending, mut run) = (pending(local, &order).await?, Run::default());
-    for group in cairn_policy::select(local, &timing).await? {
-        run.volumes += group.len() as u64;
-        let (series, mut is_due) = (Vec::from_iter(group.iter().map(|it| it.volume.0.to_string())), force);
-        for series in &series {
+    let is_wanted = async |series: &[String]| {
+        let mut is_due = force;
+        for series in series {
             let last = store.get::<Outcome>(&health::key(series, &target.name, Kind::Backup)).await?;
             let last = last.and_then(|it| it.value.policies.get(&policy.name).copied());
             is_due |= last.is_none_or(|last| timing.period_of(last) != timing.period_of(now));
         }
-        if is_due && !series.iter().any(|series| pending.contains(series)) {
+        Ok::<_, cairn_admin::Error>(is_due && !series.iter().any(|series| pending.contains(series)))
+    };
+    for group in cairn_policy::select(local, &timing).await? {
+        run.volumes += group.len() as u64;
+        if is_wanted(&Vec::from_iter(group.iter().map(|it| it.volume.0.to_string()))[..]).await? {
             match order.submit(local, &group, Vec::new()).await {
                 Ok(jobs) => run.jobs.extend(jobs),
                 Err(error) => drop(run.error.get_or_insert(format!("volume {}: {error}", group[0].name))),
             }
+        }
+    }
+    for subject in policy.subjects(local).await? {
+        let queued = match subject {
+            Ok(subject) if !is_wanted(&[subject.series.label(local)][..]).await? => continue,
+            Ok(it) => order.submit_archive(local, &it).await.map_err(|error| format!("{}: {error}", it.name)),
+            Err(error) => Err(error.to_string()),
+        };
+        match queued {
+            Ok(jobs) => run.jobs.extend(jobs),
+            Err(why) => drop(run.error.get_or_insert(why)),
         }
     }
     Ok(run)

@@ -260,6 +260,7 @@ pub async fn remove(local: &Local, name: &str) -> Result<()> {
     let tidy = async {
         health::forget(&store, name).await?;
         checks::forget_target(&store, name).await?;
+        crate::tasks::archive::save::forget_target(local, name).await?;
         crate::tasks::save::delete_snapshots(local, None, name, |_| true).await
     };
     tidy.await.map_err(|error| Error::Partial(Box::new(error)))

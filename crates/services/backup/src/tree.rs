@@ -13,7 +13,7 @@ pub(crate) const PAGES_AHEAD_MAX: usize = 4;
 /// Writes the objects of one attempt at one backup.
 pub(crate) struct Uploader {
     pub objects: Objects,
-    time_ns: u64,
+    pub time_ns: u64,
     /// It starts at random, so that an attempt which was paused and replaced overwrites nothing of its successor.
     next: Cell<u64>,
     /// Bytes stored, with those of earlier attempts.
@@ -26,7 +26,7 @@ impl Uploader {
         Self { objects, time_ns, next: Cell::new(first), sent: Cell::new(sent) }
     }
 
-    async fn put(&self, class: Class, plain: Vec<u8>) -> Result<Reference> {
+    pub async fn put(&self, class: Class, plain: Vec<u8>) -> Result<Reference> {
         let number = self.next.replace(self.next.get().wrapping_add(1));
         let (object, size) = self.objects.put(self.time_ns, number, class, plain).await?;
         self.sent.set(self.sent.get() + size);

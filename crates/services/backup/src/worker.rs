@@ -3,16 +3,19 @@
 //! A claim is an ephemeral key, so the job of an agent that dies is taken over when its session has expired. A job that
 //! cannot go on is put back, and this agent leaves it alone for a while.
 
+use crate::access::Access;
 use crate::tasks::{Attempt, Task};
 use crate::{Error, Result, checks, health};
 use cairn_admin::Local;
 use cairn_admin::backup_jobs::{self, BackupJob, CLAIMS, Claim, Kind, Progress, QUEUE, State};
+use cairn_client::ClientConfig;
 use cairn_service::{Backoff, Batch, Duty, Handle, Store, Stored};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
+use std::rc::Rc;
 use std::time::Duration;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, sleep};
@@ -31,6 +34,7 @@ struct Worker {
     duty: Duty,
     local: Local,
     store: Store,
+    access: Rc<Access>,
     /// The kind and the target of each.
     running: RefCell<BTreeMap<u64, (Kind, String)>>,
     /// The ids of the keys for which backups wait.
@@ -40,11 +44,11 @@ struct Worker {
     ended: Notify,
 }
 
-pub(crate) async fn run(local: &Local) -> Infallible {
+pub(crate) async fn run(local: &Local, config: ClientConfig) -> Infallible {
     let (running, missing_keys, pauses, ended) = Default::default();
     let duty = Duty::new("backup-jobs", "could not run the backup jobs", Backoff::fixed(TICK)).uninterruptible();
-    let worker =
-        Worker { duty, local: local.clone(), store: crate::store(local), running, missing_keys, pauses, ended };
+    let (store, access) = (crate::store(local), Rc::new(Access::new(config)));
+    let worker = Worker { duty, local: local.clone(), store, access, running, missing_keys, pauses, ended };
     let (sender, mut claimed) = mpsc::unbounded_channel();
     let dispatch = worker.duty.run(|| worker.follow(&sender));
     let execute = async {
@@ -140,7 +144,8 @@ impl Worker {
                 claims.push(Stored { key: key.clone(), value: Claim { job: job.id }, revision, owner: session });
                 self.running.borrow_mut().insert(job.id, (job.kind, job.target.clone()));
                 busy.insert(lane);
-                let _ = claimed.send(Attempt::new(&self.local, &self.store, job, (key, revision)));
+                let _ =
+                    claimed.send(Attempt::new(&self.local, &self.store, Rc::clone(&self.access), job, (key, revision)));
             }
         }
         Ok(())
@@ -213,6 +218,7 @@ impl Worker {
                 self.missing_keys.borrow_mut().extend(job.encryption_key().map(str::to_owned));
                 (job.id.to_string(), u32::MAX)
             }
+            Error::Waiting(_) => (job.id.to_string(), u32::MAX),
             Error::Other(cairn_admin::Error::Service(error)) if error.is_unavailable() => {
                 (job.id.to_string(), u32::MAX)
             }

@@ -137,7 +137,7 @@ pub(crate) fn mkdir(parent: InodeId, name: &[u8], (mode, uid, gid): (u32, u32, u
 }
 
 /// The directory at the end of `names`. With `creates`, those that are missing are made.
-pub(crate) async fn walk(local: &Local, names: &[impl AsRef<[u8]>], creates: bool) -> Result<Attr> {
+pub async fn walk(local: &Local, names: &[impl AsRef<[u8]>], creates: bool) -> Result<Attr> {
     let mut at = attr(local, MdsRequest::GetAttr { inode: InodeId::ROOT }).await?;
     for (depth, name) in names.iter().enumerate() {
         let name: &[u8] = name.as_ref();
@@ -262,11 +262,7 @@ pub async fn clear(local: &Local, path: &str) -> Result<()> {
 }
 
 /// As [`remove_tree`], for the directory `inode`, which is `name` in `parent` unless it is gone.
-pub(crate) async fn remove_by_inode(
-    local: &Local,
-    (parent, name): (InodeId, &str),
-    inode: InodeId,
-) -> Result<RemovedTree> {
+pub async fn remove_by_inode(local: &Local, (parent, name): (InodeId, &str), inode: InodeId) -> Result<RemovedTree> {
     remove_from(local, Level { parent, name: name.into(), inode, path: name.to_owned(), refills: 0 }).await
 }
 

@@ -217,7 +217,7 @@ async fn count_kept(local: &Local, snapshot: DirectorySnapshot) -> Result<Option
 }
 
 /// The names of a path within a snapshot. The path of its directory itself is empty.
-fn names_within(file: &[u8]) -> Result<Vec<&[u8]>> {
+pub fn names_within(file: &[u8]) -> Result<Vec<&[u8]>> {
     check_path(file)?;
     Ok(file.split(|byte| *byte == b'/').filter(|name| !name.is_empty() && *name != b".").collect())
 }

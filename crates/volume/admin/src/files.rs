@@ -43,7 +43,8 @@ impl FileEntry {
     }
 }
 
-pub(crate) fn kind_name(kind: InodeKind) -> &'static str {
+/// `file`, `directory`, `symlink` or `special`.
+pub fn kind_name(kind: InodeKind) -> &'static str {
     match kind {
         InodeKind::File => "file",
         InodeKind::Directory => "directory",

@@ -8,20 +8,54 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// The version that is written.
+/// The version of a target, and of the backups of volumes and of the metadata.
 pub(crate) const VERSION: u32 = 1;
+/// The version of the backups of directories and buckets.
+const ARCHIVE_VERSION: u32 = 2;
 const SUFFIX: &str = ".manifest";
 const PROTECTION_SUFFIX: &str = ".protected";
 const CLUSTER_DIGITS: usize = 32;
 /// Digits of a cluster's id that the id of a backup shows.
 pub(crate) const SHOWN_DIGITS: usize = 8;
 
-/// The backups of one volume of one cluster. Only they share objects.
+/// What a series holds.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum SourceKind {
+    /// A volume, or the metadata.
+    #[default]
+    Volume,
+    Directory,
+    Bucket,
+}
+
+impl SourceKind {
+    pub fn is_volume(&self) -> bool {
+        *self == Self::Volume
+    }
+
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Volume => "volume",
+            Self::Directory => "directory",
+            Self::Bucket => "bucket",
+        }
+    }
+
+    /// The version of its manifests.
+    pub fn version(self) -> u32 {
+        if self.is_volume() { VERSION } else { ARCHIVE_VERSION }
+    }
+}
+
+/// The backups of one volume, directory or bucket of one cluster. Only they share objects.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Series {
     pub cluster: String,
-    /// The id of the volume, or [`Series::METADATA`].
+    /// The id of the volume or the bucket, the inode of the directory, or [`Series::METADATA`].
     pub volume: u64,
+    #[serde(default, skip_serializing_if = "SourceKind::is_volume")]
+    pub kind: SourceKind,
 }
 
 impl Series {
@@ -29,16 +63,36 @@ impl Series {
 
     /// That of a volume of this cluster.
     pub fn own(local: &Local, volume: u64) -> Self {
-        Self { cluster: local.client.cluster().unwrap_or_default().to_string(), volume }
+        Self { cluster: local.client.cluster().unwrap_or_default().to_string(), volume, kind: SourceKind::Volume }
+    }
+
+    /// The inverse of [`Series::name`].
+    pub fn of_name(cluster: &str, name: &str) -> Option<Self> {
+        let (kind, volume) = match name.split_once('-') {
+            None => (SourceKind::Volume, name.parse::<u64>()),
+            Some(("dir", inode)) => (SourceKind::Directory, inode.parse()),
+            Some(("bucket", id)) => (SourceKind::Bucket, u64::from_str_radix(id, 16)),
+            Some(_) => return None,
+        };
+        Some(Self { cluster: cluster.to_owned(), volume: volume.ok()?, kind })
+    }
+
+    /// Its name within its cluster. Release 0.3.0 passes over one that is not a number.
+    fn name(&self) -> String {
+        match self.kind {
+            SourceKind::Volume => self.volume.to_string(),
+            SourceKind::Directory => format!("dir-{}", self.volume),
+            SourceKind::Bucket => format!("bucket-{:016x}", self.volume),
+        }
     }
 
     pub fn is_own(&self, local: &Local) -> bool {
-        *self == Self::own(local, self.volume)
+        self.cluster == Self::own(local, self.volume).cluster
     }
 
     /// Its name in the records of this cluster.
     pub fn label(&self, local: &Local) -> String {
-        if self.is_own(local) { self.volume.to_string() } else { format!("{}-{}", self.cluster, self.volume) }
+        if self.is_own(local) { self.name() } else { format!("{}-{}", self.cluster, self.name()) }
     }
 
     pub fn backup(&self, time_ns: u64) -> BackupId {
@@ -46,7 +100,7 @@ impl Series {
     }
 
     pub fn directory(&self) -> String {
-        format!("{}/{}/", self.cluster, self.volume)
+        format!("{}/{}/", self.cluster, self.name())
     }
 }
 
@@ -77,7 +131,7 @@ impl BackupId {
     /// The inverse of [`BackupId::path`].
     pub fn of_path(path: &str) -> Option<Self> {
         let [cluster, volume, time] = *Vec::from_iter(path.strip_suffix(SUFFIX)?.split('/')) else { return None };
-        let id = Series { cluster: cluster.to_owned(), volume: volume.parse().ok()? }.backup(time_of(time)?);
+        let id = Series::of_name(cluster, volume)?.backup(time_of(time)?);
         let is_cluster = cluster.len() == CLUSTER_DIGITS && cluster.bytes().all(|byte| byte.is_ascii_hexdigit());
         (is_cluster && id.path() == path).then_some(id)
     }
@@ -85,7 +139,7 @@ impl BackupId {
 
 impl fmt::Display for BackupId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:.SHOWN_DIGITS$}-{}-{}", self.series.cluster, self.series.volume, stamp(self.time_ns))
+        write!(f, "{:.SHOWN_DIGITS$}-{}-{}", self.series.cluster, self.series.name(), stamp(self.time_ns))
     }
 }
 
@@ -110,6 +164,15 @@ pub(crate) struct VolumeSettings {
     pub template: Option<String>,
     pub encryption_key: Option<String>,
     pub tags: BTreeMap<String, String>,
+}
+
+/// What only the backup of a directory or a bucket has.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ArchiveRecord {
+    /// The number of inodes, or of versions and delete markers.
+    pub entries: u64,
+    /// The name of the user who owned the bucket.
+    pub owner: Option<String>,
 }
 
 /// Describes a complete backup.
@@ -138,6 +201,8 @@ pub struct Manifest {
     pub(crate) key: Option<String>,
     pub(crate) root: Reference,
     pub(crate) settings: VolumeSettings,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) archive: Option<ArchiveRecord>,
 }
 
 impl Manifest {
@@ -168,9 +233,36 @@ impl Manifest {
             return Err("is damaged: its checksum is wrong".to_owned());
         };
         let damaged = |error| format!("is damaged: {error}");
-        match serde_json::from_str::<Versioned>(line).map_err(damaged)?.version {
-            VERSION => serde_json::from_str(line).map_err(damaged),
-            other => Err(format!("has format version {other}; upgrade Cairn to read it")),
+        let manifest: Self = match serde_json::from_str::<Versioned>(line).map_err(damaged)?.version {
+            VERSION | ARCHIVE_VERSION => serde_json::from_str(line).map_err(damaged)?,
+            other => return Err(format!("has format version {other}; upgrade Cairn to read it")),
+        };
+        let kind = manifest.id.series.kind;
+        if manifest.version != kind.version() || manifest.archive.is_none() != kind.is_volume() {
+            return Err(format!("is damaged: it is not that of a {}", kind.name()));
         }
+        Ok(manifest)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_series_of_a_volume_is_named_by_a_number() {
+        let cluster = "a".repeat(CLUSTER_DIGITS);
+        let path = |name: &str| format!("{cluster}/{name}/19700101T000001.000Z.manifest");
+        for (name, kind) in [
+            ("26", SourceKind::Volume),
+            ("dir-26", SourceKind::Directory),
+            ("bucket-000000000000001a", SourceKind::Bucket),
+        ] {
+            let id = Series { cluster: cluster.clone(), volume: 26, kind }.backup(1_000_000_000);
+            assert_eq!(BackupId::of_path(&path(name)), Some(id.clone()));
+            assert_eq!(id.to_string(), format!("aaaaaaaa-{name}-19700101T000001.000Z"));
+            assert_eq!(serde_json::to_string(&id).unwrap().contains("kind"), !kind.is_volume());
+        }
+        assert!(["dir-026", "bucket-1a", "other-26"].iter().all(|name| BackupId::of_path(&path(name)).is_none()));
     }
 }

@@ -1,14 +1,23 @@
 //! What is stored on a target: `docs/formats/backup.md`. The parsers take any bytes.
 
 mod blocks;
+mod bundle;
+mod catalogue;
+pub(crate) mod codec;
 mod index;
 mod manifest;
+pub(crate) mod rows;
 
 pub(crate) use blocks::Blocks;
+pub use bundle::Bundle;
+pub use catalogue::{CataloguePage, Content, RowRef};
+pub(crate) use catalogue::{Row, Value};
 pub(crate) use index::{Change, Part};
 pub use index::{Page, Reference, Root};
 pub use manifest::Manifest;
-pub(crate) use manifest::{BackupId, SHOWN_DIGITS, Series, SnapshotRecord, VERSION, VolumeSettings};
+pub(crate) use manifest::{ArchiveRecord, BackupId, SHOWN_DIGITS, Series, SnapshotRecord, SourceKind};
+pub(crate) use manifest::{VERSION, VolumeSettings};
+pub use rows::{Entry, Node, version_key, version_of};
 
 /// Bytes of a volume whose blocks go into one object.
 pub(crate) const SEGMENT_SIZE: u64 = 1 << 20;

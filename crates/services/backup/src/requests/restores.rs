@@ -16,17 +16,17 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use utoipa::ToSchema;
 
-/// Volumes to create from backups.
+/// Volumes, directories and buckets to create from backups.
 #[derive(Clone, Debug, Default, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct NewRestore {
-    /// Ids of backups, `VOLUME@SNAPSHOT`, or names of volumes, which mean their newest backups.
+    /// Ids of backups, or `VOLUME@SNAPSHOT`. A volume, the path of a directory or `bucket/NAME` means its newest.
     pub backups: Vec<String>,
     /// Adds the newest backups of the volumes that had all of these tags.
     pub tags: Vec<String>,
-    /// Takes the newest backup of every volume.
+    /// Takes the newest backup of every volume, directory and bucket.
     pub all: bool,
-    /// The name of the new volume, if there is only one. The default is the name that it had.
+    /// The name of the new volume or of the bucket, if there is only one. The default is the name that it had.
     pub name: Option<String>,
     /// It is appended to the name and to the tag `vm` of each volume, so that a group can stand beside its originals.
     pub suffix: Option<String>,
@@ -44,6 +44,22 @@ pub struct NewRestore {
     pub tier: Option<u8>,
     /// Most bytes per second; 0 for no limit.
     pub bandwidth_limit: u64,
+    /// Restores only this file or directory. It is relative to the directory of the backup.
+    pub path: Option<String>,
+    /// The same in hexadecimal, for a path that is not UTF-8.
+    pub path_hex: Option<String>,
+    /// The path in the cluster that the file or directory gets. The default is the one that it had.
+    pub to: Option<String>,
+    /// Restores only the object with this key. A bucket that exists gets only its current version, as a new one.
+    pub key: Option<String>,
+    /// Restores only this version of it.
+    pub version_id: Option<String>,
+    /// As `key`, for all objects whose keys begin like this.
+    pub prefix: Option<String>,
+    /// The S3 user who owns the new buckets. The default is the one with the name of each former owner.
+    pub owner: Option<String>,
+    /// The file of `path` replaces another file, and the objects of `key` or `prefix` replace others.
+    pub overwrite: bool,
 }
 
 /// What a restore has begun.
@@ -58,7 +74,7 @@ pub struct Restoring {
 }
 
 impl NewRestore {
-    fn name_of(&self, original: &str) -> String {
+    pub(super) fn name_of(&self, original: &str) -> String {
         self.name.clone().unwrap_or_else(|| format!("{original}{}", self.suffix.as_deref().unwrap_or_default()))
     }
 
@@ -128,10 +144,11 @@ impl NewRestore {
     }
 }
 
-/// Queues a job for each volume. No existing volume is changed.
+/// Queues a job for each backup. Nothing that exists is changed, except with `overwrite`.
 pub async fn restore(local: &Local, target: &str, new: &NewRestore) -> Result<Restoring> {
     new.check()?;
     let Everything { backups: chosen, mut skipped, mut warnings } = new.choose(local, target).await?;
+    new.check_parts(&chosen)?;
     if new.name.is_some() && chosen.len() > 1 {
         return Err(Error::Invalid(format!(
             "a name is for one volume, and this restores {}; give a suffix",
@@ -143,7 +160,7 @@ pub async fn restore(local: &Local, target: &str, new: &NewRestore) -> Result<Re
         (Layout::fetch(&local.client).await?, Placement::of_inode(&local.client, InodeId::ROOT).await?);
     let (queued, mut names) = (backup_jobs::queued(&store).await?, BTreeSet::new());
     for manifest in chosen {
-        let (id, name) = (manifest.id.clone(), new.name_of(&manifest.name));
+        let (id, name, kind) = (manifest.id.clone(), new.destination(&manifest)?, manifest.id.series.kind);
         if id.series.volume == Series::METADATA {
             return Err(Error::Invalid(format!("{id} holds metadata; get it with `cairn backup fetch-metadata`")));
         }
@@ -157,22 +174,33 @@ pub async fn restore(local: &Local, target: &str, new: &NewRestore) -> Result<Re
             }
             continue;
         }
-        let is_free = match running.is_none() && names.insert(name.clone()) {
-            true => restore::check_name(local, &name).await,
-            false => Err(Error::Exists(format!("a volume named {name} is being restored already; give another name"))),
+        let task = match running.is_none() && names.insert(name.clone()) {
+            true if kind.is_volume() => {
+                restore::check_name(local, &name).await.map(|()| Task::Restore(new.task(manifest)))
+            }
+            true => new.archive_task(local, &manifest).await,
+            false => {
+                let what = kind.name();
+                Err(Error::Exists(format!("a {what} named {name} is being restored already; give another name")))
+            }
         };
-        match is_free {
+        let task = match task {
             Err(Error::Exists(_)) if new.all => {
-                warnings.push(format!("{name} ({id}) is left out, because a volume has that name"));
+                warnings.push(format!("{name} ({id}) is left out, because a {} has that name", kind.name()));
                 continue;
             }
-            is_free => is_free?,
+            Err(Error::NotFound(why) | Error::Invalid(why)) if new.all && !kind.is_volume() => {
+                skipped.push(format!("{name} ({id}): {why}"));
+                continue;
+            }
+            task => task?,
+        };
+        if let Task::Restore(task) = &task {
+            layout.require_writable(root, &restore::placement(&task.settings)?).map_err(|error| {
+                Error::Refused(format!("{name}: {error}; restore it with fewer replicas or a smaller failure domain"))
+            })?;
         }
-        let task = new.task(manifest);
-        layout.require_writable(root, &restore::placement(&task.settings)?).map_err(|error| {
-            Error::Refused(format!("{name}: {error}; restore it with fewer replicas or a smaller failure domain"))
-        })?;
-        let job = tasks::job(local, target, (&id.series, &name), &Task::Restore(task));
+        let job = tasks::job(local, target, (&id.series, &name), &task);
         jobs.push(BackupJob { subject: format!("{name} from {id}"), bandwidth_limit: new.bandwidth_limit, ..job });
     }
     earlier.extend(backup_jobs::submit(&store, jobs).await?);

@@ -1,20 +1,26 @@
 //! What jobs do. Each can be stopped at any point, and run again by any agent.
 
+pub(crate) mod archive;
+mod lineage;
 pub(crate) mod prune;
 pub(crate) mod restore;
 pub(crate) mod save;
 pub(crate) mod verify;
 
+use crate::access::Access;
+use crate::archive::Journal;
 use crate::format::{BackupId, Series};
 use crate::repository::Repository;
 use crate::{Error, Result, metadata, targets};
 use cairn_admin::Local;
 use cairn_admin::backup_jobs::{self, BackupJob, Kind, PROGRESS, Progress, State};
 use cairn_service::{Batch, Store};
+use futures::future::LocalBoxFuture;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
+use std::rc::Rc;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -40,6 +46,9 @@ pub(crate) enum Task {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         unfinished: Option<BackupId>,
     },
+    SaveArchive(archive::save::Save),
+    RestoreDirectory(archive::restore_directory::Restore),
+    RestoreBucket(archive::restore_bucket::Restore),
 }
 
 impl Task {
@@ -51,6 +60,17 @@ impl Task {
     pub fn into_read(self) -> Option<BackupId> {
         match self {
             Self::Restore(restore::Restore { backup, .. }) | Self::Verify { backup } => Some(backup),
+            Self::RestoreDirectory(task) => Some(task.backup),
+            Self::RestoreBucket(task) => Some(task.backup),
+            _ => None,
+        }
+    }
+
+    /// The policy for which it makes a backup.
+    pub fn into_policy(self) -> Option<String> {
+        match self {
+            Self::Save(task) => task.policy,
+            Self::SaveArchive(task) => task.policy,
             _ => None,
         }
     }
@@ -61,8 +81,8 @@ pub(crate) fn job(local: &Local, target: &str, (series, volume): (&Series, &str)
     BackupJob {
         id: 0,
         kind: match task {
-            Task::Save(_) | Task::Metadata { .. } => Kind::Backup,
-            Task::Restore(_) => Kind::Restore,
+            Task::Save(_) | Task::SaveArchive(_) | Task::Metadata { .. } => Kind::Backup,
+            Task::Restore(_) | Task::RestoreDirectory(_) | Task::RestoreBucket(_) => Kind::Restore,
             Task::Verify { .. } => Kind::Verify,
             Task::Prune { .. } => Kind::Prune,
         },
@@ -88,6 +108,7 @@ pub(crate) async fn backups_in_use(store: &Store, target: &str) -> cairn_admin::
 pub(crate) struct Attempt {
     pub local: Local,
     pub store: Store,
+    pub access: Rc<Access>,
     pub job: BackupJob,
     /// The key and the revision of its claim.
     pub claim: (String, u64),
@@ -99,10 +120,10 @@ pub(crate) struct Attempt {
 }
 
 impl Attempt {
-    pub fn new(local: &Local, store: &Store, job: BackupJob, claim: (String, u64)) -> Self {
+    pub fn new(local: &Local, store: &Store, access: Rc<Access>, job: BackupJob, claim: (String, u64)) -> Self {
         let (progress, saved) = (RefCell::default(), Cell::new(Instant::now()));
         let (remarks, repository) = Default::default();
-        Self { local: local.clone(), store: store.clone(), job, claim, progress, remarks, saved, repository }
+        Self { local: local.clone(), store: store.clone(), access, job, claim, progress, remarks, saved, repository }
     }
 
     /// A batch that commits only while this attempt has the claim.
@@ -151,18 +172,27 @@ impl Attempt {
         Ok(repository)
     }
 
-    /// True for the backup of a volume that was deleted meanwhile. Nobody can make up for that one.
+    /// True for the backup of a volume or a bucket that was deleted meanwhile. Nobody can make up for that one.
     pub async fn is_volume_gone(&self) -> bool {
-        let Ok(Task::Save(task)) = Task::of(&self.job) else { return false };
+        let task = match Task::of(&self.job) {
+            Ok(Task::Save(task)) => task,
+            Ok(Task::SaveArchive(task)) => return task.origin.is_gone(&self.local).await,
+            _ => return false,
+        };
         let found = self.local.cluster.volume(&task.volume.to_string()).await;
         found.is_err_and(|error| error.is_not_found())
     }
 
+    /// The time of the backup that it makes, once that has begun.
+    pub fn time_ns(&self) -> Option<u64> {
+        self.progress.borrow().checkpoint["time_ns"].as_u64().filter(|_| self.job.kind == Kind::Backup)
+    }
+
     /// The subject of a job that is done. That of a backup gains its id.
     pub fn final_subject(&self) -> String {
-        let time_ns = self.progress.borrow().checkpoint["time_ns"].as_u64().filter(|_| self.job.kind == Kind::Backup);
-        let subject = match time_ns.zip(self.job.series.parse().ok()) {
-            Some((time, volume)) => format!("{} ({})", self.job.subject, Series::own(&self.local, volume).backup(time)),
+        let series = Series::of_name(&Series::own(&self.local, Series::METADATA).cluster, &self.job.series);
+        let subject = match self.time_ns().zip(series) {
+            Some((time_ns, series)) => format!("{} ({})", self.job.subject, series.backup(time_ns)),
             None => self.job.subject.clone(),
         };
         self.remarks.borrow().iter().take(REMARKS_MAX).fold(subject, |subject, remark| format!("{subject}; {remark}"))
@@ -176,6 +206,9 @@ impl Attempt {
             Task::Restore(task) => Box::pin(restore::run(self, &task)).await,
             Task::Verify { backup } => Box::pin(verify::run(self, &backup)).await,
             Task::Prune { backups, unfinished } => Box::pin(prune::run(self, &backups, unfinished.as_ref())).await,
+            Task::SaveArchive(task) => Box::pin(archive::save::run(self, &task)).await,
+            Task::RestoreDirectory(task) => Box::pin(archive::restore_directory::run(self, &task)).await,
+            Task::RestoreBucket(task) => Box::pin(archive::restore_bucket::run(self, &task)).await,
         }
     }
 
@@ -189,6 +222,24 @@ impl Attempt {
                 None => Ok(()),
             },
             Task::Verify { .. } | Task::Prune { .. } => Ok(()),
+            Task::SaveArchive(task) => Box::pin(archive::save::abandon(self, &task)).await,
+            Task::RestoreDirectory(task) => Box::pin(archive::restore_directory::abandon(self, &task)).await,
+            Task::RestoreBucket(task) => Box::pin(archive::restore_bucket::abandon(self, &task)).await,
         }
+    }
+
+    /// A name for what a restore has not finished. No other job has it.
+    pub fn unique_name(&self, prefix: &str) -> String {
+        format!("{prefix}-{}-{}", self.job.id, self.job.created_ns / 1_000_000_000)
+    }
+}
+
+impl Journal for Attempt {
+    fn is_due(&self) -> bool {
+        self.is_checkpoint_due()
+    }
+
+    fn record(&self, progress: (u64, u64), checkpoint: serde_json::Value) -> LocalBoxFuture<'_, Result<()>> {
+        Box::pin(async move { self.save(progress, &checkpoint).await })
     }
 }

@@ -179,7 +179,7 @@ pub(super) async fn examine(attempt: &Attempt, repository: &Repository, backup: 
 }
 
 /// Deletes what one backup has written, except for the marked objects.
-async fn sweep(repository: &Repository, id: &BackupId, marks: &Marks) -> Result<()> {
+pub(crate) async fn sweep(repository: &Repository, id: &BackupId, marks: &Marks) -> Result<()> {
     let (storage, directory) =
         (&repository.storage, format!("{}{}/", objects::directory(&id.series), stamp(id.time_ns)));
     for group in storage.list(directory.clone(), Depth::Children).await?.iter().filter(|it| it.ends_with('/')) {

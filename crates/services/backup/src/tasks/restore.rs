@@ -81,7 +81,7 @@ pub(crate) fn placement(stored: &VolumeSettings) -> cairn_admin::Result<Settings
 
 /// Policies pass over names that begin like this.
 fn temporary_name(attempt: &Attempt) -> String {
-    format!(".incoming-restore-{}-{}", attempt.job.id, attempt.job.created_ns / 1_000_000_000)
+    attempt.unique_name(".incoming-restore")
 }
 
 async fn find(local: &Local, name: &str) -> Result<Option<VolumeInfo>> {

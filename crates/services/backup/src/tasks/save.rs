@@ -1,25 +1,20 @@
 //! Sends a snapshot to a target: all of it, or what differs from the snapshot of an earlier backup.
 
-mod changes;
-
-use super::{Attempt, Task, backups_in_use, prune, verify};
-use crate::format::{BackupId, Blocks, Change, Manifest, Part, Reference, SEGMENT_SIZE, Series};
+use super::lineage::{Lineage, increments_after};
+use super::{Attempt, Task, prune};
+use crate::changes::Changes;
+use crate::format::{BackupId, Blocks, Manifest, Reference, SEGMENT_SIZE, Series};
 use crate::format::{SnapshotRecord, VERSION, VolumeSettings};
-use crate::repository::Repository;
 use crate::requests::now_ns;
 use crate::storage::REQUESTS_MAX;
 use crate::tree::{Tree, Uploader};
-use crate::{Error, Result, checks, health, keys, newest, policies, presence};
+use crate::{Error, Result, keys, newest};
 use cairn_admin::{Local, backup_jobs, transfer, volumes};
 use cairn_env::block::{BlockOp, BlockReply};
 use cairn_types::{BLOCK_SIZE, VolumeId};
 use cairn_wire::mds::layers::{ChainOf, SnapshotInfo};
-use changes::Changes;
-use futures::{StreamExt, TryStreamExt};
 use serde::{Deserialize, Serialize};
 
-/// The newest backups that are tried as the base.
-const BASES_MAX: usize = 64;
 /// The offset of a checkpoint whose tree is complete.
 const COMPLETE: u64 = u64::MAX;
 
@@ -92,14 +87,9 @@ fn record(snapshot: &SnapshotInfo) -> SnapshotRecord {
 struct Saving<'a> {
     attempt: &'a Attempt,
     task: &'a Save,
-    repository: Repository,
-    series: Series,
+    lineage: Lineage<'a>,
     snapshots: Vec<SnapshotInfo>,
     snapshot: SnapshotInfo,
-    /// Backups up to this time are no base.
-    damaged_ns: u64,
-    /// Its policy, while that has this target.
-    policy: Option<policies::BackupPolicy>,
 }
 
 pub(super) async fn run(attempt: &Attempt, task: &Save) -> Result<()> {
@@ -108,21 +98,12 @@ pub(super) async fn run(attempt: &Attempt, task: &Save) -> Result<()> {
     let snapshots = local.cluster.snapshots(Some(volume)).await;
     let snapshots = snapshots.map_err(|error| if error.is_not_found() { gone() } else { error.into() })?;
     let snapshot = snapshots.iter().find(|it| it.label.id.to_string() == task.snapshot).cloned().ok_or_else(gone)?;
-    let (repository, series) = (attempt.repository().await?, Series::own(local, task.volume));
-    let damaged_ns = health::damaged_until(&attempt.store, job).await?;
-    let policy = match &task.policy {
-        Some(name) => policies::find(&attempt.store, name).await?.filter(|policy| policy.target == job.target),
-        None => None,
-    };
-    let saving = Saving { attempt, task, repository, series, snapshots, snapshot, damaged_ns, policy };
+    let lineage = Lineage::new(attempt, Series::own(local, task.volume), &task.key, &task.policy).await?;
+    let saving = Saving { attempt, task, lineage, snapshots, snapshot };
     if !attempt.checkpoint::<Checkpoint>().is_some_and(|it| it.is_published) {
         match saving.send(saving.resume().await?, task.full).await {
             Err(Error::Damaged(why)) => {
-                tracing::warn!("the backup of {} starts again in full: {why}", job.volume);
-                if let Some(base) = saving.base_of(attempt.checkpoint::<Checkpoint>().and_then(|it| it.base_ns)).await?
-                {
-                    prune::examine(attempt, &saving.repository, &base).await?;
-                }
+                saving.lineage.give_up_base(attempt.checkpoint::<Checkpoint>().and_then(|it| it.base_ns), &why).await?;
                 saving.send(None, true).await?;
             }
             sent => sent?,
@@ -132,71 +113,33 @@ pub(super) async fn run(attempt: &Attempt, task: &Save) -> Result<()> {
 }
 
 impl Saving<'_> {
-    /// The manifest of the backup of this time, if it can be read.
-    async fn base_of(&self, time_ns: Option<u64>) -> Result<Option<Manifest>> {
-        let Some(id) = time_ns.map(|time_ns| self.series.backup(time_ns)) else { return Ok(None) };
-        match self.repository.find(&id).await {
-            Err(Error::Damaged(why)) => checks::note_damage(self.attempt, &id, &why).await.map(|()| None),
-            found => found,
-        }
-    }
-
-    /// Fails if the base has lost objects, since this backup would lack them too.
-    async fn check_base(&self, base_ns: Option<u64>) -> Result<()> {
-        let (Some(base), storage) = (self.base_of(base_ns).await?, &self.repository.storage) else { return Ok(()) };
-        presence::check(storage, &keys::objects_of(&self.attempt.local, storage, &base, 0).await?, &base).await
-    }
-
-    /// The manifest and the snapshot of a backup that this one can build on.
-    async fn base(&self, time_ns: u64) -> Result<Option<(Manifest, SnapshotInfo)>> {
-        if time_ns <= self.damaged_ns {
-            return Ok(None);
-        }
-        let manifest = self.base_of(Some(time_ns)).await?.filter(|manifest| manifest.key == self.task.key);
-        let Some(manifest) = manifest else { return Ok(None) };
+    /// The snapshot that a backup holds, if the volume still has it.
+    fn snapshot_of(&self, manifest: &Manifest) -> Option<SnapshotInfo> {
         let wanted = manifest.snapshot.as_ref().map(|it| (it.id.clone(), it.created_ns));
-        let found = self.snapshots.iter().find(|it| Some((it.label.id.to_string(), it.label.created_ns)) == wanted);
-        Ok(found.map(|snapshot| (manifest, snapshot.clone())))
+        self.snapshots.iter().find(|it| Some((it.label.id.to_string(), it.label.created_ns)) == wanted).cloned()
     }
 
     /// The checkpoint of an earlier attempt, unless its base is gone.
     async fn resume(&self) -> Result<Option<(Checkpoint, Option<SnapshotInfo>)>> {
         let Some(checkpoint) = self.attempt.checkpoint::<Checkpoint>() else { return Ok(None) };
         let Some(base_ns) = checkpoint.base_ns else { return Ok(Some((checkpoint, None))) };
-        Ok(self.base(base_ns).await?.map(|(_, snapshot)| (checkpoint, Some(snapshot))))
+        let base = self.lineage.base(base_ns).await?.and_then(|manifest| self.snapshot_of(&manifest));
+        Ok(base.map(|snapshot| (checkpoint, Some(snapshot))))
     }
 
     async fn begin(&self, is_full: bool) -> Result<(Checkpoint, Option<SnapshotInfo>)> {
         if let Some(earlier) = self.attempt.checkpoint::<Checkpoint>() {
-            self.discard(&earlier).await?;
+            self.lineage.discard(earlier.time_ns, &Checkpoint { base_ns: Some(0), ..earlier }).await?;
         }
-        let ids = self.repository.ids(Some(&self.series)).await?;
-        newest::check(self.attempt, &self.series, &ids).await?;
-        let (time_ns, mut base) = (next_time(&ids), None);
-        for id in ids.iter().rev().take(if is_full { 0 } else { BASES_MAX }) {
-            base = self.base(id.time_ns).await?;
-            if base.is_some() {
-                break;
-            }
-        }
-        let full_every = self.policy.as_ref().and_then(|policy| policy.full_every).unwrap_or(u32::MAX);
-        let base = base.filter(|(manifest, _)| manifest.increments.saturating_add(1) < full_every);
-        let increments = base.as_ref().map_or(0, |(manifest, _)| manifest.increments + 1);
-        let (base_ns, root) = base.as_ref().map(|(manifest, _)| (manifest.id.time_ns, manifest.root)).unzip();
+        let (time_ns, base) = self.lineage.begin(is_full, |manifest| self.snapshot_of(manifest).is_some()).await?;
+        let increments = increments_after(base.as_ref());
+        let (base_ns, root) = base.as_ref().map(|manifest| (manifest.id.time_ns, manifest.root)).unzip();
         let checkpoint = Checkpoint { time_ns, base_ns, increments, root, offset: 0, sent: 0, is_published: false };
-        Ok((checkpoint, base.map(|(_, snapshot)| snapshot)))
-    }
-
-    /// Removes a backup that is begun again. The checkpoint goes before the objects that it names.
-    async fn discard(&self, earlier: &Checkpoint) -> Result<()> {
-        let id = self.series.backup(earlier.time_ns);
-        self.attempt.save((0, 0), &Checkpoint { base_ns: Some(0), ..*earlier }).await?;
-        self.repository.retract(&id).await?;
-        prune::abandon(self.attempt, &id).await
+        Ok((checkpoint, base.and_then(|manifest| self.snapshot_of(&manifest))))
     }
 
     async fn send(&self, resumed: Option<(Checkpoint, Option<SnapshotInfo>)>, is_full: bool) -> Result<()> {
-        let Self { attempt, task, repository, series, snapshot, .. } = self;
+        let Self { attempt, task, lineage: Lineage { repository, series, .. }, snapshot, .. } = self;
         let (local, cluster) = (&attempt.local, &attempt.local.cluster);
         let volume_key = cluster.encryption(ChainOf::Layer(snapshot.layer)).await?.map(|it| it.key.to_string());
         for id in task.key.iter().chain(&volume_key) {
@@ -216,12 +159,12 @@ impl Saving<'_> {
         let objects = keys::objects(local, (&repository.storage, series), task.key.as_deref(), limit).await?;
         let uploader = Uploader::new(objects, checkpoint.time_ns, checkpoint.sent);
         let mut tree = Tree::load(&uploader, checkpoint.root).await?;
-        let check = self.check_base(checkpoint.base_ns);
+        let check = self.lineage.check_base(checkpoint.base_ns);
         let copy = async {
             if checkpoint.offset == COMPLETE {
                 return Ok(());
             }
-            let changes = Changes::new(cluster, (from, to), checkpoint.offset, snapshot.size).await?;
+            let changes = Changes::between(cluster, (from, to), checkpoint.offset, snapshot.size).await?;
             self.copy(changes, (&uploader, &mut tree), &mut checkpoint, total).await
         };
         futures::future::try_join(Box::pin(copy), Box::pin(check)).await?;
@@ -232,40 +175,23 @@ impl Saving<'_> {
 
     async fn copy(
         &self,
-        mut changes: Changes,
+        changes: Changes<'_>,
         (uploader, tree): (&Uploader, &mut Tree),
         checkpoint: &mut Checkpoint,
         total: u64,
     ) -> Result<()> {
         let attempt = self.attempt;
         let source = attempt.local.cluster.open(ChainOf::Layer(self.snapshot.layer), true).await?;
+        let before = attempt.done();
         let mut save = async |tree: &mut Tree, offset: u64, done: u64| {
             (checkpoint.root, checkpoint.offset) = (Some(tree.store(uploader).await?), offset);
             checkpoint.sent = uploader.sent.get();
-            attempt.save((done.min(total), total), &*checkpoint).await?;
+            attempt.save(((before + done).min(total), total), &*checkpoint).await?;
             tree.tidy(uploader).await;
             Ok::<_, Error>(())
         };
-        let mut done = attempt.done();
-        while let Some((number, segments)) = changes.next_page().await? {
-            let mut page = tree.page(uploader, number).await?;
-            let with_parts = |(segment, change)| (segment, change, page.0.get(&segment).cloned().unwrap_or_default());
-            let mut sent = futures::stream::iter(Vec::from_iter(segments.into_iter().map(with_parts)))
-                .map(|(segment, change, parts)| send_segment(&source, uploader, segment, change, parts))
-                .buffered(REQUESTS_MAX);
-            let mut is_stored = true;
-            while let Some((segment, size, parts)) = sent.try_next().await? {
-                page.0.insert(segment, parts);
-                (done, is_stored) = (done + size, attempt.is_checkpoint_due());
-                if is_stored {
-                    tree.set_page(uploader, number, &page).await?;
-                    save(tree, (segment + 1) * SEGMENT_SIZE, done).await?;
-                }
-            }
-            if !is_stored {
-                tree.set_page(uploader, number, &page).await?;
-            }
-        }
+        let blocks = async |segment: u64, blocks: Blocks| read(&source, segment, blocks).await;
+        changes.send((uploader, &mut *tree), (blocks, REQUESTS_MAX), || attempt.is_checkpoint_due(), &mut save).await?;
         save(tree, COMPLETE, total).await
     }
 
@@ -274,7 +200,7 @@ impl Saving<'_> {
         let volume = volumes::get(local, self.snapshot.volume).await?;
         let manifest = Manifest {
             version: VERSION,
-            id: self.series.backup(checkpoint.time_ns),
+            id: self.lineage.series.backup(checkpoint.time_ns),
             cluster_name: cairn_admin::cluster::stat(&local.client).await?.name,
             name: self.attempt.job.volume.clone(),
             snapshot: Some(record(&self.snapshot)),
@@ -300,20 +226,9 @@ impl Saving<'_> {
                 encryption_key: volume.encryption_key,
                 tags: volume.tags,
             },
+            archive: None,
         };
-        // Whoever deletes the base removes its manifest and then looks for others. This does the opposite, so one of
-        // the two sees the other.
-        let is_base_gone = async || match checkpoint.base_ns {
-            Some(time_ns) => Ok::<_, Error>(self.repository.find(&self.series.backup(time_ns)).await?.is_none()),
-            None => Ok(false),
-        };
-        if !is_base_gone().await? {
-            self.repository.publish(&manifest).await?;
-            if !is_base_gone().await? {
-                return Ok(());
-            }
-        }
-        Err(Error::Damaged("the backup that it builds on was deleted".to_owned()))
+        self.lineage.publish(&manifest).await
     }
 
     /// Deletes the snapshots that this one replaces as the base, and the backups that its policy no longer keeps.
@@ -330,42 +245,8 @@ impl Saving<'_> {
             };
             delete_snapshots(local, Some(self.snapshot.volume), &job.target, is_unused).await?;
         }
-        let Some(policy) = &self.policy else { return Ok(()) };
-        // A backup can take hours, and what counts is the retention as it is now.
-        let current = policies::find(store, &policy.name).await?.filter(|policy| policy.target == job.target);
-        let Some(policy) = current else { return Ok(()) };
-        if policy.is_verification_due(health::last_of_policy(store, job, &policy.name).await?, job.created_ns) {
-            self.queue_verification().await?;
-        }
-        let rules = (Some(&policy.name), policy.keep, policy.time_zone.as_deref());
-        prune::expire(self.attempt, &self.repository, &self.series, rules).await
+        self.lineage.apply_policy().await
     }
-
-    async fn queue_verification(&self) -> Result<()> {
-        let Attempt { local, store, job, .. } = self.attempt;
-        let Some(id) = self.attempt.checkpoint::<Checkpoint>().map(|it| self.series.backup(it.time_ns)) else {
-            return Ok(());
-        };
-        // An earlier attempt may have come this far.
-        if !backups_in_use(store, &job.target).await?.contains_key(&id) {
-            let job = verify::job(local, &job.target, (&id, &job.volume), job.bandwidth_limit);
-            backup_jobs::submit(store, vec![job]).await?;
-        }
-        Ok(())
-    }
-}
-
-/// Returns the segment, its changed bytes and its new parts.
-async fn send_segment(
-    source: &cairn_export::Volume,
-    uploader: &Uploader,
-    segment: u64,
-    change: Change,
-    mut parts: Vec<Part>,
-) -> Result<(u64, u64, Vec<Part>)> {
-    let blocks = change.apply(&mut parts);
-    parts.extend(uploader.part(blocks, read(source, segment, blocks).await?).await?);
-    Ok((segment, (change.written.count() * BLOCK_SIZE) as u64, parts))
 }
 
 async fn read(source: &cairn_export::Volume, segment: u64, blocks: Blocks) -> Result<Vec<u8>> {

@@ -1,9 +1,10 @@
 //! Reads every object of a backup, as a restore would.
 
 use super::Attempt;
-use crate::format::{BackupId, Part, SEGMENT_SIZE};
+use crate::format::{BackupId, Manifest, Part, SEGMENT_SIZE};
+use crate::objects::Objects;
 use crate::storage::REQUESTS_MAX;
-use crate::{Error, Result, checks, keys, tree};
+use crate::{Error, Result, archive, checks, keys, presence, tree};
 use cairn_admin::Local;
 use cairn_admin::backup_jobs::BackupJob;
 use futures::StreamExt;
@@ -23,6 +24,25 @@ pub(super) async fn run(attempt: &Attempt, backup: &BackupId) -> Result<()> {
     let repository = attempt.repository().await?;
     let manifest = repository.manifest(backup).await?;
     let objects = keys::objects_of(&attempt.local, &repository.storage, &manifest, attempt.job.bandwidth_limit).await?;
+    if backup.series.kind.is_volume() {
+        read_volume(attempt, &objects, &manifest).await?;
+    } else {
+        archive::verify(attempt, (&objects, &manifest), attempt.checkpoint().unwrap_or_default()).await?;
+        // A restore passes over the pages that only the next backup needs.
+        presence::check(&repository.storage, &objects, &manifest).await?;
+    }
+    // A new cluster would need the keys too.
+    for id in manifest.key.iter().chain(&manifest.settings.encryption_key) {
+        if backup.series.is_own(&attempt.local) {
+            keys::publish(attempt, &repository.storage, &backup.series, id).await?;
+        }
+        keys::fetch(&repository.storage, &backup.series, id).await?;
+    }
+    checks::record(attempt, backup, None).await
+}
+
+async fn read_volume(attempt: &Attempt, objects: &Objects, manifest: &Manifest) -> Result<()> {
+    let backup = &manifest.id;
     let (root, total) = (objects.root(manifest.root).await?, manifest.data_size);
     let (mut checkpoint, mut done) = (attempt.checkpoint::<Checkpoint>().unwrap_or_default(), attempt.done());
     attempt.save((done, total), &checkpoint).await?;
@@ -39,7 +59,7 @@ pub(super) async fn run(attempt: &Attempt, backup: &BackupId) -> Result<()> {
         }
         (Some((segment + 1) * SEGMENT_SIZE), sizes)
     };
-    let segments = tree::segments(&objects, &root, checkpoint.offset);
+    let segments = tree::segments(objects, &root, checkpoint.offset);
     let mut checked = Box::pin(segments.map(&read).buffered(REQUESTS_MAX));
     while let Some((end, sizes)) = checked.next().await {
         for size in sizes {
@@ -61,14 +81,7 @@ pub(super) async fn run(attempt: &Attempt, backup: &BackupId) -> Result<()> {
     if damaged > 0 {
         return Err(Error::Damaged(format!("{damaged} object(s) of backup {backup} are bad: {}", named.join("; "))));
     }
-    // A new cluster would need the keys too.
-    for id in manifest.key.iter().chain(&manifest.settings.encryption_key) {
-        if backup.series.is_own(&attempt.local) {
-            keys::publish(attempt, &repository.storage, &backup.series, id).await?;
-        }
-        keys::fetch(&repository.storage, &backup.series, id).await?;
-    }
-    checks::record(attempt, backup, None).await
+    Ok(())
 }
 
 /// A job that verifies one backup of a volume with this name.

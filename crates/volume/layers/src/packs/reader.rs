@@ -53,7 +53,12 @@ fn body_range(pointer: &Pointer) -> Range<u64> {
 impl PackReader {
     /// A reader with empty caches.
     pub fn new(cluster: &Cluster) -> Self {
-        let (views, pieces) = (Cache::new(PACKS_MAX), Cache::new(CACHE_SIZE_MAX));
+        Self::with_cache(cluster, CACHE_SIZE_MAX)
+    }
+
+    /// A reader that caches at most so many bytes.
+    pub fn with_cache(cluster: &Cluster, size_max: usize) -> Self {
+        let (views, pieces) = (Cache::new(PACKS_MAX), Cache::new(size_max));
         Self { cluster: cluster.clone(), cancel: Cancel::default(), views, pieces, touched: RefCell::default() }
     }
 

@@ -1,0 +1,121 @@
+//! What has changed in a volume or a large file, one page of the index at a time, and how it is sent.
+
+use crate::Result;
+use crate::format::{Blocks, Change, PAGE_SPAN, Part, SEGMENT_SIZE};
+use crate::tree::{Tree, Uploader};
+use cairn_env::block::Extent;
+use cairn_export::Cluster;
+use cairn_layers::admin::Diff;
+use cairn_types::{BLOCK_SIZE, BLOCK_SIZE_U64};
+use cairn_wire::mds::layers::ChainOf;
+use futures::stream::LocalBoxStream;
+use futures::{StreamExt, TryStreamExt};
+use std::collections::{BTreeMap, VecDeque};
+
+pub(crate) struct Changes<'a> {
+    more: LocalBoxStream<'a, Result<Vec<Extent>>>,
+    extents: VecDeque<Extent>,
+    /// Everything before this byte was returned.
+    position: u64,
+    /// The size of the later snapshot. What the earlier one has beyond it is zeroed.
+    size: u64,
+}
+
+/// All that a comparison finds.
+pub(crate) fn extents_of(diff: Diff) -> LocalBoxStream<'static, Result<Vec<Extent>>> {
+    let next = |mut diff: Diff| async move {
+        let extents = diff.next().await?;
+        Ok::<_, crate::Error>(extents.map(|extents| (extents, diff)))
+    };
+    futures::stream::try_unfold(diff, next).boxed_local()
+}
+
+impl<'a> Changes<'a> {
+    /// The extents ascend. They and `size` are whole blocks.
+    pub fn new(extents: LocalBoxStream<'a, Result<Vec<Extent>>>, start: u64, size: u64) -> Self {
+        Self { more: extents.fuse().boxed_local(), extents: VecDeque::new(), position: start, size }
+    }
+
+    /// The difference between two snapshots of a volume.
+    pub async fn between(
+        cluster: &Cluster,
+        (from, to): (Option<ChainOf>, ChainOf),
+        start: u64,
+        size: u64,
+    ) -> Result<Self> {
+        Ok(Self::new(extents_of(Diff::new(cluster, from, to).await?), start, size))
+    }
+
+    /// Sends the changed blocks, of `width` segments at a time, and enters them in `tree`. `read` returns some blocks
+    /// of a segment. When a checkpoint `is_due`, `save` gets the byte below which the tree is complete, and the number
+    /// of changed bytes so far.
+    pub async fn send(
+        mut self,
+        (uploader, tree): (&Uploader, &mut Tree),
+        (read, width): (impl AsyncFn(u64, Blocks) -> Result<Vec<u8>>, usize),
+        is_due: impl Fn() -> bool,
+        mut save: impl AsyncFnMut(&mut Tree, u64, u64) -> Result<()>,
+    ) -> Result<()> {
+        let (read, mut done) = (&read, 0);
+        while let Some((number, segments)) = self.next_page().await? {
+            let mut page = tree.page(uploader, number).await?;
+            let with_parts = |(segment, change)| (segment, change, page.0.get(&segment).cloned().unwrap_or_default());
+            let mut sent = futures::stream::iter(Vec::from_iter(segments.into_iter().map(with_parts)))
+                .map(|(segment, change, parts)| send_segment(read, uploader, segment, change, parts))
+                .buffered(width);
+            let mut is_stored = true;
+            while let Some((segment, size, parts)) = sent.try_next().await? {
+                page.0.insert(segment, parts);
+                (done, is_stored) = (done + size, is_due());
+                if is_stored {
+                    tree.set_page(uploader, number, &page).await?;
+                    save(&mut *tree, (segment + 1) * SEGMENT_SIZE, done).await?;
+                }
+            }
+            if !is_stored {
+                tree.set_page(uploader, number, &page).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// The number of the next page that has changes, and the change of each of its segments.
+    async fn next_page(&mut self) -> Result<Option<(u64, BTreeMap<u64, Change>)>> {
+        let (mut page, mut segments) = (None, BTreeMap::<u64, Change>::new());
+        loop {
+            let Some(&Extent { offset, len, data }) = self.extents.front() else {
+                let Some(extents) = self.more.try_next().await? else { break };
+                self.extents = extents.into();
+                continue;
+            };
+            let start = offset.max(self.position);
+            if start >= offset + len {
+                self.extents.pop_front();
+                continue;
+            }
+            if *page.get_or_insert(start / PAGE_SPAN) != start / PAGE_SPAN {
+                break;
+            }
+            let (segment, is_data) = (start / SEGMENT_SIZE, data && start < self.size);
+            let end = (offset + len).min((segment + 1) * SEGMENT_SIZE).min(if is_data { self.size } else { u64::MAX });
+            let block = |byte: u64| ((byte - segment * SEGMENT_SIZE) / BLOCK_SIZE_U64) as usize;
+            let change = segments.entry(segment).or_default();
+            if is_data { &mut change.written } else { &mut change.zeroed }.insert(block(start)..block(end));
+            self.position = end;
+        }
+        Ok(page.map(|page| (page, segments)))
+    }
+}
+
+/// Returns the segment, its changed bytes and its new parts.
+async fn send_segment(
+    read: &impl AsyncFn(u64, Blocks) -> Result<Vec<u8>>,
+    uploader: &Uploader,
+    segment: u64,
+    change: Change,
+    mut parts: Vec<Part>,
+) -> Result<(u64, u64, Vec<Part>)> {
+    let blocks = change.apply(&mut parts);
+    parts.extend(uploader.part(blocks, read(segment, blocks).await?).await?);
+    Ok((segment, (change.written.count() * BLOCK_SIZE) as u64, parts))
+}

@@ -1,0 +1,350 @@
+//! Finds what differs between two snapshots of a directory, and reads the files of the later one. Times play no part.
+
+use super::needs_key;
+use crate::access::{FileSession, OpenFile};
+use crate::archive::builder::{Builder, Stage};
+use crate::archive::catalogue::{RowChange, Scan};
+use crate::archive::malformed;
+use crate::archive::sending::{self, Opened, Pending};
+use crate::changes::extents_of;
+use crate::format::rows::{DirectoryHeader, INODES, UNLISTED, number_of, numbered};
+use crate::format::{Content, Entry, Node, Row, Value};
+use crate::{Error, Result};
+use cairn_env::block::Extent;
+use cairn_export::Cluster;
+use cairn_export::Error::{Mds, Stale};
+use cairn_export::packs::PackReader;
+use cairn_layers::admin::Diff;
+use cairn_types::{InodeId, VolumeId, hex};
+use cairn_vfs::snapshots::Place;
+use cairn_wire::mds::directory_snapshots::{
+    Changed, DirectorySnapshot, DirectorySnapshotReply as Reply, DirectorySnapshotRequest as Request, SnapshotId,
+    SnapshotNode, Source,
+};
+use cairn_wire::mds::layers::{ChainOf, LayerInfo};
+use cairn_wire::mds::{InodeKind, MdsError, MdsReply};
+use futures::future::try_join_all;
+use futures::{StreamExt, TryStreamExt, stream};
+use std::ops::Range;
+use tokio::sync::OnceCell;
+
+/// Calls to the metadata servers in flight, and directories of which a page is listed at once.
+const CALLS_MAX: usize = 128;
+const LISTINGS_MAX: usize = 16;
+/// Records are read in the order of their packs, so few pieces are needed again.
+const PACK_CACHE_SIZE_MAX: usize = 32 << 20;
+/// A comparison of layers takes time for holes too. A larger file is read whole when it has changed.
+const COMPARED_SIZE_MAX: u64 = 1 << 46;
+/// Changed extents of one file that are kept apart.
+const EXTENTS_MAX: usize = 1 << 20;
+/// How often a comparison starts over because the file has been preserved.
+const ATTEMPTS_MAX: usize = 4;
+
+pub(super) struct DirectorySource {
+    session: FileSession,
+    packs: PackReader,
+    root: InodeId,
+    snapshot: SnapshotId,
+    base: Option<SnapshotId>,
+    /// The backup is encrypted.
+    has_key: bool,
+}
+
+/// What becomes of an inode.
+enum Finding {
+    /// It needs no content. For a directory that the base lacks, its inode.
+    Row(RowChange, Option<u64>),
+    /// With its place in the order of reading.
+    Pending(Pending, Vec<u8>),
+}
+
+pub(super) struct FileReader {
+    inode: InodeId,
+    source: Source,
+    file: OnceCell<OpenFile>,
+}
+
+fn unless_absent(found: Result<SnapshotNode, cairn_export::Error>) -> Result<Option<SnapshotNode>> {
+    match found {
+        Err(Mds(MdsError::Posix(libc::ENOENT))) => Ok(None),
+        found => Ok(Some(found?)),
+    }
+}
+
+fn entry_of(node: &SnapshotNode) -> Value {
+    let is_directory = node.attr.kind == InodeKind::Directory;
+    Value::plain(Entry { name: b"", inode: node.attr.inode.0, is_directory }.encode())
+}
+
+/// The value of a row of [`UNLISTED`].
+fn listed_up_to(cookie: u64) -> Value {
+    Value::plain(numbered(UNLISTED, cookie))
+}
+
+impl DirectorySource {
+    pub fn new(session: FileSession, snapshot: &DirectorySnapshot, base: Option<SnapshotId>, has_key: bool) -> Self {
+        let packs = PackReader::with_cache(&session.local.cluster, PACK_CACHE_SIZE_MAX);
+        Self { session, packs, root: snapshot.directory, snapshot: snapshot.id, base, has_key }
+    }
+
+    fn cluster(&self) -> &Cluster {
+        &self.session.local.cluster
+    }
+
+    /// Changes the rows that need no content, and queues the others.
+    pub async fn compare(&self, builder: &mut Builder<'_>) -> Result<()> {
+        if builder.state.stage == Stage::New {
+            let covering = cairn_admin::quotas::covering(&self.session.local, self.root).await?;
+            let own = covering.into_iter().find(|(directory, _)| *directory == self.root);
+            let (quota_bytes, quota_files) = own.map(|(_, it)| (it.quota_bytes, it.quota_files)).unwrap_or_default();
+            builder.set_header(&DirectoryHeader { inode: self.root.0, quota_bytes, quota_files }).await?;
+            self.note_changes(builder, &[Changed::Inode(self.root)]).await?;
+            builder.state.stage = Stage::Comparing(String::new());
+        }
+        while let (Stage::Comparing(after), Some(from)) = (builder.state.stage.clone(), self.base) {
+            let request = Request::Changes { from, to: self.snapshot, after: hex::decode(&after).unwrap_or_default() };
+            let pick =
+                |reply| if let Reply::Changes { changes, next } = reply { Ok((changes, next)) } else { Err(reply) };
+            let (changes, next) = self.cluster().ask_snapshots(request, pick).await?;
+            self.note_changes(builder, &changes).await?;
+            builder.state.stage = next.map_or(Stage::Listing, |next| Stage::Comparing(hex::encode(&next)));
+            builder.checkpoint_if_due().await?;
+        }
+        while builder.state.stage != Stage::Sending {
+            let (mut scan, mut stage) = (Scan::prefix(vec![UNLISTED]), Stage::Sending);
+            while let Some(rows) = scan.rows(&builder.catalogue).await? {
+                for some in rows.chunks(LISTINGS_MAX) {
+                    self.list(builder, some).await?;
+                    builder.checkpoint_if_due().await?;
+                    stage = Stage::Listing;
+                }
+            }
+            builder.state.stage = stage;
+        }
+        Ok(())
+    }
+
+    async fn fetch(&self, change: &Changed) -> Result<Option<SnapshotNode>> {
+        unless_absent(match change {
+            Changed::Inode(inode) => self.cluster().snapshot_node(self.snapshot, *inode).await,
+            Changed::Entry(parent, name) => self.cluster().snapshot_lookup(self.snapshot, *parent, name).await,
+        })
+    }
+
+    async fn note_changes(&self, builder: &mut Builder<'_>, changes: &[Changed]) -> Result<()> {
+        let fetches = stream::iter(changes).map(|change| self.fetch(change));
+        let found: Vec<Option<SnapshotNode>> = fetches.buffered(CALLS_MAX).try_collect().await?;
+        let (mut nodes, mut removed) = (Vec::new(), Vec::new());
+        for (change, node) in changes.iter().zip(found) {
+            match change {
+                Changed::Inode(inode) if node.is_none() => removed.push((numbered(INODES, inode.0), None)),
+                Changed::Inode(_) => nodes.extend(node.map(|node| (node, true))),
+                Changed::Entry(parent, name) => {
+                    builder.catalogue.set(Entry::key(parent.0, name), node.as_ref().map(entry_of));
+                    nodes.extend(node.map(|node| (node, false)));
+                }
+            }
+        }
+        builder.apply(removed).await?;
+        self.note_nodes(builder, nodes).await
+    }
+
+    /// Lists the next page of each of these directories.
+    async fn list(&self, builder: &mut Builder<'_>, unlisted: &[Row]) -> Result<()> {
+        let place = |(key, value): &Row| number_of(key).zip(number_of(&value.bytes)).ok_or_else(|| malformed(key));
+        let places = unlisted.iter().map(place).collect::<Result<Vec<(u64, u64)>>>()?;
+        let ask =
+            |&(inode, cookie): &(u64, u64)| self.cluster().snapshot_entries(self.snapshot, InodeId(inode), cookie);
+        let (pages, mut nodes) = (try_join_all(places.iter().map(ask)).await?, Vec::new());
+        for (&(directory, _), (entries, next)) in places.iter().zip(pages) {
+            builder.catalogue.set(numbered(UNLISTED, directory), next.map(listed_up_to));
+            for (entry, node) in entries {
+                builder.catalogue.set(Entry::key(directory, &entry.name), Some(entry_of(&node)));
+                nodes.push((node, false));
+            }
+        }
+        self.note_nodes(builder, nodes).await
+    }
+
+    /// Each node comes with whether it is known to have changed. One that is not counts only if it has no row.
+    async fn note_nodes(&self, builder: &mut Builder<'_>, nodes: Vec<(SnapshotNode, bool)>) -> Result<()> {
+        let keys = Vec::from_iter(nodes.iter().map(|(node, _)| numbered(INODES, node.attr.inode.0)));
+        let olds = builder.catalogue.get_many(&keys).await?;
+        let wanted = nodes.into_iter().zip(olds).filter(|((_, has_changed), old)| *has_changed || old.is_none());
+        let findings = stream::iter(wanted).map(|((node, _), old)| self.examine(node, old.map(|old| old.content)));
+        let (mut findings, mut changes) = (findings.buffered(CALLS_MAX), Vec::new());
+        while let Some(finding) = findings.try_next().await? {
+            match finding {
+                Finding::Pending(pending, order) => pending.queue(builder, &order),
+                Finding::Row(change, unlisted) => {
+                    if let Some(directory) = unlisted {
+                        builder.catalogue.set(numbered(UNLISTED, directory), Some(listed_up_to(0)));
+                    }
+                    changes.push(change);
+                }
+            }
+        }
+        builder.apply(changes).await
+    }
+
+    /// `old` is its content in the base, if it is there.
+    async fn examine(&self, node: SnapshotNode, old: Option<Content>) -> Result<Finding> {
+        let (inode, kind) = (node.attr.inode, node.attr.kind);
+        if node.key.is_some() && !self.has_key {
+            return Err(needs_key(&format!("the file or directory with inode {}", inode.0)).into());
+        }
+        let (key, bytes) = (numbered(INODES, inode.0), self.describe(&node).await?.encode());
+        let size = if kind == InodeKind::File { node.attr.size } else { 0 };
+        let content = match old {
+            _ if size == 0 => Content::Empty,
+            Some(old) if old.size() == size && self.is_unchanged(&node).await? => old,
+            _ => {
+                let (pack, offset) = match node.source {
+                    Source::Packed { pointer, .. } => (pointer.pack.0, pointer.offset.into()),
+                    _ => (u64::MAX, 0),
+                };
+                let order = [pack, offset, inode.0].map(u64::to_be_bytes).concat();
+                let (hint, base) = (cairn_wire::encode(&node.source), old.unwrap_or_default());
+                return Ok(Finding::Pending(Pending { key, bytes, size, hint, base }, order));
+            }
+        };
+        let unlisted = (kind == InodeKind::Directory && old.is_none()).then_some(inode.0);
+        Ok(Finding::Row((key, Some(Value { bytes, content })), unlisted))
+    }
+
+    /// True if it is certain that a file has the content that it had in the base.
+    async fn is_unchanged(&self, node: &SnapshotNode) -> Result<bool> {
+        let Some(base) = self.base else { return Ok(false) };
+        let old = unless_absent(self.cluster().snapshot_node(base, node.attr.inode).await)?;
+        Ok(match (old.map(|old| old.source), node.source) {
+            // The base still borrows it, so nobody has written to it since.
+            (Some(Source::Live { .. }), _) => true,
+            (Some(Source::Packed { pointer: old, .. }), Source::Packed { pointer, .. }) => old.has_content_of(&pointer),
+            _ => false,
+        })
+    }
+
+    async fn bytes(&self, request: Request) -> Result<Vec<u8>> {
+        match self.cluster().call_snapshots(request).await? {
+            MdsReply::Bytes(bytes) => Ok(bytes),
+            other => Err(cairn_admin::Error::unexpected(&other).into()),
+        }
+    }
+
+    async fn describe(&self, node: &SnapshotNode) -> Result<Node> {
+        let (snapshot, inode, attr) = (self.snapshot, node.attr.inode, &node.attr);
+        let (mut target, mut xattrs) = (Vec::new(), Vec::new());
+        if attr.kind == InodeKind::Symlink {
+            target = self.bytes(Request::Readlink { snapshot, inode }).await?;
+        }
+        let names =
+            if node.has_xattrs { self.bytes(Request::ListXattr { snapshot, inode }).await? } else { Vec::new() };
+        for name in names.split(|byte| *byte == 0).filter(|name| !name.is_empty()) {
+            xattrs.push((name.to_vec(), self.bytes(Request::GetXattr { snapshot, inode, name: name.to_vec() }).await?));
+        }
+        Ok(Node {
+            kind: attr.kind,
+            mode: attr.mode & 0o7777,
+            uid: attr.uid,
+            gid: attr.gid,
+            nlink: attr.nlink,
+            rdev: attr.rdev,
+            atime_ns: attr.atime_ns,
+            mtime_ns: attr.mtime_ns,
+            key: node.key,
+            target,
+            xattrs,
+        })
+    }
+
+    async fn file<'r>(&self, reader: &'r FileReader) -> Result<&'r OpenFile> {
+        let place = Place { snapshot: self.snapshot, inode: reader.inode };
+        reader.file.get_or_try_init(|| self.session.open_in_snapshot(place)).await
+    }
+
+    /// Compares the layers of a file with those of `saved`, its inode in the base. None if they share none.
+    async fn compare_layers(&self, saved: InodeId, inode: InodeId) -> Result<Option<Vec<Extent>>> {
+        let (cluster, chain_of) = (self.cluster(), |file: InodeId| ChainOf::Volume(VolumeId::of_inode(file)));
+        for _ in 0..ATTEMPTS_MAX {
+            let (file, is_live, is_held) = match cluster.snapshot_node(self.snapshot, inode).await?.source {
+                Source::Saved(file) => (file, false, false),
+                Source::Live { holder } => (inode, true, holder.is_some()),
+                Source::None | Source::Packed { .. } => break,
+            };
+            let (earlier, later) = (cluster.chain(chain_of(saved)).await?, cluster.chain(chain_of(file)).await?);
+            if is_live && (is_held || !later.layers[0].clean) {
+                cluster.preserve_file(inode).await?;
+                continue;
+            }
+            let is_shared = |it: &LayerInfo| earlier.layers.iter().any(|other| other.data == it.data);
+            if !later.layers.iter().any(is_shared) {
+                break;
+            }
+            let mut found = extents_of(Diff::new(cluster, Some(chain_of(saved)), chain_of(file)).await?);
+            let mut all = Vec::new();
+            while let Some(more) = found.try_next().await? {
+                all.extend(more);
+                if all.len() > EXTENTS_MAX {
+                    all = coarser(&all);
+                }
+            }
+            // As a read of a borrowed file, it counts only if the file is still borrowed.
+            if !is_live || matches!(cluster.snapshot_node(self.snapshot, inode).await?.source, Source::Live { .. }) {
+                return Ok(Some(all));
+            }
+        }
+        Ok(None)
+    }
+}
+
+/// Half as many extents, which cover these.
+fn coarser(extents: &[Extent]) -> Vec<Extent> {
+    let join = |pair: &[Extent]| {
+        let (first, last) = (pair[0], pair[pair.len() - 1]);
+        Extent { offset: first.offset, len: last.offset + last.len - first.offset, data: true }
+    };
+    extents.chunks(2).map(join).collect()
+}
+
+impl sending::Source for DirectorySource {
+    type Reader = FileReader;
+
+    async fn open(&self, pending: &Pending) -> Result<Option<Opened<FileReader>>> {
+        let source = cairn_wire::decode::<Source>("the source of a file", &pending.hint).ok();
+        let (inode, source) = number_of(&pending.key).zip(source).ok_or_else(|| malformed(&pending.key))?;
+        let reader = FileReader { inode: InodeId(inode), source, file: OnceCell::new() };
+        Ok(Some(Opened { key: pending.key.clone(), bytes: pending.bytes.clone(), size: pending.size, reader }))
+    }
+
+    async fn read(&self, reader: &FileReader, range: Range<u64>) -> Result<Vec<u8>> {
+        if let Source::Packed { file, pointer } = reader.source {
+            match self.packs.read(file, pointer).await {
+                Ok(record) => {
+                    return Ok(record.get(range.start as usize..range.end as usize).unwrap_or_default().to_vec());
+                }
+                // The file logic finds a record that has moved, and tells a missing key from other refusals.
+                Err(Stale | Mds(MdsError::Refused(_))) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+        self.file(reader).await?.read(range).await
+    }
+
+    async fn data_from(&self, reader: &FileReader, offset: u64) -> Result<Option<Range<u64>>> {
+        self.file(reader).await?.data_from(offset).await
+    }
+
+    async fn changed(&self, reader: &FileReader) -> Result<Option<Vec<Extent>>> {
+        let (Some(base), inode) = (self.base, reader.inode) else { return Ok(None) };
+        let old = self.cluster().snapshot_node(base, inode).await?;
+        let size = self.cluster().snapshot_node(self.snapshot, inode).await?.attr.size.max(old.attr.size);
+        let (Source::Saved(saved), ..=COMPARED_SIZE_MAX) = (old.source, size) else { return Ok(None) };
+        match Box::pin(self.compare_layers(saved, inode)).await {
+            Err(Error::Other(cairn_admin::Error::Service(error))) if !error.is_unavailable() => {
+                tracing::info!("the file with inode {} is read whole, since its layers are unclear: {error}", inode.0);
+                Ok(None)
+            }
+            compared => compared,
+        }
+    }
+}

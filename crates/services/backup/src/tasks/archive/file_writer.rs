@@ -1,0 +1,355 @@
+//! Creates the tree of a backup in a temporary directory. Each step can be repeated.
+//!
+//! Most files are small, and are created with their records in batches, as `async-metadata` does. A file with several
+//! names is completed in a directory of its own and linked from there, so nothing has to be remembered about it. So is
+//! an encrypted file whose directory is not.
+
+use super::namespace::{Namespace, PRIVATE_MODE, Spot, attributes_of};
+use crate::Result;
+use crate::access::{FileSession, OpenFile};
+use crate::archive::files::{Files, LOOKUPS_MAX, Tree, flags_of};
+use crate::archive::malformed;
+use crate::archive::reading::{Batches, Destination, Feed, Item, Reading};
+use crate::format::rows::number_of;
+use crate::format::{Blocks, Node};
+use cairn_admin::attributes::{self, AttributeChange};
+use cairn_admin::{directories, keys};
+use cairn_env::Buf;
+use cairn_export::packs::{NewRecord, PackWriter, Placed};
+use cairn_types::{BLOCK_SIZE, BLOCK_SIZE_U64, InodeId};
+use cairn_wire::mds::encryption::KeyId;
+use cairn_wire::mds::small_files::{
+    BATCH_MAX, PACKED_SIZE_MAX, RESERVED_INODES, SmallFileReply, SmallFileRequest, Step, StepDone, StorageClass,
+};
+use cairn_wire::mds::{Attr, InodeKind, MdsReply, MdsRequest, RenameMode, SetAttr};
+use futures::future::try_join_all;
+use futures::{StreamExt, TryStreamExt, stream};
+use std::collections::BTreeMap;
+use std::ops::Range;
+use tokio::sync::Mutex;
+
+/// The directory beside the result that holds the files to be linked, in one directory for each key.
+const LINKS: &str = "links";
+/// Calls to the metadata servers in flight, and files of one group that are written one by one at a time.
+const CALLS_MAX: usize = 128;
+const FILES_MAX: usize = 8;
+
+/// See the module.
+pub(super) struct FileWriter<'a> {
+    session: &'a FileSession,
+    tree: &'a Tree<'a>,
+    /// The name of the key that stands in for those that the cluster lacks.
+    spare_key: Option<String>,
+    /// What each folder of the tree has become, and whether that is encrypted.
+    folders: Vec<(InodeId, bool)>,
+    links: Mutex<BTreeMap<Option<KeyId>, InodeId>>,
+    packs: PackWriter,
+    /// Inode numbers that are reserved for this session.
+    numbers: Mutex<Range<u64>>,
+}
+
+#[derive(Clone, Copy)]
+enum Data<'a> {
+    Bytes(&'a [u8]),
+    Feed(&'a Feed<'a>),
+}
+
+struct SmallFile<'a> {
+    item: &'a Item,
+    node: Node,
+    bytes: &'a [u8],
+}
+
+fn node_of(item: &Item) -> Result<Node> {
+    Node::decode(&item.value.bytes).ok_or_else(|| malformed(&item.key))
+}
+
+/// The ranges of a small file to write. Blocks of zeros stay holes, unless the file fits into a pack.
+fn ranges_of(bytes: &[u8]) -> Vec<Range<usize>> {
+    let (mut blocks, is_packed) = (Blocks::default(), bytes.len() as u64 <= PACKED_SIZE_MAX);
+    let (head, tail) = bytes.split_at(bytes.len().min(crate::format::SEGMENT_SIZE as usize));
+    let with_data = head.chunks(BLOCK_SIZE).enumerate().filter(|(_, it)| is_packed || it.iter().any(|byte| *byte != 0));
+    with_data.for_each(|(block, _)| blocks.insert(block..block + 1));
+    let ranges = blocks.runs().map(|run| run.start * BLOCK_SIZE..head.len().min(run.end * BLOCK_SIZE));
+    ranges.chain((!tail.is_empty()).then_some(head.len()..bytes.len())).collect()
+}
+
+async fn write_runs(file: &OpenFile, piece: Result<crate::contents::Content>) -> Result<u64> {
+    let piece = piece?;
+    try_join_all(piece.runs.iter().map(|(offset, bytes)| file.write(*offset, bytes))).await?;
+    Ok(piece.end)
+}
+
+impl<'a> FileWriter<'a> {
+    /// Makes the directories of `tree` in `staging`.
+    pub async fn new(
+        session: &'a FileSession,
+        tree: &'a Tree<'a>,
+        staging: InodeId,
+        spare_key: Option<String>,
+    ) -> Result<Self> {
+        let settings = attributes::get(&session.local, staging).await?;
+        let folders = vec![(staging, settings.iter().any(|(name, value)| name == "encryption" && value != "none"))];
+        let (packs, numbers) = (PackWriter::new(&session.local.cluster), Mutex::new(0..0));
+        let mut writer = Self { session, tree, spare_key, folders, links: Mutex::default(), packs, numbers };
+        while writer.folders.len() < tree.folders.len() {
+            let count = writer.folders.len();
+            let ready = (count..tree.folders.len()).take_while(|index| tree.folders[*index].parent < count);
+            let makes = stream::iter(ready).map(|index| writer.make_folder(index));
+            let made: Vec<(InodeId, bool)> = makes.buffered(CALLS_MAX).try_collect().await?;
+            writer.folders.extend(made);
+        }
+        Ok(writer)
+    }
+
+    fn namespace(&self) -> Namespace<'a> {
+        Namespace(&self.session.local)
+    }
+
+    async fn make_folder(&self, index: usize) -> Result<(InodeId, bool)> {
+        let folder = &self.tree.folders[index];
+        let (parent, is_inherited) = self.folders[folder.parent];
+        let made = self.namespace().directory((parent, &folder.name[..])).await?;
+        self.encrypt(&made, folder.key.filter(|_| !is_inherited)).await?;
+        Ok((made.inode, is_inherited || folder.key.is_some()))
+    }
+
+    /// Gives a new directory the key that its original had, or else that of the backup.
+    async fn encrypt(&self, directory: &Attr, original: Option<KeyId>) -> Result<()> {
+        let local = &self.session.local;
+        // One with entries got its key in an earlier attempt.
+        let Some(original) = original.filter(|_| directory.size == 0) else { return Ok(()) };
+        let name = match keys::find(local, &original.to_string()).await {
+            Err(error) if error.is_not_found() => self.spare_key.clone().ok_or(error)?,
+            found => found?.name,
+        };
+        let (pairs, mut change) = (vec![("encryption".to_owned(), name)], AttributeChange::default());
+        Ok(attributes::set(local, (directory.inode, "a restored directory"), pairs, false, &mut change).await?)
+    }
+
+    async fn links_directory(&self, key: Option<KeyId>) -> Result<InodeId> {
+        let (mut known, (staging, is_inherited)) = (self.links.lock().await, self.folders[0]);
+        if let Some(directory) = known.get(&key) {
+            return Ok(*directory);
+        }
+        let name = key.map_or_else(|| "plain".to_owned(), |key| key.to_string());
+        let parent = self.namespace().directory((staging, LINKS.as_bytes())).await?.inode;
+        let made = self.namespace().directory((parent, name.as_bytes())).await?;
+        self.encrypt(&made, key.filter(|_| !is_inherited)).await?;
+        known.insert(key, made.inode);
+        Ok(made.inode)
+    }
+
+    fn spot<'n>(&self, (folder, name): &'n (usize, Vec<u8>)) -> Spot<'n> {
+        (self.folders[*folder].0, &name[..])
+    }
+
+    fn is_linked(&self, item: &Item, node: &Node) -> bool {
+        node.nlink > 1 || item.names.len() > 1 || (node.key.is_some() && !self.folders[item.names[0].0].1)
+    }
+
+    /// Makes one inode with all its names.
+    async fn place(&self, item: &Item, node: &Node, data: Data<'_>) -> Result<()> {
+        if !self.is_linked(item, node) {
+            return self.make(self.spot(&item.names[0]), node, data).await.map(drop);
+        }
+        let (namespace, directory) = (self.namespace(), self.links_directory(node.key).await?);
+        let name = number_of(&item.key).ok_or_else(|| malformed(&item.key))?.to_string();
+        let (complete, unfinished) = ((directory, name.as_bytes()), format!("{name}.new"));
+        let inode = match namespace.lookup(complete).await? {
+            Some(attr) => attr.inode,
+            None => {
+                let inode = self.make((directory, unfinished.as_bytes()), node, data).await?;
+                namespace.rename((directory, unfinished.as_bytes()), complete, RenameMode::Replace).await?;
+                inode
+            }
+        };
+        let links = stream::iter(&item.names).map(|name| namespace.link(inode, self.spot(name)));
+        links.buffer_unordered(FILES_MAX).try_collect().await
+    }
+
+    async fn make(&self, spot: Spot<'_>, node: &Node, data: Data<'_>) -> Result<InodeId> {
+        let (size, start) = match data {
+            Data::Bytes(bytes) => (bytes.len() as u64, 0),
+            Data::Feed(feed) => (feed.size, feed.start),
+        };
+        let begun = if start > 0 { self.namespace().lookup(spot).await? } else { None };
+        let (inode, start) = match begun {
+            Some(attr) => (attr.inode, start),
+            None => (self.namespace().create(spot, node).await?, 0),
+        };
+        if node.kind == InodeKind::File && size > 0 {
+            let file = self.session.open_for_writing(inode).await?;
+            match data {
+                Data::Bytes(bytes) => {
+                    try_join_all(ranges_of(bytes).into_iter().map(|it| file.write(it.start as u64, &bytes[it])))
+                        .await?;
+                }
+                Data::Feed(feed) => {
+                    let mut ends =
+                        feed.pieces(start, true).map(|piece| write_runs(&file, piece)).buffered(feed.width());
+                    while let Some(end) = ends.try_next().await? {
+                        if feed.is_checkpoint_due() {
+                            file.sync().await?;
+                            feed.save(end).await?;
+                        }
+                    }
+                }
+            }
+            file.finish(size).await?;
+        }
+        self.namespace().set_attributes(inode, node).await.map(|()| inode)
+    }
+
+    async fn ask<T>(&self, request: SmallFileRequest, pick: impl FnOnce(&SmallFileReply) -> Option<T>) -> Result<T> {
+        let reply = self.session.local.client.call(MdsRequest::SmallFile(request)).await?;
+        let picked = if let MdsReply::SmallFile(answer) = &reply { pick(answer) } else { None };
+        picked.ok_or_else(|| cairn_admin::Error::unexpected(&reply).into())
+    }
+
+    /// The first of so many new inode numbers.
+    async fn reserve(&self, count: u64) -> Result<u64> {
+        let mut numbers = self.numbers.lock().await;
+        if numbers.end - numbers.start < count {
+            let pick =
+                |reply: &SmallFileReply| if let SmallFileReply::Reserved(it) = reply { Some(it.0) } else { None };
+            let first = self.ask(SmallFileRequest::ReserveInodes, pick).await?;
+            *numbers = first..first + RESERVED_INODES;
+        }
+        numbers.start += count;
+        Ok(numbers.start - count)
+    }
+
+    async fn append(&self, class: StorageClass, inode: InodeId, bytes: &[u8]) -> Result<Option<Placed>> {
+        if bytes.is_empty() {
+            return Ok(None);
+        }
+        let (cluster, now_ns) = (&self.session.local.cluster, cairn_env_real::clock::wall_ns());
+        let record = NewRecord::new(cluster, (inode, None), now_ns, Buf::copy_from(bytes)).await?;
+        Ok(Some(self.packs.append(class, record).await.map_err(cairn_export::Error::from)?))
+    }
+
+    /// Creates files with one write and one commit. Returns those that were refused.
+    async fn pack<'f>(&self, class: StorageClass, files: &[&'f SmallFile<'f>]) -> Result<Vec<&'f SmallFile<'f>>> {
+        let (first, now_ns) = (self.reserve(files.len() as u64).await?, cairn_env_real::clock::wall_ns());
+        let numbered = || files.iter().copied().zip((first..).map(InodeId));
+        let placed = try_join_all(numbered().map(|(file, inode)| self.append(class, inode, file.bytes))).await?;
+        let mut steps = Vec::new();
+        for ((file, inode), placed) in numbered().zip(&placed) {
+            let ((parent, name), kind) = (self.spot(&file.item.names[0]), InodeKind::File);
+            let allocated = Some((file.bytes.len() as u64).next_multiple_of(BLOCK_SIZE_U64));
+            let (set, record) =
+                (SetAttr { allocated, ..attributes_of(&file.node) }, placed.as_ref().map(|it| it.written));
+            let create = Step::Create { parent, name: name.to_vec(), inode, kind, mode: PRIVATE_MODE, uid: 0, gid: 0 };
+            steps.extend([(now_ns, create), (now_ns, Step::SetAttr { inode, set, record })]);
+        }
+        let pick = |reply: &SmallFileReply| match reply {
+            SmallFileReply::Batch(done) if done.len() == 2 * files.len() => Some(done.clone()),
+            _ => None,
+        };
+        let done = self.ask(SmallFileRequest::Batch(steps), pick).await?;
+        drop(placed);
+        let lease =
+            |step: &StepDone| if let StepDone::Created(Some(it)) = step { Some((it.volume, it.epoch)) } else { None };
+        let leases = done.iter().filter_map(lease).collect();
+        self.session.local.client.call(MdsRequest::LeaseRelease { leases }).await?;
+        let (mut refused, mut xattrs) = (Vec::new(), Vec::new());
+        for (index, (file, inode)) in numbered().enumerate() {
+            match done[2 * index..] {
+                [StepDone::Created(_), StepDone::Changed(_), ..] => {
+                    xattrs.push(self.namespace().set_xattrs(inode, &file.node))
+                }
+                _ => refused.push(file),
+            }
+        }
+        try_join_all(xattrs).await.map(|_| refused)
+    }
+
+    /// Removes the extra names, and gives the directories their attributes.
+    pub async fn finish(&self, reading: &Reading<'_>) -> Result<()> {
+        let (namespace, staging) = (self.namespace(), self.folders[0].0);
+        if let Some(links) = namespace.lookup((staging, LINKS.as_bytes())).await? {
+            directories::remove_by_inode(&self.session.local, (staging, LINKS), links.inode).await?;
+        }
+        for first in (1..self.folders.len()).step_by(LOOKUPS_MAX) {
+            let nodes = self.tree.folder_nodes(reading, first).await?;
+            let sets = stream::iter(&nodes).map(|(index, node)| namespace.set_attributes(self.folders[*index].0, node));
+            sets.buffer_unordered(CALLS_MAX).try_collect::<()>().await?;
+        }
+        Ok(())
+    }
+
+    /// Sets the flags of all below the top. `in_files` is false if only directories can have any.
+    pub async fn set_flags(&self, reading: &Reading<'_>, in_files: bool) -> Result<()> {
+        let mut files = Files::new(self.tree);
+        while in_files && let Some(items) = files.next(reading).await? {
+            let below = stream::iter(items.iter().filter(|item| item.names[0].0 > 0));
+            below.map(|item| self.flag_file(item)).buffer_unordered(CALLS_MAX).try_collect::<()>().await?;
+        }
+        for first in (2..self.folders.len()).step_by(LOOKUPS_MAX) {
+            let nodes = self.tree.folder_nodes(reading, first).await?;
+            let sets =
+                stream::iter(&nodes).map(|(index, node)| self.namespace().set_flags(self.folders[*index].0, node));
+            sets.buffer_unordered(CALLS_MAX).try_collect::<()>().await?;
+        }
+        Ok(())
+    }
+
+    async fn flag_file(&self, item: &Item) -> Result<()> {
+        let node = node_of(item)?;
+        // A salvage may have left it out.
+        let found =
+            if flags_of(&node).is_some() { self.namespace().lookup(self.spot(&item.names[0])).await? } else { None };
+        match found {
+            Some(attr) => self.namespace().set_flags(attr.inode, &node).await,
+            None => Ok(()),
+        }
+    }
+}
+
+impl Destination for FileWriter<'_> {
+    async fn write_small(&self, items: &[(&Item, &[u8])]) -> Result<()> {
+        let mut files = Vec::new();
+        for &(item, bytes) in items {
+            files.push(SmallFile { item, node: node_of(item)?, bytes });
+        }
+        let pick =
+            |reply: &SmallFileReply| if let SmallFileReply::Described(it) = reply { Some(it.class) } else { None };
+        let class = self.ask(SmallFileRequest::Describe { inode: self.folders[0].0 }, pick).await?;
+        let (batched, mut single): (Vec<&SmallFile<'_>>, Vec<_>) = files.iter().partition(|it| {
+            let is_plain =
+                it.node.kind == InodeKind::File && it.node.key.is_none() && !self.folders[it.item.names[0].0].1;
+            class.is_some()
+                && is_plain
+                && it.bytes.len() as u64 <= PACKED_SIZE_MAX
+                && !self.is_linked(it.item, &it.node)
+        });
+        for (some, class) in batched.chunks(BATCH_MAX / 2).zip(class.into_iter().cycle()) {
+            let refused = self.pack(class, some).await?;
+            if !refused.is_empty() {
+                // An earlier attempt has made them. Any other cause shows when they are written one by one.
+                try_join_all(refused.iter().map(|it| self.namespace().unlink(self.spot(&it.item.names[0])))).await?;
+                single.extend(self.pack(class, &refused).await?);
+            }
+        }
+        let writes = stream::iter(single).map(|it| self.place(it.item, &it.node, Data::Bytes(it.bytes)));
+        writes.buffer_unordered(FILES_MAX).try_collect().await
+    }
+
+    async fn write_large(&self, item: &Item, feed: &Feed<'_>) -> Result<()> {
+        self.place(item, &node_of(item)?, Data::Feed(feed)).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn zeros_stay_holes_in_a_file_that_is_not_packed() {
+        let mut bytes = vec![0; 30 * BLOCK_SIZE + 5];
+        (bytes[BLOCK_SIZE], bytes[30 * BLOCK_SIZE]) = (1, 1);
+        assert_eq!(ranges_of(&bytes), [BLOCK_SIZE..2 * BLOCK_SIZE, 30 * BLOCK_SIZE..bytes.len()]);
+        assert_eq!(ranges_of(&bytes[..9000]).pop(), Some(0..9000));
+    }
+}

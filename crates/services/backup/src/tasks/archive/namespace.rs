@@ -1,0 +1,135 @@
+//! The calls by which a restore changes the tree of the cluster. Each takes its directory by inode, so no name and no
+//! symbolic link can redirect it.
+
+use crate::archive::files::{FLAGS, flags_of};
+use crate::format::Node;
+use crate::{Error, Result};
+use cairn_admin::Local;
+use cairn_types::InodeId;
+use cairn_wire::mds::{Attr, InodeKind, MdsError, MdsReply, MdsRequest, RenameMode, SetAttr};
+
+/// A directory, and a name in it.
+pub(super) type Spot<'a> = (InodeId, &'a [u8]);
+
+/// Until it has its own attributes, only root can use what a restore has made.
+pub(super) const PRIVATE_MODE: u32 = 0o700;
+
+/// See the module.
+#[derive(Clone, Copy)]
+pub(super) struct Namespace<'a>(pub &'a Local);
+
+fn failed(name: &[u8], error: MdsError) -> Error {
+    match error {
+        MdsError::Posix(_) => Error::refused(format!("restore {:?}: {error}", String::from_utf8_lossy(name))),
+        other => other.into(),
+    }
+}
+
+fn creation((parent, name): Spot<'_>, kind: InodeKind, rdev: u32) -> MdsRequest {
+    MdsRequest::Create { parent, name: name.to_vec(), kind, mode: PRIVATE_MODE, uid: 0, gid: 0, rdev, lease: false }
+}
+
+/// The owner, the mode and the times of an inode.
+pub(super) fn attributes_of(node: &Node) -> SetAttr {
+    let (mode, uid, gid) = (Some(node.mode), Some(node.uid), Some(node.gid));
+    SetAttr { mode, uid, gid, atime_ns: Some(node.atime_ns), mtime_ns: Some(node.mtime_ns), ..SetAttr::default() }
+}
+
+impl Namespace<'_> {
+    async fn call(self, request: MdsRequest) -> Result<Option<Attr>, MdsError> {
+        Ok(match self.0.client.call(request).await? {
+            MdsReply::Attr(attr) | MdsReply::CreatedIn { attr, .. } => Some(attr),
+            _ => None,
+        })
+    }
+
+    pub async fn lookup(self, (parent, name): Spot<'_>) -> Result<Option<Attr>> {
+        match self.call(MdsRequest::Lookup { parent, name: name.to_vec() }).await {
+            Err(MdsError::Posix(libc::ENOENT)) => Ok(None),
+            found => found.map_err(|error| failed(name, error)),
+        }
+    }
+
+    /// Creates a directory, or finds that of an earlier attempt.
+    pub async fn directory(self, spot: Spot<'_>) -> Result<Attr> {
+        let (found, error) = match self.call(creation(spot, InodeKind::Directory, 0)).await {
+            // Its parent may be immutable by now.
+            Err(error @ MdsError::Posix(libc::EEXIST | libc::EPERM)) => (self.lookup(spot).await?, error),
+            made => (made.map_err(|error| failed(spot.1, error))?, MdsError::Unknown),
+        };
+        found.filter(|attr| attr.kind == InodeKind::Directory).ok_or_else(|| failed(spot.1, error))
+    }
+
+    pub async fn unlink(self, (parent, name): Spot<'_>) -> Result<()> {
+        match self.call(MdsRequest::Unlink { parent, name: name.to_vec() }).await {
+            Ok(_) | Err(MdsError::Posix(libc::ENOENT)) => Ok(()),
+            Err(error) => Err(failed(name, error)),
+        }
+    }
+
+    /// Makes a name, in the place of what an earlier attempt has left.
+    async fn replace(self, spot: Spot<'_>, request: MdsRequest) -> Result<InodeId> {
+        let mut made = self.call(request.clone()).await;
+        if matches!(made, Err(MdsError::Posix(libc::EEXIST))) {
+            self.unlink(spot).await?;
+            made = self.call(request).await;
+        }
+        made.and_then(|attr| attr.ok_or(MdsError::Unknown)).map(|attr| attr.inode).map_err(|it| failed(spot.1, it))
+    }
+
+    /// Creates anything but a directory, without its content and attributes.
+    pub async fn create(self, spot: Spot<'_>, node: &Node) -> Result<InodeId> {
+        let request = match node.kind {
+            InodeKind::Symlink => MdsRequest::Symlink {
+                parent: spot.0,
+                name: spot.1.to_vec(),
+                target: node.target.clone(),
+                uid: 0,
+                gid: 0,
+            },
+            kind => creation(spot, kind, node.rdev),
+        };
+        self.replace(spot, request).await
+    }
+
+    pub async fn link(self, inode: InodeId, spot: Spot<'_>) -> Result<()> {
+        self.replace(spot, MdsRequest::Link { inode, parent: spot.0, name: spot.1.to_vec() }).await.map(drop)
+    }
+
+    /// Returns false if the new name is taken.
+    pub async fn rename(self, (parent, name): Spot<'_>, (new_parent, to): Spot<'_>, mode: RenameMode) -> Result<bool> {
+        match self
+            .call(MdsRequest::Rename { parent, name: name.to_vec(), new_parent, new_name: to.to_vec(), mode })
+            .await
+        {
+            Err(MdsError::Posix(libc::EEXIST | libc::EISDIR)) => Ok(false),
+            renamed => renamed.map(|_| true).map_err(|error| failed(to, error)),
+        }
+    }
+
+    async fn set_xattr(self, inode: InodeId, name: &[u8], value: &[u8]) -> Result<()> {
+        let request = MdsRequest::SetXattr { inode, name: name.to_vec(), value: value.to_vec(), exists: None };
+        self.call(request).await.map(drop).map_err(|error| failed(name, error))
+    }
+
+    pub async fn set_flags(self, inode: InodeId, node: &Node) -> Result<()> {
+        match flags_of(node) {
+            Some(flags) => self.set_xattr(inode, FLAGS, flags).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Sets all but the flags, which come last.
+    pub async fn set_xattrs(self, inode: InodeId, node: &Node) -> Result<()> {
+        for (name, value) in node.xattrs.iter().filter(|(name, _)| name != FLAGS) {
+            self.set_xattr(inode, name, value).await?;
+        }
+        Ok(())
+    }
+
+    pub async fn set_attributes(self, inode: InodeId, node: &Node) -> Result<()> {
+        self.set_xattrs(inode, node).await?;
+        self.call(MdsRequest::SetAttr { inode, set: attributes_of(node) }).await?;
+        Ok(())
+    }
+}

@@ -1,0 +1,301 @@
+//! Restores the versions of a bucket into a new one, which gets its name and settings when it is complete. Or it adds
+//! the current objects of a backup to a bucket that exists.
+
+use super::{buckets, key_name, open, outcome};
+use crate::access::of_store;
+use crate::archive::catalogue::Catalogue;
+use crate::archive::header;
+use crate::archive::reading::{Checkpoint, Destination, Feed, Item, Reading};
+use crate::archive::versions::{self, Selection, Versions};
+use crate::format::BackupId;
+use crate::tasks::Attempt;
+use crate::{Error, Result};
+use cairn_objects::Error::{Conflict, NoSuchKey, PreconditionFailed};
+use cairn_objects::catalog::{Bucket, Catalog};
+use cairn_objects::model::{Condition, Grant, Grantee, Which};
+use cairn_objects::{Import, Objects, key_users};
+use futures::{StreamExt, TryStreamExt, stream};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+
+const TEMPORARY_PREFIX: &str = "restoring";
+/// Objects of one group that are written at a time.
+const WRITES_MAX: usize = 16;
+static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Restore {
+    pub backup: BackupId,
+    pub name: String,
+    pub place: Place,
+    pub selection: Selection,
+    /// An object that exists gets a new version, or is replaced.
+    pub overwrite: bool,
+    /// Damaged versions are left out.
+    pub salvage: bool,
+}
+
+/// The bucket with that name.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Place {
+    /// It is created for the user with this id.
+    New {
+        owner: String,
+    },
+    Existing {
+        id: u64,
+    },
+}
+
+/// True for the name of a bucket that a restore has not finished.
+pub(crate) fn is_temporary(name: &str) -> bool {
+    let is_number = |text: &str| text.len() >= 10 && text.bytes().all(|byte| byte.is_ascii_digit());
+    matches!(*Vec::from_iter(name.split('-')), [TEMPORARY_PREFIX, job, time] if is_number(job) && is_number(time))
+}
+
+/// Fits owners and grants to the users of this cluster.
+struct Users {
+    known: BTreeSet<String>,
+    /// The id of the owner of the original bucket.
+    former_owner: String,
+}
+
+impl Users {
+    fn is_unknown(&self, grantee: &Grantee) -> bool {
+        matches!(grantee, Grantee::User(id) if !self.known.contains(id))
+    }
+
+    /// What an unknown owner had goes to the owner of the bucket. The grants of other unknown users end.
+    fn adopt(&self, owner: &mut Grantee, grants: &mut Vec<Grant>) {
+        let heirs = [owner.clone(), Grantee::User(self.former_owner.clone())];
+        grants.retain(|grant| !self.is_unknown(&grant.grantee) || heirs.contains(&grant.grantee));
+        for grantee in grants.iter_mut().map(|grant| &mut grant.grantee).chain([owner]) {
+            if self.is_unknown(grantee) {
+                *grantee = Grantee::BucketOwner;
+            }
+        }
+    }
+
+    /// The settings of the new bucket, and whether lifecycle rules were disabled. They could expire versions at once.
+    fn settings(&self, mut bucket: Bucket, name: &str) -> (Bucket, bool) {
+        const ENABLED: &str = "<Status>Enabled</Status>";
+        self.adopt(&mut Grantee::BucketOwner, &mut bucket.grants);
+        let rules = bucket.documents.get_mut("lifecycle").filter(|rules| rules.contains(ENABLED));
+        let had_rules = rules.map(|rules| *rules = rules.replace(ENABLED, "<Status>Disabled</Status>")).is_some();
+        if let Some(policy) = bucket.documents.get_mut("policy") {
+            for end in ['"', '/'] {
+                *policy = policy.replace(&format!(":s3:::{}{end}", bucket.name), &format!(":s3:::{name}{end}"));
+            }
+        }
+        (Bucket { name: name.to_owned(), ..bucket }, had_rules)
+    }
+}
+
+struct BucketWriter<'a> {
+    task: &'a Restore,
+    reading: &'a Reading<'a>,
+    objects: &'a Objects,
+    bucket: &'a Bucket,
+    users: &'a Users,
+    spare_key: Option<String>,
+}
+
+impl BucketWriter<'_> {
+    fn failed(&self, key: &str, error: cairn_objects::Error) -> Error {
+        of_store(error, &format!("restore {key:?} to bucket {}", self.task.name))
+    }
+
+    fn spares_objects(&self) -> bool {
+        matches!(self.task.place, Place::Existing { .. }) && !self.task.overwrite
+    }
+
+    fn spare(&self, key: &str) {
+        self.reading.checkpoint.borrow_mut().spared.add(&format!("{key:?}"));
+    }
+
+    /// None if there is nothing to write.
+    async fn begin(&self, item: &Item) -> Result<Option<(String, Import)>> {
+        let (key, mut version) = versions::decode(&item.key, &item.value)?;
+        let attributes = &mut version.object.attributes;
+        self.users.adopt(&mut attributes.owner, &mut attributes.grants);
+        if matches!(self.task.place, Place::Existing { .. }) {
+            version.object.sequence = 0;
+            // Nobody could lift them there.
+            if !self.bucket.documents.contains_key("object-lock") {
+                (attributes.retention, attributes.legal_hold) = (None, None);
+            }
+        }
+        if self.spares_objects() {
+            let present = match self.objects.get(self.bucket, &key, Which::Latest, false).await {
+                Err(NoSuchKey) => None,
+                found => Some(found.map_err(|error| self.failed(&key, error))?.object),
+            };
+            if let Some(present) = present.filter(|it| !it.is_delete_marker) {
+                if (&present.etag, present.size) != (&version.object.etag, version.object.size) {
+                    self.spare(&key);
+                }
+                return Ok(None);
+            }
+        }
+        let import = self.objects.import((self.bucket, key.as_str()), version, self.spare_key.as_deref()).await;
+        let import = import.map_err(|error| self.failed(&key, error))?;
+        Ok(Some((key, import)))
+    }
+
+    async fn end(&self, key: &str, import: Import) -> Result<()> {
+        let condition = Condition { if_none_match: self.spares_objects().then(|| "*".into()), ..Condition::default() };
+        match import.finish(self.bucket, key, condition).await {
+            // An earlier attempt has written it.
+            Ok(()) | Err(Conflict) => {}
+            Err(PreconditionFailed) => self.spare(key),
+            Err(error) => return Err(self.failed(key, error)),
+        }
+        Ok(())
+    }
+
+    /// Appends so many zeros, and then the bytes.
+    async fn push(&self, (key, import): (&str, &mut Import), mut zeros: u64, bytes: &[u8]) -> Result<()> {
+        while zeros > 0 {
+            let count = zeros.min(ZEROS.len() as u64);
+            import.push(&ZEROS[..count as usize]).await.map_err(|error| self.failed(key, error))?;
+            zeros -= count;
+        }
+        import.push(bytes).await.map_err(|error| self.failed(key, error))
+    }
+
+    async fn write_one(&self, item: &Item, bytes: &[u8]) -> Result<()> {
+        let Some((key, mut import)) = self.begin(item).await? else { return Ok(()) };
+        self.push((key.as_str(), &mut import), 0, bytes).await?;
+        self.end(&key, import).await
+    }
+}
+
+impl Destination for BucketWriter<'_> {
+    async fn write_small(&self, items: &[(&Item, &[u8])]) -> Result<()> {
+        let writes = stream::iter(items).map(|&(item, bytes)| self.write_one(item, bytes));
+        writes.buffer_unordered(WRITES_MAX).try_collect().await
+    }
+
+    /// An object that was interrupted starts again, since the shard collects its pieces.
+    async fn write_large(&self, item: &Item, feed: &Feed<'_>) -> Result<()> {
+        let Some((key, mut import)) = self.begin(item).await? else { return Ok(()) };
+        // With holes it would not have its ETag.
+        let (mut pieces, mut end) = (feed.pieces(0, false), 0);
+        while let Some(piece) = pieces.try_next().await? {
+            for (offset, bytes) in &piece.runs {
+                self.push((key.as_str(), &mut import), offset - end, bytes).await?;
+                end = offset + bytes.len() as u64;
+            }
+            if feed.is_checkpoint_due() {
+                feed.save(end).await?;
+            }
+        }
+        self.push((key.as_str(), &mut import), feed.size - end, &[]).await?;
+        self.end(&key, import).await
+    }
+}
+
+/// The bucket that takes the objects.
+async fn find(attempt: &Attempt, task: &Restore, reading: &Reading<'_>, catalog: &Catalog) -> Result<Bucket> {
+    let (temporary, known) = (attempt.unique_name(TEMPORARY_PREFIX), reading.checkpoint.borrow().temporary);
+    let id = match (&task.place, known) {
+        (Place::Existing { id }, _) => *id,
+        (Place::New { .. }, Some((_, id))) => id,
+        (Place::New { owner }, None) => {
+            catalog
+                .create_bucket(Bucket { name: temporary.clone(), owner: owner.clone(), ..Bucket::default() })
+                .await?;
+            let made = catalog.refresh().await?.bucket(&temporary).await?.filter(|it| it.owner == *owner);
+            let id = made.ok_or_else(|| Error::refused(format!("another user has made the bucket {temporary}")))?.id;
+            reading.checkpoint.borrow_mut().temporary = Some((0, id));
+            reading.save().await.map(|()| id)?
+        }
+    };
+    let found = catalog.refresh().await?.buckets().await?.iter().find(|it| it.id == id).cloned();
+    found.ok_or_else(|| Error::refused(format!("the bucket for {} was deleted meanwhile", task.name)))
+}
+
+pub(crate) async fn run(attempt: &Attempt, task: &Restore) -> Result<()> {
+    let (local, (manifest, stored)) = (&attempt.local, open(attempt, &task.backup).await?);
+    let (catalogue, objects) = (Catalogue::new(&stored, Some(manifest.root)), attempt.access.objects(local).await?);
+    let (original, is_whole) = (header::<Bucket>(&catalogue).await?, task.selection == Selection::default());
+    let options = (task.salvage, if is_whole { manifest.size } else { 0 });
+    let reading = Reading::new(&stored, attempt, attempt.checkpoint().unwrap_or_default(), options);
+    let known = objects.catalog().refresh().await?.users().await?.iter().map(|user| user.id.clone()).collect();
+    let users = Users { known, former_owner: original.owner.clone() };
+    let bucket = find(attempt, task, &reading, objects.catalog()).await?;
+    let is_new = matches!(task.place, Place::New { .. });
+    if reading.result().is_none() {
+        let spare_key = key_name(local, &manifest).await?;
+        let writer =
+            BucketWriter { task, reading: &reading, objects: &objects, bucket: &bucket, users: &users, spare_key };
+        let mut selected = Versions::new(&catalogue, &task.selection, !is_new);
+        Box::pin(reading.copy(&mut selected, &writer)).await?;
+        if selected.count == 0 && !is_whole && reading.losses().is_none() {
+            return Err(task.selection.missing());
+        }
+        reading.complete(bucket.id).await?;
+    }
+    if is_new {
+        let (settings, had_rules) = users.settings(original, &task.name);
+        if !objects.catalog().rename_bucket(&bucket, &settings).await? {
+            let (name, other) = (&task.name, format!("restored-{}", attempt.job.id));
+            objects.catalog().rename_bucket(&bucket, &Bucket { name: other.clone(), ..settings }).await?;
+            return Err(Error::refused(format!("the name {name} was taken meanwhile; the bucket is named {other}")));
+        }
+        attempt.remarks.borrow_mut().extend(had_rules.then(|| "its lifecycle rules are disabled".to_owned()));
+        if let Some(key) = key_users::default_key(&settings)
+            && objects.catalog().use_key(key, bucket.id).await?.is_none()
+        {
+            attempt.remarks.borrow_mut().push(format!("uploads fail until the cluster has its default key {key:?}"));
+        }
+    }
+    outcome(attempt, &reading)
+}
+
+pub(crate) async fn abandon(attempt: &Attempt, task: &Restore) -> Result<()> {
+    let Place::New { owner } = &task.place else { return Ok(()) };
+    let (catalog, name) = (buckets(&attempt.local), attempt.unique_name(TEMPORARY_PREFIX));
+    let known = attempt.checkpoint::<Checkpoint>().and_then(|it| it.temporary).map(|(_, id)| id);
+    let is_ours = |it: &Bucket| known.map_or(it.owner == *owner, |id| it.id == id);
+    match catalog.refresh().await?.bucket(&name).await?.filter(|it| is_ours(it)) {
+        Some(bucket) => Ok(catalog.delete_bucket(&name, Some(&format!("{:016x}", bucket.id))).await?),
+        None => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use cairn_objects::model::Permission;
+
+    fn users() -> Users {
+        Users { known: BTreeSet::from(["kept".to_owned()]), former_owner: "former".to_owned() }
+    }
+
+    fn user(id: &str) -> Grantee {
+        Grantee::User(id.to_owned())
+    }
+
+    #[test]
+    fn what_a_lost_owner_had_goes_to_the_owner_of_the_bucket_and_other_lost_users_lose_their_grants() {
+        let grant = |grantee| Grant { grantee, permission: Permission::Read };
+        let all = [user("writer"), user("former"), user("other"), user("kept"), Grantee::Everyone];
+        let (mut owner, mut grants) = (user("writer"), Vec::from(all.map(grant)));
+        users().adopt(&mut owner, &mut grants);
+        assert_eq!(owner, Grantee::BucketOwner);
+        assert_eq!(grants, [Grantee::BucketOwner, Grantee::BucketOwner, user("kept"), Grantee::Everyone].map(grant));
+    }
+
+    #[test]
+    fn lifecycle_rules_come_back_disabled_and_the_policy_follows_the_name() {
+        let documents = |status: &str, name: &str| {
+            let policy = format!(r#"["arn:aws:s3:::{name}","arn:aws:s3:::{name}/*","arn:aws:s3:::old2"]"#);
+            [("lifecycle".to_owned(), format!("<Status>{status}</Status>")), ("policy".to_owned(), policy)].into()
+        };
+        let original = Bucket { name: "old".to_owned(), documents: documents("Enabled", "old"), ..Bucket::default() };
+        let expected = Bucket { name: "new".to_owned(), documents: documents("Disabled", "new"), ..Bucket::default() };
+        assert_eq!(users().settings(original, "new"), (expected, true));
+    }
+}

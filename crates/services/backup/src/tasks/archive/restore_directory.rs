@@ -1,0 +1,162 @@
+//! Restores a directory, or a file or a tree of it. The result is built in a temporary directory beside its place,
+//! which only root can enter, and gets its name when it is complete.
+
+use super::file_writer::FileWriter;
+use super::namespace::{Namespace, PRIVATE_MODE};
+use super::{key_name, open, outcome};
+use crate::archive::catalogue::Catalogue;
+use crate::archive::files::{self, Files, Located, TOP, Tree};
+use crate::archive::header;
+use crate::archive::reading::{Checkpoint, Reading};
+use crate::format::BackupId;
+use crate::format::rows::DirectoryHeader;
+use crate::tasks::Attempt;
+use crate::{Error, Result};
+use cairn_admin::Error::{Exists, Invalid};
+use cairn_admin::directory_snapshots::names_within;
+use cairn_admin::quotas::{self, QuotaChange};
+use cairn_admin::{Local, directories};
+use cairn_types::InodeId;
+use cairn_wire::mds::{InodeKind, RenameMode};
+use serde::{Deserialize, Serialize};
+
+const STAGING_PREFIX: &str = ".cairn-restore";
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Restore {
+    pub backup: BackupId,
+    /// The path of what is restored, within the backup.
+    pub within: Vec<u8>,
+    /// The path that it gets in the cluster.
+    pub to: Vec<u8>,
+    /// A file replaces a file.
+    pub overwrite: bool,
+    /// What is damaged is left out, or becomes zeros.
+    pub salvage: bool,
+}
+
+impl Restore {
+    /// The directories above the result, and its name.
+    fn destination(&self) -> cairn_admin::Result<(Vec<&[u8]>, &[u8])> {
+        let mut above = names_within(&self.to)?;
+        let name =
+            above.pop().ok_or_else(|| Invalid("\"/\" cannot be replaced; give another path with --to".into()))?;
+        Ok((above, name))
+    }
+
+    /// Refuses a destination that is taken. `is_directory` says that the result is known to be one.
+    pub async fn check(&self, local: &Local, is_directory: bool) -> Result<()> {
+        let (above, name) = self.destination()?;
+        let present = match directories::walk(local, &above, false).await {
+            Err(error) if error.is_not_found() => None,
+            parent => Namespace(local).lookup((parent?.inode, name)).await?,
+        };
+        let advice = match present {
+            Some(present) if is_directory || present.kind == InodeKind::Directory => {
+                "only a file can overwrite a file, so give another path with --to"
+            }
+            Some(_) if !self.overwrite => "give --overwrite, or another path with --to",
+            _ => return Ok(()),
+        };
+        Err(Exists(format!("{:?} exists already; {advice}", String::from_utf8_lossy(&self.to))).into())
+    }
+}
+
+pub(crate) async fn run(attempt: &Attempt, task: &Restore) -> Result<()> {
+    let (local, namespace) = (&attempt.local, Namespace(&attempt.local));
+    let (manifest, objects) = open(attempt, &task.backup).await?;
+    let (catalogue, within) = (Catalogue::new(&objects, Some(manifest.root)), names_within(&task.within)?);
+    let top = files::find(&catalogue, &within).await?;
+    let total = if within.is_empty() { manifest.size } else { top.value.content.size() };
+    let reading = Reading::new(&objects, attempt, attempt.checkpoint().unwrap_or_default(), (task.salvage, total));
+    let (parent, staging) = stage(attempt, task, &reading, &top).await?;
+    if reading.result().is_none() || namespace.lookup((staging, TOP)).await?.is_some() {
+        let former =
+            String::from_utf8_lossy(&[&[manifest.name.as_bytes()][..], &within[..]].concat().join(&b'/')).into_owned();
+        let tree = Tree::read(&reading, &catalogue, &top, &former).await?;
+        Box::pin(build(attempt, &reading, (&tree, staging), key_name(local, &manifest).await?)).await?;
+        let replaces = task.overwrite && top.node.kind != InodeKind::Directory;
+        let mode = if replaces { RenameMode::Replace } else { RenameMode::NoReplace };
+        if !namespace.rename((staging, TOP), (parent, task.destination()?.1), mode).await? {
+            let (path, other) = (&attempt.job.volume, spare_name(attempt));
+            return Err(Error::refused(format!("{path:?} was taken meanwhile; the result is {other} beside it")));
+        }
+    }
+    let result = InodeId(reading.result().expect("only a complete result has left its temporary directory"));
+    let DirectoryHeader { quota_bytes, quota_files, .. } = header::<DirectoryHeader>(&catalogue).await?;
+    if within.is_empty() && quota_bytes.or(quota_files).is_some() {
+        quotas::set(local, result, &attempt.job.volume, QuotaChange { quota_bytes, quota_files }).await?;
+    }
+    namespace.set_flags(result, &top.node).await?;
+    directories::remove_by_inode(local, (parent, attempt.unique_name(STAGING_PREFIX).as_str()), staging).await?;
+    outcome(attempt, &reading)
+}
+
+/// The name of a complete result that cannot have its own.
+fn spare_name(attempt: &Attempt) -> String {
+    format!("restored-{}", attempt.job.id)
+}
+
+/// Returns the parent of the result, and the temporary directory in that. Missing parents are made.
+async fn stage(attempt: &Attempt, task: &Restore, reading: &Reading<'_>, top: &Located) -> Result<(InodeId, InodeId)> {
+    let known = reading.checkpoint.borrow().temporary;
+    if let Some((parent, staging)) = known {
+        return Ok((InodeId(parent), InodeId(staging)));
+    }
+    let (local, name) = (&attempt.local, attempt.unique_name(STAGING_PREFIX));
+    task.check(local, top.node.kind == InodeKind::Directory).await?;
+    let parent = directories::walk(local, &task.destination()?.0, true).await?.inode;
+    let staging = Namespace(local).directory((parent, name.as_bytes())).await?;
+    // Whoever may write to the parent can guess the name.
+    if staging.uid != 0 || staging.mode & 0o777 != PRIVATE_MODE || staging.size > 0 {
+        return Err(Error::refused(format!("somebody else has made the temporary directory {name}")));
+    }
+    reading.checkpoint.borrow_mut().temporary = Some((parent.0, staging.inode.0));
+    reading.save().await.map(|()| (parent, staging.inode))
+}
+
+async fn build(
+    attempt: &Attempt,
+    reading: &Reading<'_>,
+    (tree, staging): (&Tree<'_>, InodeId),
+    spare_key: Option<String>,
+) -> Result<()> {
+    let session = attempt.access.files().await?;
+    let (writer, mut has_flags) = (FileWriter::new(&session, tree, staging, spare_key).await?, true);
+    if reading.result().is_none() {
+        let mut files = Files::new(tree);
+        reading.copy(&mut files, &writer).await?;
+        has_flags = files.has_flags;
+        writer.finish(reading).await?;
+        let Some(result) = Namespace(&session.local).lookup((staging, TOP)).await? else {
+            return Err(match reading.losses() {
+                Some(losses) => Error::Damaged(format!("nothing could be salvaged: {losses}")),
+                None => Error::refused("the unfinished result was deleted"),
+            });
+        };
+        reading.complete(result.inode.0).await?;
+    }
+    writer.set_flags(reading, has_flags).await
+}
+
+pub(crate) async fn abandon(attempt: &Attempt, task: &Restore) -> Result<()> {
+    let (local, namespace) = (&attempt.local, Namespace(&attempt.local));
+    let (checkpoint, name) =
+        (attempt.checkpoint::<Checkpoint>().unwrap_or_default(), attempt.unique_name(STAGING_PREFIX));
+    let Some((parent, staging)) = checkpoint.temporary.map(|(parent, it)| (InodeId(parent), InodeId(it))) else {
+        // It may have been made just before a crash, and is empty then.
+        let path = format!("/{}/{name}", String::from_utf8_lossy(&task.destination()?.0.join(&b'/')));
+        return match directories::remove(local, &path).await {
+            Err(error) if !error.is_not_found() => Err(error.into()),
+            _ => Ok(()),
+        };
+    };
+    // A complete result may have immutable files, and stays.
+    if checkpoint.result.is_some() && namespace.lookup((staging, TOP)).await?.is_some() {
+        let spare = spare_name(attempt);
+        if !namespace.rename((staging, TOP), (parent, spare.as_bytes()), RenameMode::NoReplace).await? {
+            return Err(Error::refused(format!("the complete result stays in {name}, since {spare} exists")));
+        }
+    }
+    Ok(directories::remove_by_inode(local, (parent, name.as_str()), staging).await.map(drop)?)
+}

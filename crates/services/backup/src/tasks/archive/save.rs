@@ -1,0 +1,251 @@
+//! Sends the snapshot of a directory or the versions of a bucket to a target: all, or what an earlier backup lacks.
+
+use super::bucket_source::BucketSource;
+use super::buckets;
+use super::directory_source::DirectorySource;
+use crate::archive::builder::{Builder, Stage, State};
+use crate::archive::sending;
+use crate::format::{ArchiveRecord, Manifest, Series, SnapshotRecord, SourceKind, VolumeSettings};
+use crate::tasks::lineage::{Lineage, increments_after};
+use crate::tasks::{Attempt, Task, prune};
+use crate::tree::Uploader;
+use crate::{Error, Result, keys, newest};
+use cairn_admin::{Local, backup_jobs, directory_snapshots};
+use cairn_objects::catalog::Bucket;
+use cairn_types::InodeId;
+use cairn_wire::mds::directory_snapshots::DirectorySnapshot;
+use serde::{Deserialize, Serialize};
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Save {
+    pub origin: Origin,
+    /// The id of the key.
+    pub key: Option<String>,
+    pub full: bool,
+    pub policy: Option<String>,
+}
+
+/// What is saved.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Origin {
+    /// The snapshot was taken for the job.
+    Directory {
+        inode: u64,
+        snapshot: SnapshotRecord,
+    },
+    Bucket {
+        id: u64,
+        name: String,
+    },
+}
+
+impl Origin {
+    fn series(&self, local: &Local) -> Series {
+        match *self {
+            Self::Directory { inode, .. } => Series { kind: SourceKind::Directory, ..Series::own(local, inode) },
+            Self::Bucket { id, .. } => Series { kind: SourceKind::Bucket, ..Series::own(local, id) },
+        }
+    }
+
+    fn snapshot(&self) -> Option<&SnapshotRecord> {
+        if let Self::Directory { snapshot, .. } = self { Some(snapshot) } else { None }
+    }
+
+    /// The snapshots of its directory.
+    async fn snapshots(&self, local: &Local) -> Result<Vec<DirectorySnapshot>> {
+        let Self::Directory { inode, .. } = *self else { return Ok(Vec::new()) };
+        Ok(local.cluster.directory_snapshots(InodeId(inode)).await?)
+    }
+
+    /// True for a bucket that was deleted.
+    pub async fn is_gone(&self, local: &Local) -> bool {
+        let Self::Bucket { id, name } = self else { return false };
+        matches!(find_bucket(local, *id, name).await, Err(Error::Other(error)) if error.is_not_found())
+    }
+}
+
+async fn find_bucket(local: &Local, id: u64, name: &str) -> Result<Bucket> {
+    let found = buckets(local).refresh().await?.bucket(name).await?.filter(|bucket| bucket.id == id);
+    let gone = || cairn_admin::Error::NotFound(format!("bucket {name} was deleted"));
+    Ok(Bucket::clone(&*found.ok_or_else(gone)?))
+}
+
+/// A recovery of the metadata can give the id of a snapshot to another.
+fn is_same(snapshot: &DirectorySnapshot, record: &SnapshotRecord) -> bool {
+    snapshot.id.0.to_string() == record.id && snapshot.created_ns == record.created_ns
+}
+
+struct Saving<'a> {
+    attempt: &'a Attempt,
+    task: &'a Save,
+    lineage: Lineage<'a>,
+    snapshots: Vec<DirectorySnapshot>,
+}
+
+pub(crate) async fn run(attempt: &Attempt, task: &Save) -> Result<()> {
+    let lineage = Lineage::new(attempt, task.origin.series(&attempt.local), &task.key, &task.policy).await?;
+    let saving = Saving { attempt, task, lineage, snapshots: task.origin.snapshots(&attempt.local).await? };
+    if !attempt.checkpoint::<State>().is_some_and(|it| it.is_published) {
+        match saving.send(task.full, true).await {
+            Err(Error::Damaged(why)) => {
+                saving.lineage.give_up_base(attempt.checkpoint::<State>().and_then(|it| it.base_ns), &why).await?;
+                saving.send(true, false).await?;
+            }
+            sent => sent?,
+        }
+    }
+    saving.delete_earlier_snapshots().await?;
+    saving.lineage.apply_policy().await
+}
+
+impl Saving<'_> {
+    /// The snapshot, if it still has the content of its instant.
+    fn exact(&self, record: Option<&SnapshotRecord>) -> Option<&DirectorySnapshot> {
+        self.snapshots.iter().find(|it| !it.is_inexact && record.is_some_and(|record| is_same(it, record)))
+    }
+
+    fn is_comparable(&self, base: &Manifest) -> bool {
+        let (earlier, later) = (self.exact(base.snapshot.as_ref()), self.exact(self.task.origin.snapshot()));
+        self.task.origin.snapshot().is_none() || earlier.zip(later).is_some_and(|(one, other)| one.id <= other.id)
+    }
+
+    /// The checkpoint of an earlier attempt unless its base is gone, or else a new one.
+    async fn start(&self, is_full: bool, may_resume: bool) -> Result<(State, Option<Manifest>)> {
+        if let Some(earlier) = self.attempt.checkpoint::<State>() {
+            let base = match earlier.base_ns {
+                Some(time_ns) => self.lineage.base(time_ns).await?.filter(|base| self.is_comparable(base)),
+                None => None,
+            };
+            if may_resume && base.is_some() == earlier.base_ns.is_some() {
+                return Ok((earlier, base));
+            }
+            self.lineage.discard(earlier.time_ns, &State { base_ns: Some(0), ..earlier.clone() }).await?;
+        }
+        let (time_ns, base) = self.lineage.begin(is_full, |base| self.is_comparable(base)).await?;
+        let state = State { increments: increments_after(base.as_ref()), ..State::new(time_ns, base.as_ref()) };
+        self.attempt.save((0, 0), &state).await?;
+        Ok((state, base))
+    }
+
+    async fn send(&self, is_full: bool, may_resume: bool) -> Result<()> {
+        let Self { attempt, task, lineage, .. } = self;
+        let (storage, series) = (&lineage.repository.storage, &lineage.series);
+        let limit = attempt.job.bandwidth_limit;
+        let objects = keys::objects(&attempt.local, (storage, series), task.key.as_deref(), limit).await?;
+        if let Some(id) = &task.key {
+            keys::publish(attempt, storage, series, id).await?;
+        }
+        let (state, base) = self.start(is_full, may_resume).await?;
+        let (uploader, check) = (Uploader::new(objects, state.time_ns, state.sent), lineage.check_base(state.base_ns));
+        let mut builder = Builder::new(&uploader, self.attempt, state);
+        futures::future::try_join(Box::pin(self.build(&mut builder, base.as_ref())), Box::pin(check)).await?;
+        let state = builder.state;
+        lineage.publish(&self.manifest(&state).await?).await?;
+        attempt.save((state.total, state.total), &State { is_published: true, ..state.clone() }).await?;
+        newest::record(attempt, state.time_ns).await
+    }
+
+    async fn build(&self, builder: &mut Builder<'_>, base: Option<&Manifest>) -> Result<()> {
+        let (Attempt { local, access, job, .. }, has_key) = (self.attempt, self.task.key.is_some());
+        match &self.task.origin {
+            _ if builder.state.stage == Stage::Complete => Ok(()),
+            Origin::Directory { snapshot, .. } => {
+                let why = "was deleted, or the metadata was recovered, before its backup was complete";
+                let gone = || Error::refused(format!("the snapshot of {} {why}", job.volume));
+                let snapshot = self.exact(Some(snapshot)).ok_or_else(gone)?;
+                let base = base.and_then(|base| self.exact(base.snapshot.as_ref())).map(|base| base.id);
+                let source = DirectorySource::new(access.files().await?, snapshot, base, has_key);
+                Box::pin(source.compare(builder)).await?;
+                Box::pin(sending::finish(builder, &source)).await
+            }
+            Origin::Bucket { id, name } => {
+                let bucket = find_bucket(local, *id, name).await?;
+                let source = BucketSource { objects: access.objects(local).await?, bucket, has_key };
+                Box::pin(source.compare(builder)).await?;
+                Box::pin(sending::finish(builder, &source)).await
+            }
+        }
+    }
+
+    async fn manifest(&self, state: &State) -> Result<Manifest> {
+        let (Attempt { local, job, .. }, series) = (self.attempt, &self.lineage.series);
+        let mut owner = None;
+        if let Origin::Bucket { id, name } = &self.task.origin {
+            // This also proves that no deletion of the bucket has emptied its listing.
+            let bucket = find_bucket(local, *id, name).await?;
+            owner = buckets(local).refresh().await?.user(&bucket.owner).await?.map(|user| user.name.clone());
+        }
+        Ok(Manifest {
+            version: series.kind.version(),
+            id: series.backup(state.time_ns),
+            cluster_name: cairn_admin::cluster::stat(&local.client).await?.name,
+            name: job.volume.clone(),
+            snapshot: self.task.origin.snapshot().cloned(),
+            group: Vec::new(),
+            group_names: Vec::new(),
+            increments: state.increments,
+            policy: self.task.policy.clone(),
+            size: state.size,
+            data_size: state.size,
+            sent_size: state.sent,
+            base_ns: state.base_ns,
+            key: self.task.key.clone(),
+            root: state.root.expect("a complete catalogue has a header"),
+            settings: VolumeSettings::default(),
+            archive: Some(ArchiveRecord { entries: state.entries, owner }),
+        })
+    }
+
+    /// Deletes the snapshots that this one replaces as the base.
+    async fn delete_earlier_snapshots(&self) -> Result<()> {
+        let Attempt { local, store, job, .. } = self.attempt;
+        let Some(own) = self.exact(self.task.origin.snapshot()) else { return Ok(()) };
+        let needed = |job: &backup_jobs::BackupJob| match Task::of(job) {
+            Ok(Task::SaveArchive(task)) => task.origin.snapshot().cloned(),
+            _ => None,
+        };
+        let needed = Vec::from_iter(backup_jobs::queued(store).await?.iter().filter_map(|it| needed(&it.value)));
+        for snapshot in self.snapshots.iter().filter(|it| it.id < own.id) {
+            let is_ours = backup_jobs::target_of_snapshot(&snapshot.name) == Some(job.target.as_str());
+            if is_ours && !needed.iter().any(|record| is_same(snapshot, record)) {
+                delete_snapshot(local, snapshot.id.0).await?;
+            }
+        }
+        Ok(())
+    }
+}
+
+async fn delete_snapshot(local: &Local, id: u64) -> cairn_admin::Result<()> {
+    match directory_snapshots::delete(local, id).await {
+        Err(error) if error.is_not_found() => Ok(()),
+        deleted => deleted,
+    }
+}
+
+/// Deletes the snapshots of all directories that were taken for a target.
+pub(crate) async fn forget_target(local: &Local, target: &str) -> cairn_admin::Result<()> {
+    for snapshot in directory_snapshots::list(local, None).await? {
+        if backup_jobs::target_of_snapshot(&snapshot.name) == Some(target) {
+            delete_snapshot(local, snapshot.id).await?;
+        }
+    }
+    Ok(())
+}
+
+pub(crate) async fn abandon(attempt: &Attempt, task: &Save) -> Result<()> {
+    let local = &attempt.local;
+    if let Some(State { time_ns, stage, .. }) = attempt.checkpoint::<State>() {
+        let id = task.origin.series(local).backup(time_ns);
+        prune::abandon(attempt, &id).await?;
+        // With a manifest it is a backup after all, and its snapshot is the next base.
+        if stage == Stage::Complete && attempt.repository().await?.has(&id).await.unwrap_or(true) {
+            return Ok(());
+        }
+    }
+    let is_own = |it: &DirectorySnapshot| task.origin.snapshot().is_some_and(|record| is_same(it, record));
+    match task.origin.snapshots(local).await?.into_iter().find(is_own) {
+        Some(snapshot) => Ok(delete_snapshot(local, snapshot.id.0).await?),
+        None => Ok(()),
+    }
+}
