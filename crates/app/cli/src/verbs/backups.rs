@@ -1,5 +1,6 @@
-//! `cairn backup …`: backups of volumes to buckets and directories.
+//! `cairn backup …`: backups of volumes, directories and buckets.
 
+mod contents;
 mod offline;
 mod policy;
 mod restore;
@@ -29,22 +30,29 @@ const BACKUP: Thing = Thing::new("backup", "backup").by(&["id"]);
 /// Commands for backups to S3 buckets and directories. `cairn agent` does the work.
 #[derive(Subcommand, Debug)]
 pub enum BackupCommand {
-    /// Backs up volumes, up to 64 cut at one instant, or snapshots. After the first time only changes are sent.
+    /// Backs up volumes, snapshots, directories or buckets. After the first time only changes are sent.
     #[command(add = Facts::changes("POST /backup-targets/{name}/backups"))]
     Create {
-        /// Volumes and snapshots.
-        #[arg(value_name = "VOLUME[@SNAPSHOT]", required_unless_present_any = ["tag", "metadata"], add = Mark::Volume)]
+        /// Volumes and snapshots. Up to 64 volumes are cut at one instant.
+        #[arg(value_name = "VOLUME[@SNAPSHOT]", add = Mark::Volume)]
+        #[arg(required_unless_present_any = ["tag", "metadata", "directory", "bucket"])]
         volumes: Vec<String>,
         /// Adds the volumes with this tag; may be repeated.
         #[arg(long, value_name = "KEY[=VALUE]", value_parser = lists::tag)]
         tag: Vec<String>,
+        /// Adds the directory with this path in the cluster, as it is at one instant; may be repeated.
+        #[arg(long, value_name = "PATH")]
+        directory: Vec<String>,
+        /// Adds this bucket, with its versions and settings; may be repeated.
+        #[arg(long, value_name = "NAME")]
+        bucket: Vec<String>,
         /// Backs up the metadata of the cluster.
         #[arg(long)]
         metadata: bool,
         /// Sends all data, and shares nothing with earlier backups.
         #[arg(long)]
         full: bool,
-        /// Encrypts with this key. Default: that of the target, or else that of the volume.
+        /// Encrypts with this key. Default: that of the target, or else that of the volume, directory or bucket.
         #[arg(long, value_name = "KEY")]
         encrypt: Option<String>,
         /// How the jobs run.
@@ -54,7 +62,7 @@ pub enum BackupCommand {
     /// Lists the backups on a target, also those of other clusters.
     #[command(add = Facts::READS)]
     List {
-        /// Lists only the backups of volumes with this name.
+        /// Lists only the backups of volumes with this name, of the directory with this path, or of `bucket/NAME`.
         #[arg(add = Mark::Volume)]
         volume: Option<String>,
         /// The target.
@@ -70,16 +78,19 @@ pub enum BackupCommand {
         #[command(flatten)]
         target: TargetName,
     },
-    /// Creates volumes from backups, with their names, tags and settings. No existing volume is changed.
+    /// Lists the files or the objects in the backup of a directory or a bucket.
+    #[command(add = Facts::READS)]
+    Ls(contents::LsArgs),
+    /// Creates volumes, directories and buckets from backups, or brings back single files and objects.
     #[command(add = Facts::changes("POST /backup-targets/{name}/restore"))]
     Restore(restore::RestoreArgs),
     /// Reads backups back, and names the objects that are missing or damaged.
     #[command(add = Facts::changes("POST /backup-targets/{name}/verify"))]
     Verify {
-        /// Ids of backups, `VOLUME@SNAPSHOT`, or names of volumes for their newest backups.
+        /// Ids of backups, or `VOLUME@SNAPSHOT`. A volume, the path of a directory or `bucket/NAME` means its newest.
         #[arg(value_name = "BACKUP", required_unless_present = "all")]
         backups: Vec<String>,
-        /// Verifies the newest backup of every volume, and of the metadata.
+        /// Verifies the newest backup of every volume, directory and bucket, and of the metadata.
         #[arg(long, conflicts_with = "backups")]
         all: bool,
         /// How the jobs run.
@@ -135,7 +146,7 @@ pub enum BackupCommand {
     /// Lists the backups in a bucket or a directory. It needs no running cluster.
     #[command(add = Facts::READS)]
     Browse(offline::Place),
-    /// Writes a backup to a raw or qcow2 image. It needs no running cluster.
+    /// Writes a backup to a raw or qcow2 image, or one of its files or objects to a file. It needs no running cluster.
     #[command(add = Facts::READS.data_if(|it| file_is_dash(it) || file_is_stdout(it)))]
     Extract(offline::ExtractArgs),
     /// Serves a backup as a read-only NBD export. It needs no running cluster.
@@ -186,24 +197,20 @@ pub fn run(context: &Context, command: &BackupCommand) -> Result<Report> {
             Ok(Report::new(all, |all| print(&all, true)))
         }
         BackupCommand::Show { id, target } => BACKUP.show(list(context, target)?, id),
-        BackupCommand::Create { volumes, tag, metadata, full, encrypt, run } => context.with_local(async |local| {
+        BackupCommand::Ls(args) => contents::ls(context, args),
+        BackupCommand::Create { volumes, tag, directory, bucket, metadata, full, encrypt, run } => {
             let new = NewBackup {
                 volumes: volumes.clone(),
                 tags: tag.clone(),
+                directories: directory.clone(),
+                buckets: bucket.clone(),
                 metadata: *metadata,
                 full: *full,
                 encryption_key: encrypt.clone(),
                 bandwidth_limit: run.bandwidth_limit,
             };
-            let jobs = requests::create(local, &run.target.resolve(local).await?, &new).await?;
-            if jobs.len() > CUT_MEMBERS_MAX + usize::from(*metadata) {
-                eprintln!(
-                    "note: at most {CUT_MEMBERS_MAX} volumes are cut at one instant; those with the same tag `vm` stay \
-                     together, up to that number"
-                );
-            }
-            job::follow(local, jobs, !run.no_wait).await
-        }),
+            context.with_local(async |local| create(local, &new, run).await)
+        }
         BackupCommand::Restore(args) => restore::run(context, args),
         BackupCommand::Verify { backups, all, run } => context.with_local(async |local| {
             let bandwidth_limit = run.bandwidth_limit.unwrap_or(0);
@@ -224,6 +231,17 @@ pub fn run(context: &Context, command: &BackupCommand) -> Result<Report> {
             context.with_local(async |local| job::follow(local, plan.submit(local).await?, !no_wait).await)
         }
     }
+}
+
+async fn create(local: &Local, new: &NewBackup, run: &RunArgs) -> Result<Report> {
+    let jobs = requests::create(local, &run.target.resolve(local).await?, new).await?;
+    if jobs.len() > CUT_MEMBERS_MAX + usize::from(new.metadata) + new.directories.len() + new.buckets.len() {
+        eprintln!(
+            "note: at most {CUT_MEMBERS_MAX} volumes are cut at one instant; those with the same tag `vm` stay \
+             together, up to that number"
+        );
+    }
+    job::follow(local, jobs, !run.no_wait).await
 }
 
 fn protect(context: &Context, target: &TargetName, backup: &str, is_protected: bool) -> Result<Report> {

@@ -10,7 +10,8 @@ use crate::verbs::nbd::{bind_unix, stop_signal};
 use crate::verbs::volume::images::{Meter, OutputArgs, stopped};
 use anyhow::{Context as _, Result, anyhow, bail};
 use cairn_admin::keys::SecretSource;
-use cairn_backup::catalog::{Backup, Filter};
+use cairn_backup::browse::{Member, OpenArchive};
+use cairn_backup::catalog::Backup;
 use cairn_backup::offline::{self, BackupDevice, KeyMaterial, OpenBackup};
 use cairn_backup::targets::BackupTarget;
 use cairn_env_real::block_on_local;
@@ -18,6 +19,7 @@ use cairn_nbd::{ExportOptions, Exports, NbdServer, SocketAccess};
 use clap::Args;
 use serde_json::json;
 use std::net::SocketAddr;
+use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
@@ -32,7 +34,7 @@ pub struct Place {
 
 /// What opens an encrypted backup.
 #[derive(Args, Debug)]
-struct KeyArgs {
+pub(super) struct KeyArgs {
     /// File with the secret of the key that encrypts it.
     #[arg(long, value_name = "FILE")]
     key_file: Option<PathBuf>,
@@ -41,12 +43,12 @@ struct KeyArgs {
     key_export: Option<PathBuf>,
 }
 
-/// Names a backup of a volume.
+/// Names a backup.
 #[derive(Args, Debug)]
 struct BackupArgs {
     #[command(flatten)]
     place: Place,
-    /// The id of a backup, `VOLUME@SNAPSHOT`, or the name of a volume for its newest backup.
+    /// The id of a backup, or `VOLUME@SNAPSHOT`. A volume, the path of a directory or `bucket/NAME` means its newest.
     backup: String,
     #[command(flatten)]
     filter: FilterArgs,
@@ -78,6 +80,15 @@ pub struct ExtractArgs {
     /// Extracts what can be read of a damaged backup, and lists the rest, which becomes zeros.
     #[arg(long)]
     salvage: bool,
+    /// Extracts this file from the backup of a directory. It is relative to that directory.
+    #[arg(long, conflicts_with_all = ["format", "object_key"])]
+    path: Option<PathBuf>,
+    /// Extracts the object with this key from the backup of a bucket.
+    #[arg(long = "key", value_name = "KEY", conflicts_with = "format")]
+    object_key: Option<String>,
+    /// Extracts this version of it. Default: the current one.
+    #[arg(long, value_name = "ID", requires = "object_key")]
+    version_id: Option<String>,
 }
 
 /// Options of `backup serve`.
@@ -100,7 +111,7 @@ impl Place {
 }
 
 impl KeyArgs {
-    fn read(&self) -> Result<KeyMaterial> {
+    pub(super) fn read(&self) -> Result<KeyMaterial> {
         let export = self.key_export.as_deref().map(crate::verbs::key::read_export).transpose()?;
         Ok(KeyMaterial { secret: self.key_file.clone().map(SecretSource::File), export })
     }
@@ -108,9 +119,7 @@ impl KeyArgs {
 
 impl BackupArgs {
     async fn open(&self, context: &Context) -> Result<OpenBackup> {
-        // No cluster is used, so `--cluster` can only mean the one that has made the backup.
-        let cluster = self.filter.from_cluster.as_deref().or(context.typed_name()).map(str::to_owned);
-        let filter = Filter { cluster, before_ns: self.filter.before };
+        let filter = self.filter.offline(context);
         let backup = OpenBackup::open(&self.place.target()?, &self.backup, &filter, &self.key.read()?).await?;
         backup.warning.iter().for_each(|text| eprintln!("warning: {}", escape(text)));
         Ok(backup)
@@ -135,7 +144,31 @@ pub(super) fn fetch_metadata(args: &FetchArgs) -> Result<()> {
     Ok(())
 }
 
+async fn extract_member(context: &Context, args: &ExtractArgs, member: Member<'_>) -> Result<Report> {
+    let BackupArgs { place, backup, filter, key } = &args.backup;
+    let archive = OpenArchive::open_offline(&place.target()?, backup, &filter.offline(context), &key.read()?).await?;
+    let member = archive.member(member).await?;
+    let (output, meter) = (args.output.open()?, Meter::new(args.output.progress));
+    let (is_pipe, show) = (output.is_pipe(), |progress| meter.show(progress));
+    let holes = tokio::select! {
+        biased;
+        () = stopped() => bail!("interrupted"),
+        extracted = member.extract(output, args.salvage, &show) => extracted?,
+    };
+    drop(meter);
+    let (id, file) = (archive.id(), args.output.file.to_string_lossy());
+    let outcome = if holes.size == 0 { Ok(()) } else { Err(anyhow!("it was salvaged; {holes}")) };
+    let text = format!("extracted {} bytes of backup {id} to {}", member.size(), escape(&file));
+    let value = json!({"backup": id, "file": file, "size": member.size(), "holes": holes});
+    Ok(if is_pipe { Report::done() } else { Report::new(value, move |_| eprintln!("{text}")) }.checked(outcome))
+}
+
 pub(super) fn extract(context: &Context, args: &ExtractArgs) -> Result<Report> {
+    let file = args.path.as_ref().map(|path| Member::File(path.as_os_str().as_bytes()));
+    let object = args.object_key.as_deref().map(|key| Member::Object(key, args.version_id.as_deref()));
+    if let Some(member) = file.or(object) {
+        return block_on_local(extract_member(context, args, member))?;
+    }
     let format = args.output.format()?;
     block_on_local(async {
         let backup = args.backup.open(context).await?;

@@ -69,6 +69,15 @@ pub struct BackupPolicyArgs {
     /// Applies to all volumes.
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     all: Option<bool>,
+    /// Applies to the directory with this path in the cluster; may be repeated. An empty value removes all.
+    #[arg(long, value_name = "PATH")]
+    directory: Vec<String>,
+    /// Applies to this bucket; may be repeated. An empty value removes all.
+    #[arg(long, value_name = "NAME")]
+    bucket: Vec<String>,
+    /// Applies to all buckets.
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    all_buckets: Option<bool>,
     /// Makes every Nth backup of a volume a full one; 0 for only the first.
     #[arg(long, value_name = "N")]
     full_every: Option<u32>,
@@ -87,7 +96,13 @@ impl BackupPolicyArgs {
     fn apply(&self, old: BackupPolicy) -> BackupPolicy {
         let schedule = self.schedule.apply(old.schedule());
         let new = old.with_schedule(schedule);
+        let or_old = |given: &[String], old: &[String]| {
+            Vec::from_iter(if given.is_empty() { old } else { given }.iter().filter(|it| !it.is_empty()).cloned())
+        };
         BackupPolicy {
+            directories: or_old(&self.directory, &new.directories),
+            buckets: or_old(&self.bucket, &new.buckets),
+            all_buckets: self.all_buckets.unwrap_or(new.all_buckets),
             name: self.name.clone(),
             target: self.target.target.clone().unwrap_or(new.target),
             all: self.all.unwrap_or(new.all),
@@ -171,12 +186,16 @@ pub(super) fn run(context: &Context, command: &PolicyCommand) -> Result<Report> 
 fn print(all: &[BackupPolicyInfo]) {
     let row = |BackupPolicyInfo { policy, status, .. }: &BackupPolicyInfo| {
         let schedule = policy.schedule();
+        let mut chosen = if policy.all { vec!["all volumes".to_owned()] } else { selectors(&schedule) };
+        chosen.extend(policy.directories.iter().map(|path| format!("directory {path:?}")));
+        chosen.extend(policy.buckets.iter().map(|name| format!("bucket {name}")));
+        chosen.extend(policy.all_buckets.then(|| "all buckets".to_owned()));
         [
             policy.name.clone(),
             policy.target.clone(),
             schedule_text(&schedule),
             policy.keep.to_string(),
-            if policy.all { "all volumes".to_owned() } else { selectors(&schedule).join(", ") },
+            chosen.join(", "),
             or_dash(status.run_ns.map(|_| status.volumes)),
             or_dash(status.run_ns.map(format_time)),
         ]

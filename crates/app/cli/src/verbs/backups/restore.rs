@@ -6,9 +6,12 @@ use crate::quote::escape;
 use crate::report::Report;
 use crate::verbs::job;
 use anyhow::{Result, anyhow};
+use cairn_backup::catalog::Filter;
 use cairn_backup::requests::{self, NewRestore};
 use cairn_command::lists;
 use clap::Args;
+use std::os::unix::ffi::OsStrExt;
+use std::path::PathBuf;
 
 /// Narrows the backups that a name can mean.
 #[derive(Args, Debug)]
@@ -21,27 +24,35 @@ pub struct FilterArgs {
     pub before: Option<u64>,
 }
 
+impl FilterArgs {
+    /// No cluster is used, so `--cluster` can only mean the one that has made the backup.
+    pub(super) fn offline(&self, context: &Context) -> Filter {
+        let cluster = self.from_cluster.as_deref().or(context.typed_name()).map(str::to_owned);
+        Filter { cluster, before_ns: self.before }
+    }
+}
+
 /// Options of `backup restore`.
 #[derive(Args, Debug)]
 pub struct RestoreArgs {
-    /// Ids of backups, `VOLUME@SNAPSHOT`, or names of volumes for their newest backups.
+    /// Ids of backups, or `VOLUME@SNAPSHOT`. A volume, the path of a directory or `bucket/NAME` means its newest.
     #[arg(value_name = "BACKUP", required_unless_present_any = ["tag", "all"])]
     backups: Vec<String>,
     /// Adds the volumes that had this tag; may be repeated.
     #[arg(long, value_name = "KEY[=VALUE]", value_parser = lists::tag)]
     tag: Vec<String>,
-    /// Restores every volume that has a backup.
+    /// Restores every volume, directory and bucket that has a backup.
     #[arg(long, conflicts_with_all = ["backups", "tag"])]
     all: bool,
     #[command(flatten)]
     filter: FilterArgs,
-    /// Name of the new volume. Default: the name that it had.
+    /// Name of the new volume, or of the bucket. Default: the name that it had.
     #[arg(long)]
     name: Option<String>,
     /// Appends this to the name and to the tag `vm` of each volume, so that a group can stand beside its originals.
     #[arg(long, value_name = "TEXT", conflicts_with = "name", allow_hyphen_values = true)]
     suffix: Option<String>,
-    /// Restores what can be read of a damaged backup, and lists the rest, which becomes zeros.
+    /// Restores what can be read of a damaged backup, and lists the rest, which becomes zeros or is left out.
     #[arg(long)]
     salvage: bool,
     /// Replicas in place of the replicas or the encoding that it had.
@@ -53,6 +64,27 @@ pub struct RestoreArgs {
     /// A tier in place of the one that it had.
     #[arg(long)]
     tier: Option<u8>,
+    /// Restores only this file or directory. It is relative to the directory of the backup.
+    #[arg(long, conflicts_with_all = ["all", "key", "prefix"])]
+    path: Option<PathBuf>,
+    /// The path in the cluster that the file or directory gets. Default: the one that it had.
+    #[arg(long, value_name = "PATH", conflicts_with_all = ["all", "name", "suffix"])]
+    to: Option<String>,
+    /// Restores only the object with this key. A bucket that exists gets only its current version, as a new one.
+    #[arg(long, conflicts_with_all = ["all", "prefix"])]
+    key: Option<String>,
+    /// Restores only this version of it.
+    #[arg(long, value_name = "ID", requires = "key")]
+    version_id: Option<String>,
+    /// As --key, for all objects whose keys begin like this.
+    #[arg(long, conflicts_with = "all")]
+    prefix: Option<String>,
+    /// The S3 user who owns the new buckets. Default: the one with the name of each former owner.
+    #[arg(long, value_name = "USER")]
+    owner: Option<String>,
+    /// Replaces the file of --path, or the objects of --key or --prefix, if they exist.
+    #[arg(long)]
+    overwrite: bool,
     #[command(flatten)]
     run: RunArgs,
 }
@@ -71,6 +103,14 @@ pub(super) fn run(context: &Context, args: &RestoreArgs) -> Result<Report> {
         failure_domain: args.failure_domain.clone(),
         tier: args.tier,
         bandwidth_limit: args.run.bandwidth_limit.unwrap_or(0),
+        path: None,
+        path_hex: args.path.as_ref().map(|path| cairn_types::hex::encode(path.as_os_str().as_bytes())),
+        to: args.to.clone(),
+        key: args.key.clone(),
+        version_id: args.version_id.clone(),
+        prefix: args.prefix.clone(),
+        owner: args.owner.clone(),
+        overwrite: args.overwrite,
     };
     let mut is_connected = false;
     let outcome = context.with_local(async |local| {
