@@ -5,6 +5,7 @@ use crate::Target;
 mod arguments;
 mod auth;
 mod backup;
+mod backup_catalogue;
 mod backup_index;
 mod bridge;
 mod client_core;
@@ -88,6 +89,7 @@ pub static TARGETS: &[Target] = &[
     qcow2::TARGET,
     pack_record::TARGET,
     backup_index::TARGET,
+    backup_catalogue::TARGET,
     metric_report::TARGET,
     id_token::TARGET,
 ];
