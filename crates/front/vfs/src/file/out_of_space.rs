@@ -42,7 +42,7 @@ impl Core {
     fn try_io(self: &Rc<Self>, file: &Rc<File>, (fences, caller): (u64, Caller), op: BlockOp, done: IoDone) {
         let written = Rc::clone(file);
         gate::io(self, file, op.clone(), move |core, result| match result {
-            Err(errno) if errno == Errno::ENOSPC => {
+            Err(Errno::ENOSPC) => {
                 let file = Rc::clone(&written);
                 let resume = move |core: &Rc<Self>, outcome: Result<(), Errno>| match outcome {
                     Ok(()) => core.try_io(&file, (fences, caller), op, done),
