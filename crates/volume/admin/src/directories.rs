@@ -211,7 +211,7 @@ pub async fn set_quota(local: &Local, path: &str, change: QuotaChange) -> Result
 
 /// Removes an empty directory.
 pub async fn remove(local: &Local, path: &str) -> Result<RemovedTree> {
-    let Level { parent, name, path, .. } = top(local, path).await?;
+    let Level { parent, name, path, .. } = top(local, path, false).await?;
     match local.client.call(MdsRequest::Rmdir { parent, name }).await {
         Ok(_) => Ok(RemovedTree { removed: 1 }),
         Err(error) if is(&error, ErrorKind::DirectoryNotEmpty) => Err(Error::Refused(format!("{path:?} is not empty"))),
@@ -228,9 +228,16 @@ struct Level {
     refills: u32,
 }
 
-async fn top(local: &Local, path: &str) -> Result<Level> {
+/// Prepares the removal of a directory, and deletes the snapshots that its next backups would build on.
+async fn top(local: &Local, path: &str, is_recursive: bool) -> Result<Level> {
     let top = level_at(local, path).await?;
-    directory_snapshots::check_none_within(local, &top.path).await?;
+    let bases = directory_snapshots::bases_within(local, &top.path).await?;
+    if !bases.is_empty() && !is_recursive && !entries(local, top.inode, 0).await?.0.is_empty() {
+        return Err(Error::Refused(format!("{:?} is not empty", top.path)));
+    }
+    for id in bases {
+        directory_snapshots::delete(local, id).await.or_else(|it| if it.is_not_found() { Ok(()) } else { Err(it) })?;
+    }
     Ok(top)
 }
 
@@ -244,9 +251,9 @@ async fn level_at(local: &Local, path: &str) -> Result<Level> {
 
 /// Removes a directory with everything below it. If that is interrupted, it can be repeated.
 ///
-/// It is refused before anything is removed if a directory in it has snapshots.
+/// It is refused before anything is removed if a directory in it has snapshots, other than those of finished backups.
 pub async fn remove_tree(local: &Local, path: &str) -> Result<RemovedTree> {
-    remove_from(local, top(local, path).await?).await
+    remove_from(local, top(local, path, true).await?).await
 }
 
 /// Removes everything below a directory that has snapshots, and so has to stay. It can be repeated.

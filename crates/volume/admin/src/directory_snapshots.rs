@@ -10,9 +10,10 @@ pub use restore::{Restoration, RestoreRequest, plan_restore, restore};
 pub(crate) use staging::quota_refusal;
 pub use staging::{is_record, sweep};
 
+use crate::backup_jobs::{self, BackupJob, Kind};
 use crate::directories::{attr, check_path, is, joined, names_of, walk};
 use crate::files::FileEntry;
-use crate::{Error, Local, Result, quotas};
+use crate::{Error, Local, Result, keys, quotas};
 use cairn_export::Error::{Mds, NeedsUpgrade};
 use cairn_types::{InodeId, hex};
 use cairn_wire::mds::directory_snapshots::{
@@ -193,16 +194,38 @@ pub async fn browse(
     }
 }
 
-/// Refuses the deletion of a directory that has snapshots, or that has such a directory below it.
+/// Refuses the deletion of a directory that has snapshots, or that has such a directory below it. Those of finished
+/// backups do not count.
 pub async fn check_none_within(local: &Local, path: &str) -> Result<()> {
-    let names = names_of(path)?;
-    let path = joined(&names);
-    let is_within = |root: &Root| Path::new(&root.path).starts_with(&path);
-    let Some(root) = roots(local).await?.into_iter().find(is_within) else { return Ok(()) };
-    Err(Error::Refused(format!(
-        "{:?} has snapshots, so nothing was deleted; delete them first: `cairn directory snapshot list` shows them",
-        root.path
-    )))
+    bases_within(local, path).await.map(drop)
+}
+
+/// As [`check_none_within`]. Returns the ids of the snapshots of backups, which go with their directory.
+pub(crate) async fn bases_within(local: &Local, path: &str) -> Result<Vec<u64>> {
+    let (path, mut all) = (joined(&names_of(path)?), Vec::new());
+    for root in roots(local).await?.into_iter().filter(|root| Path::new(&root.path).starts_with(&path)) {
+        all.extend(snapshots_of(local, root.inode, root.path).await?);
+    }
+    if all.is_empty() {
+        return Ok(Vec::new());
+    }
+    let jobs = backup_jobs::queued(&keys::store(local)).await?.into_iter().map(|it| it.value);
+    only_bases(&all, &Vec::from_iter(jobs))
+}
+
+fn only_bases(all: &[DirectorySnapshot], unfinished: &[BackupJob]) -> Result<Vec<u64>> {
+    for DirectorySnapshot { path, inode, name, .. } in all {
+        if backup_jobs::target_of_snapshot(name).is_none() {
+            let advice = "delete them first: `cairn directory snapshot list` shows them";
+            return Err(Error::Refused(format!("{path:?} has snapshots, so nothing was deleted; {advice}")));
+        }
+        let series = format!("dir-{inode}");
+        if let Some(job) = unfinished.iter().find(|job| job.kind == Kind::Backup && job.series == series) {
+            let advice = format!("wait for job {}, or cancel it", job.id);
+            return Err(Error::Refused(format!("{path:?} is being backed up, so nothing was deleted; {advice}")));
+        }
+    }
+    Ok(all.iter().map(|snapshot| snapshot.id).collect())
 }
 
 async fn directory(local: &Local, path: &str) -> Result<(InodeId, String)> {
@@ -272,6 +295,32 @@ async fn node_at(local: &Local, snapshot: &DirectorySnapshot, names: &[&[u8]]) -
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_the_snapshots_of_finished_backups_go_with_their_directory() {
+        let snapshot = |id: u64, name: &str| {
+            let (id, directory, name) = (SnapshotId(id), InodeId(7), name.to_owned());
+            let taken = wire::DirectorySnapshot { id, directory, name, created_ns: 0, is_inexact: false };
+            DirectorySnapshot::new("/data", taken)
+        };
+        let job = |kind: Kind, series: &str| BackupJob {
+            id: 9,
+            kind,
+            subject: String::new(),
+            target: "far".to_owned(),
+            series: series.to_owned(),
+            volume: "/data".to_owned(),
+            state: backup_jobs::State::Queued,
+            created_ns: 0,
+            late_ns: None,
+            bandwidth_limit: 0,
+            task: serde_json::Value::Null,
+        };
+        let all = [snapshot(1, "backup-far-20260101T000000.123Z"), snapshot(2, "backup-before-upgrade")];
+        assert_eq!(only_bases(&all[..1], &[job(Kind::Verify, "dir-7"), job(Kind::Backup, "7")]).unwrap(), [1]);
+        assert!(only_bases(&all, &[]).unwrap_err().to_string().contains("has snapshots"));
+        assert!(only_bases(&all[..1], &[job(Kind::Backup, "dir-7")]).unwrap_err().to_string().contains("job 9"));
+    }
 
     #[test]
     fn a_path_within_a_snapshot_may_have_any_bytes_but_cannot_leave_it() {
