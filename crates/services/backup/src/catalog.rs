@@ -223,6 +223,8 @@ fn choose(all: &[Listed], (words, tags): Wanted<'_>, several: Several) -> Result
     let readable = || all.iter().filter_map(|(_, manifest)| manifest.as_ref().ok());
     let (mut chosen, mut volumes) = (BTreeMap::new(), BTreeMap::new());
     for word in words {
+        let path = cairn_admin::directories::normalized(word).ok().filter(|_| word.starts_with('/'));
+        let word = path.as_ref().unwrap_or(word);
         let is_snapshot = |it: &&Manifest| it.snapshot.iter().any(|snap| format!("{}@{}", it.name, snap.name) == *word);
         if let Some((id, manifest)) = all.iter().find(|(id, _)| id.to_string() == *word) {
             chosen.insert(id.clone(), manifest.clone());

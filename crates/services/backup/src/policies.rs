@@ -145,7 +145,7 @@ impl BackupPolicy {
         }
         self.schedule().check_for("backups").map_err(Error::Invalid)?;
         requests::check_counts([&self.directories, &self.buckets])?;
-        self.directories.iter().try_for_each(|path| cairn_admin::directories::normalized(path).map(drop))?;
+        requests::check_apart(&self.directories)?;
         for name in &self.buckets {
             check_bucket_name(name).map_err(|rule| Error::Invalid(format!("{name:?}: {rule}")))?;
         }

@@ -3,7 +3,7 @@
 mod archives;
 mod restores;
 
-pub(crate) use archives::{FEATURE, Subject};
+pub(crate) use archives::{FEATURE, Subject, check_apart};
 pub use restores::{NewRestore, Restoring, restore};
 
 use crate::catalog::{self, Several, Wanted};
@@ -169,6 +169,7 @@ pub async fn create(local: &Local, target: &str, new: &NewBackup) -> Result<Vec<
     let (cluster, target) = (&local.cluster, targets::get(&crate::store(local), Some(target)).await?);
     check_counts([&new.volumes, &new.tags])?;
     check_counts([&new.directories, &new.buckets])?;
+    check_apart(&new.directories)?;
     let has_archives = !new.directories.is_empty() || !new.buckets.is_empty();
     if has_archives {
         crate::require_level(local, FEATURE).await?;

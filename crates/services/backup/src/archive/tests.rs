@@ -5,10 +5,11 @@ mod model;
 
 use super::catalogue::{Catalogue, Scan};
 use super::verify;
-use crate::format::rows::{BUNDLES, INODES, numbered, tests::node};
+use crate::format::rows::{BUNDLES, DirectoryHeader, INODES, Permissions, numbered, tests::node};
 use crate::format::{CataloguePage, Content, Entry, Manifest, RowRef, SourceKind, Value};
 use crate::objects::Class;
 use crate::presence::{self, Marks};
+use crate::tasks::archive::restore_directory::former_parents;
 use crate::tasks::prune;
 use crate::tree::Uploader;
 use crate::{Error, Result};
@@ -38,6 +39,31 @@ async fn check(target: &Target, backup: &Manifest) -> Result<()> {
     let objects = target.objects(backup).await;
     verify(&Notes::default(), (&objects, backup), Default::default()).await?;
     presence::check(&target.repository.storage, &objects, backup).await
+}
+
+#[test]
+fn the_parents_of_a_result_get_their_former_permissions_as_far_as_it_keeps_its_path() {
+    with_target(async |target| {
+        let (outer, inner) = (Permissions { mode: 0o700, uid: 0, gid: 5 }, Permissions { mode: 0o640, uid: 1, gid: 2 });
+        let header = DirectoryHeader { inode: ROOT, parents: vec![outer], ..DirectoryHeader::default() };
+        let mut input = Input::with_header(&header);
+        input.rows.push((numbered(INODES, ROOT), Some(Value::plain(node(InodeKind::Directory).encode()))));
+        input.add_empty(ROOT, b"sub", 100, &node(InodeKind::Directory));
+        input.add_empty(100, b"file", 101, &node(InodeKind::File));
+        let backup = target.save(1, None, &input).await;
+        let objects = target.objects(&backup).await;
+        let catalogue = Catalogue::new(&objects, Some(backup.root));
+        let names = |path: &'static str| Vec::from_iter(path.split_terminator('/').map(str::as_bytes));
+        for (within, above, expected) in [
+            ("", "claims", vec![outer]),
+            ("sub/file", "claims/one/sub", vec![outer, inner, inner]),
+            ("sub/file", "claims/other/sub", vec![outer]),
+            ("", "elsewhere", Vec::new()),
+        ] {
+            let found = former_parents((&catalogue, "/claims/one"), &names(within), &names(above)).await;
+            assert_eq!(found.unwrap(), expected, "{within} in {above}");
+        }
+    });
 }
 
 #[test]

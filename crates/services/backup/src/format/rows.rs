@@ -40,11 +40,22 @@ pub(crate) fn number_of(key: &[u8]) -> Option<u64> {
 }
 
 /// The header of a directory.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct DirectoryHeader {
     pub inode: u64,
     pub quota_bytes: Option<u64>,
     pub quota_files: Option<u64>,
+    /// The directories above it, from the outermost, without the root of the cluster. They may be all that guards it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub parents: Vec<Permissions>,
+}
+
+/// The mode, the owner and the group of a directory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Permissions {
+    pub mode: u32,
+    pub uid: u32,
+    pub gid: u32,
 }
 
 /// A name in a directory.

@@ -12,10 +12,38 @@ use cairn_admin::{Error, Local, Result, attributes, backup_jobs, directories, ke
 use cairn_objects::catalog::check_bucket_name;
 use cairn_objects::key_users;
 use cairn_types::{InodeId, hex};
+use std::path::Path;
 
 /// A bucket is named by this and its own name. No volume has a slash, and the path of a directory begins with one.
 const BUCKET_PREFIX: &str = "bucket/";
 pub(crate) const FEATURE: &str = "a backup of a directory or a bucket";
+
+/// True if both name directories, and `inner` is below `outer`.
+pub(super) fn is_below(inner: &str, outer: &str) -> bool {
+    outer.starts_with('/') && Path::new(inner) != Path::new(outer) && Path::new(inner).starts_with(outer)
+}
+
+/// Refuses directories of which one is below another, since only one of them can have snapshots.
+pub(crate) fn check_apart(paths: &[String]) -> Result<()> {
+    let paths = paths.iter().map(|path| directories::normalized(path)).collect::<Result<Vec<_>>>()?;
+    match paths.iter().find_map(|inner| Some((inner, paths.iter().find(|outer| is_below(inner, outer))?))) {
+        Some((inner, outer)) => {
+            Err(Error::Invalid(format!("{inner:?} is below {outer:?}, whose backup includes it; name only one")))
+        }
+        None => Ok(()),
+    }
+}
+
+/// Adds the way out to the error of a snapshot, if a directory above or below `path` has snapshots.
+async fn with_advice(local: &Local, path: &str, error: Error) -> Error {
+    let roots = directory_snapshots::roots(local).await.unwrap_or_default();
+    let advice = match roots.iter().find(|root| is_below(path, &root.path) || is_below(&root.path, path)) {
+        Some(root) if is_below(path, &root.path) => format!("back up {:?}, which includes it", root.path),
+        Some(root) => format!("back up {:?} by itself", root.path),
+        None => return error,
+    };
+    Error::Refused(format!("{error}; {advice}, or delete those: `cairn directory snapshot list` shows them"))
+}
 
 /// A directory or a bucket to back up.
 pub(crate) struct Subject {
@@ -92,7 +120,10 @@ impl Order<'_> {
             Some(bucket) => (Origin::Bucket { id: series.volume, name: bucket.to_owned() }, None),
             None => {
                 let (inode, label) = (series.volume, save::snapshot_name(&self.target.name));
-                let taken = local.cluster.snapshot_directory(InodeId(inode), name.as_bytes(), &label).await?;
+                let taken = match local.cluster.snapshot_directory(InodeId(inode), name.as_bytes(), &label).await {
+                    Ok(taken) => taken,
+                    Err(error) => return Err(with_advice(local, name, error.into()).await),
+                };
                 let snapshot = SnapshotRecord { name: label, id: taken.id.0.to_string(), created_ns: taken.created_ns };
                 (Origin::Directory { inode, snapshot }, Some(taken.id.0))
             }
@@ -223,6 +254,14 @@ mod tests {
         assert!(NewRestore::default().destination(&manifest(SourceKind::Directory, "/../x")).is_err());
         let renamed = NewRestore { name: text("new"), ..Default::default() };
         assert_eq!(renamed.destination(&manifest(SourceKind::Bucket, "bucket/old")).ok(), text("bucket/new"));
+    }
+
+    #[test]
+    fn directories_of_which_one_is_below_another_are_refused() {
+        let check = |paths: [&str; 2]| check_apart(&paths.map(str::to_owned));
+        assert!(check(["/a", "/ab"]).is_ok() && check(["/a", "a/"]).is_ok());
+        assert!(check(["a//b", "/a/"]).is_err() && check(["/", "/a"]).is_err());
+        assert!(!is_below("bucket/b", "bucket"));
     }
 
     #[test]

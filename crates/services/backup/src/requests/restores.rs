@@ -1,5 +1,6 @@
 //! Chooses the backups of a restore, and queues its jobs.
 
+use super::archives::is_below;
 use super::check_counts;
 use crate::catalog::{self, Everything, Filter, Several, moment};
 use crate::format::{Manifest, Series};
@@ -203,6 +204,18 @@ pub async fn restore(local: &Local, target: &str, new: &NewRestore) -> Result<Re
         let job = tasks::job(local, target, (&id.series, &name), &task);
         jobs.push(BackupJob { subject: format!("{name} from {id}"), bandwidth_limit: new.bandwidth_limit, ..job });
     }
+    // The restore of the inner one would make its parents, and so take the name of the outer one.
+    let unfinished = queued.iter().map(|it| &it.value).filter(|job| job.kind == Kind::Restore);
+    let places = Vec::from_iter(unfinished.chain(&jobs).map(|job| job.volume.clone()));
+    let outer_of = |job: &BackupJob| places.iter().find(|outer| is_below(&job.volume, outer));
+    for (job, outer) in jobs.iter().filter_map(|job| Some((job, outer_of(job)?))) {
+        let why = format!("{}: it is below {outer}, whose restore must finish first", job.subject);
+        if !new.all {
+            return Err(Error::Refused(why));
+        }
+        skipped.push(why);
+    }
+    jobs.retain(|job| outer_of(job).is_none());
     earlier.extend(backup_jobs::submit(&store, jobs).await?);
     Ok(Restoring { jobs: earlier, skipped, warnings })
 }

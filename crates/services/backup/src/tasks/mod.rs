@@ -172,7 +172,7 @@ impl Attempt {
         Ok(repository)
     }
 
-    /// True for the backup of a volume or a bucket that was deleted meanwhile. Nobody can make up for that one.
+    /// True for the backup of a volume, directory or bucket that was deleted meanwhile. Nobody can make up for it.
     pub async fn is_volume_gone(&self) -> bool {
         let task = match Task::of(&self.job) {
             Ok(Task::Save(task)) => task,

@@ -1,5 +1,6 @@
 //! Finds what differs between two snapshots of a directory, and reads the files of the later one. Times play no part.
 
+use super::namespace::Namespace;
 use super::needs_key;
 use crate::access::{FileSession, OpenFile};
 use crate::archive::builder::{Builder, Stage};
@@ -97,7 +98,8 @@ impl DirectorySource {
             let covering = cairn_admin::quotas::covering(&self.session.local, self.root).await?;
             let own = covering.into_iter().find(|(directory, _)| *directory == self.root);
             let (quota_bytes, quota_files) = own.map(|(_, it)| (it.quota_bytes, it.quota_files)).unwrap_or_default();
-            builder.set_header(&DirectoryHeader { inode: self.root.0, quota_bytes, quota_files }).await?;
+            let parents = Namespace(&self.session.local).parents(self.root).await?;
+            builder.set_header(&DirectoryHeader { inode: self.root.0, quota_bytes, quota_files, parents }).await?;
             self.note_changes(builder, &[Changed::Inode(self.root)]).await?;
             builder.state.stage = Stage::Comparing(String::new());
         }

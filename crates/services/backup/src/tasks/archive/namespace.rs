@@ -3,6 +3,7 @@
 
 use crate::archive::files::{FLAGS, flags_of};
 use crate::format::Node;
+use crate::format::rows::Permissions;
 use crate::{Error, Result};
 use cairn_admin::Local;
 use cairn_types::InodeId;
@@ -58,6 +59,33 @@ impl Namespace<'_> {
             made => (made.map_err(|error| failed(spot.1, error))?, MdsError::Unknown),
         };
         found.filter(|attr| attr.kind == InodeKind::Directory).ok_or_else(|| failed(spot.1, error))
+    }
+
+    /// The directories above one, from the outermost, without the root of the cluster.
+    pub async fn parents(self, mut inode: InodeId) -> Result<Vec<Permissions>> {
+        let mut all = Vec::new();
+        while inode != InodeId::ROOT {
+            let parent = self.call(MdsRequest::Parent { inode }).await?.ok_or(MdsError::Unknown)?;
+            inode = parent.inode;
+            let permissions = Permissions { mode: parent.mode & 0o7777, uid: parent.uid, gid: parent.gid };
+            all.extend((inode != InodeId::ROOT).then_some(permissions));
+        }
+        all.reverse();
+        Ok(all)
+    }
+
+    /// Creates a directory with its final permissions, unless the name is taken.
+    pub async fn make_parent(
+        self,
+        (parent, name): Spot<'_>,
+        Permissions { mode, uid, gid }: Permissions,
+    ) -> Result<()> {
+        let kind = InodeKind::Directory;
+        let request = MdsRequest::Create { parent, name: name.to_vec(), kind, mode, uid, gid, rdev: 0, lease: false };
+        match self.call(request).await {
+            Ok(_) | Err(MdsError::Posix(libc::EEXIST)) => Ok(()),
+            Err(error) => Err(failed(name, error)),
+        }
     }
 
     pub async fn unlink(self, (parent, name): Spot<'_>) -> Result<()> {

@@ -21,6 +21,8 @@ use std::collections::BTreeSet;
 const TEMPORARY_PREFIX: &str = "restoring";
 /// Objects of one group that are written at a time.
 const WRITES_MAX: usize = 16;
+/// The policy of a temporary bucket. Without the settings of the original, the grants of its objects would count.
+const CLOSED: &str = r#"{"Statement":{"Effect":"Deny","Principal":"*","Action":"*","Resource":"*"}}"#;
 static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -203,9 +205,8 @@ async fn find(attempt: &Attempt, task: &Restore, reading: &Reading<'_>, catalog:
         (Place::Existing { id }, _) => *id,
         (Place::New { .. }, Some((_, id))) => id,
         (Place::New { owner }, None) => {
-            catalog
-                .create_bucket(Bucket { name: temporary.clone(), owner: owner.clone(), ..Bucket::default() })
-                .await?;
+            let (name, documents) = (temporary.clone(), [("policy".to_owned(), CLOSED.to_owned())].into());
+            catalog.create_bucket(Bucket { name, owner: owner.clone(), documents, ..Bucket::default() }).await?;
             let made = catalog.refresh().await?.bucket(&temporary).await?.filter(|it| it.owner == *owner);
             let id = made.ok_or_else(|| Error::refused(format!("another user has made the bucket {temporary}")))?.id;
             reading.checkpoint.borrow_mut().temporary = Some((0, id));
@@ -286,6 +287,14 @@ mod tests {
         users().adopt(&mut owner, &mut grants);
         assert_eq!(owner, Grantee::BucketOwner);
         assert_eq!(grants, [Grantee::BucketOwner, Grantee::BucketOwner, user("kept"), Grantee::Everyone].map(grant));
+    }
+
+    #[test]
+    fn nobody_reads_from_a_temporary_bucket() {
+        use cairn_objects::policy::{Effect, Policy, Question, Waived};
+        let (action, resource, waived) = ("GetObject", "restoring-1-2/key", Waived::Nothing);
+        let question = Question { user: None, action, resource, value_of: &|_| None, waived };
+        assert_eq!(Policy::parse(CLOSED).unwrap().decide(&question), Some(Effect::Deny));
     }
 
     #[test]

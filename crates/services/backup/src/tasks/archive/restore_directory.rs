@@ -8,8 +8,8 @@ use crate::archive::catalogue::Catalogue;
 use crate::archive::files::{self, Files, Located, TOP, Tree};
 use crate::archive::header;
 use crate::archive::reading::{Checkpoint, Reading};
-use crate::format::BackupId;
-use crate::format::rows::DirectoryHeader;
+use crate::format::rows::{DirectoryHeader, Permissions};
+use crate::format::{BackupId, Node};
 use crate::tasks::Attempt;
 use crate::{Error, Result};
 use cairn_admin::Error::{Exists, Invalid};
@@ -69,7 +69,7 @@ pub(crate) async fn run(attempt: &Attempt, task: &Restore) -> Result<()> {
     let top = files::find(&catalogue, &within).await?;
     let total = if within.is_empty() { manifest.size } else { top.value.content.size() };
     let reading = Reading::new(&objects, attempt, attempt.checkpoint().unwrap_or_default(), (task.salvage, total));
-    let (parent, staging) = stage(attempt, task, &reading, &top).await?;
+    let (parent, staging) = stage(attempt, task, &reading, &top, (&catalogue, manifest.name.as_str())).await?;
     if reading.result().is_none() || namespace.lookup((staging, TOP)).await?.is_some() {
         let former =
             String::from_utf8_lossy(&[&[manifest.name.as_bytes()][..], &within[..]].concat().join(&b'/')).into_owned();
@@ -97,15 +97,54 @@ fn spare_name(attempt: &Attempt) -> String {
     format!("restored-{}", attempt.job.id)
 }
 
+/// The permissions that the directories `above` a result had, as far as it keeps its former path. `root` is the path of
+/// the directory of the backup.
+pub(crate) async fn former_parents(
+    (catalogue, root): (&Catalogue<'_>, &str),
+    within: &[&[u8]],
+    above: &[&[u8]],
+) -> Result<Vec<Permissions>> {
+    let root = names_within(root.as_bytes()).unwrap_or_default();
+    let shared = root.iter().chain(within).zip(above).take_while(|(one, other)| one == other).count();
+    let mut all = header::<DirectoryHeader>(catalogue).await?.parents;
+    // It may have been moved between its snapshot and its header.
+    if all.len() != root.len().saturating_sub(1) {
+        return Ok(Vec::new());
+    }
+    for depth in root.len().max(1)..=shared {
+        match files::find(catalogue, &within[..depth - root.len()]).await.map(|it| it.node) {
+            Ok(Node { kind: InodeKind::Directory, mode, uid, gid, .. }) => all.push(Permissions { mode, uid, gid }),
+            Ok(_) => break,
+            Err(Error::Damaged(_)) => all.push(Permissions { mode: PRIVATE_MODE, uid: 0, gid: 0 }),
+            Err(error) => return Err(error),
+        }
+    }
+    all.truncate(shared);
+    Ok(all)
+}
+
 /// Returns the parent of the result, and the temporary directory in that. Missing parents are made.
-async fn stage(attempt: &Attempt, task: &Restore, reading: &Reading<'_>, top: &Located) -> Result<(InodeId, InodeId)> {
+async fn stage(
+    attempt: &Attempt,
+    task: &Restore,
+    reading: &Reading<'_>,
+    top: &Located,
+    backup: (&Catalogue<'_>, &str),
+) -> Result<(InodeId, InodeId)> {
     let known = reading.checkpoint.borrow().temporary;
     if let Some((parent, staging)) = known {
         return Ok((InodeId(parent), InodeId(staging)));
     }
     let (local, name) = (&attempt.local, attempt.unique_name(STAGING_PREFIX));
     task.check(local, top.node.kind == InodeKind::Directory).await?;
-    let parent = directories::walk(local, &task.destination()?.0, true).await?.inode;
+    let above = task.destination()?.0;
+    for (depth, permissions) in former_parents(backup, &names_within(&task.within)?, &above).await?.iter().enumerate() {
+        let spot = (directories::walk(local, &above[..depth], false).await?.inode, above[depth]);
+        if Namespace(local).lookup(spot).await?.is_none() {
+            Namespace(local).make_parent(spot, *permissions).await?;
+        }
+    }
+    let parent = directories::walk(local, &above, true).await?.inode;
     let staging = Namespace(local).directory((parent, name.as_bytes())).await?;
     // Whoever may write to the parent can guess the name.
     if staging.uid != 0 || staging.mode & 0o777 != PRIVATE_MODE || staging.size > 0 {

@@ -14,6 +14,7 @@ use cairn_admin::{Local, backup_jobs, directory_snapshots};
 use cairn_objects::catalog::Bucket;
 use cairn_types::InodeId;
 use cairn_wire::mds::directory_snapshots::DirectorySnapshot;
+use cairn_wire::mds::{MdsError, MdsRequest};
 use serde::{Deserialize, Serialize};
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -58,10 +59,17 @@ impl Origin {
         Ok(local.cluster.directory_snapshots(InodeId(inode)).await?)
     }
 
-    /// True for a bucket that was deleted.
+    /// True if it was deleted.
     pub async fn is_gone(&self, local: &Local) -> bool {
-        let Self::Bucket { id, name } = self else { return false };
-        matches!(find_bucket(local, *id, name).await, Err(Error::Other(error)) if error.is_not_found())
+        match self {
+            Self::Directory { inode, .. } => {
+                let found = local.client.call(MdsRequest::GetAttr { inode: InodeId(*inode) }).await;
+                matches!(found, Err(MdsError::Posix(libc::ENOENT)))
+            }
+            Self::Bucket { id, name } => {
+                matches!(find_bucket(local, *id, name).await, Err(Error::Other(error)) if error.is_not_found())
+            }
+        }
     }
 }
 
