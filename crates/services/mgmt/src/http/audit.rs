@@ -1,10 +1,11 @@
 //! What the audit log says about requests: changes, refusals and failed logins.
 
-use super::problem::{Partial, Reason};
+use super::problem::{ApiResult, Partial, Reason};
 use super::rules::Rules;
 use crate::Core;
+use axum::extract::OriginalUri;
 use axum::http::request::Parts;
-use axum::http::{StatusCode, header};
+use axum::http::{StatusCode, Uri, header};
 use axum::response::Response;
 use cairn_admin::access::{Caller, users};
 use cairn_admin::audit::{Audit, AuditRequest, Outcome};
@@ -79,6 +80,39 @@ fn what(parts: &Parts, body: &[u8], volume: Option<String>) -> AuditRequest {
 pub fn request(caller: &Caller, parts: &Parts, body: &[u8], volume: Option<String>) -> Audit {
     let (user, origin) = who(caller, parts);
     Audit::new(&user, &origin, what(parts, body, volume))
+}
+
+/// A read that is recorded as changes are.
+pub struct AuditedRead(Audit);
+
+impl AuditedRead {
+    pub fn new(caller: &Caller, parts: &Parts) -> Self {
+        Self::at(caller, parts, original_uri(parts).clone())
+    }
+
+    /// For a request whose query must stay out of the event.
+    pub fn without_query(caller: &Caller, parts: &Parts) -> Self {
+        Self::at(caller, parts, original_uri(parts).path().parse::<Uri>().unwrap_or_default())
+    }
+
+    fn at(caller: &Caller, parts: &Parts, uri: Uri) -> Self {
+        let mut whole = parts.clone();
+        whole.uri = uri;
+        Self(request(caller, &whole, &[], None))
+    }
+
+    /// Adds the event. The result of the read may reach the caller only after that.
+    pub async fn record(&self, core: &Core, failure: Option<String>) -> ApiResult<()> {
+        let outcome = failure.map_or(Outcome::Done, |why| Outcome::Refused(format!("was refused or failed: {why}")));
+        tracing::info!("audit: {}", outcome.of(&self.0));
+        core.store.commit(outcome.add_to(Batch::new(), &self.0)).await?;
+        Ok(())
+    }
+}
+
+/// The router removes the prefix before a handler runs, and other audit events have it.
+fn original_uri(parts: &Parts) -> &Uri {
+    parts.extensions.get::<OriginalUri>().map_or(&parts.uri, |uri| &uri.0)
 }
 
 /// The name of the volume that a request addresses by its id. After a deletion nothing else tells what the id meant.

@@ -1,5 +1,5 @@
 //! Backups, their targets and their policies. A target makes the cluster send data elsewhere, and a deletion removes
-//! the last line of defence, so both need an admin.
+//! the last line of defence, so both need an admin. The audit log, which every role reads, gets no key of an object.
 
 use super::jobs::QueuedJobs;
 use crate::prelude::*;
@@ -18,7 +18,7 @@ pub fn routes() -> OpenApiRouter<App> {
         .routes(routes!(list_backup_targets, add_backup_target))
         .routes(routes!(replace_backup_target, remove_backup_target))
         .routes(routes!(list_backups, create_backups))
-        .routes(routes!(delete_backup))
+        .routes(routes!(get_backup, delete_backup))
         .routes(routes!(check_backup_target))
         .routes(routes!(protect_backup, unprotect_backup))
         .routes(routes!(verify_backup))
@@ -105,10 +105,24 @@ async fn list_backups(
     Ok(Json(Page { items, next_cursor, total }))
 }
 
-/// Takes snapshots, and queues a backup of each. That of the metadata, which has secrets, needs an admin.
+/// Shows one backup.
+#[utoipa::path(get, path = "/backup-targets/{name}/backups/{id}", tag = "backups",
+    params(("name" = String, Path), ("id" = String, Path)), responses((status = 200, body = Backup)))]
+async fn get_backup(_: Viewer, app: App, Path((name, id)): Path<(String, String)>) -> ApiResult<Json<Backup>> {
+    let find = async move |local: cairn_admin::Local| -> cairn_admin::Result<Backup> {
+        let listing = catalog::Listing::read(&local, &name, None).await?;
+        let keys = Vec::from_iter(listing.keys().into_iter().filter(|key| key.1 == id));
+        let found = listing.describe(&local, &keys).await?.pop();
+        found.ok_or_else(|| cairn_admin::Error::NotFound(format!("target {name} has no backup {id}")))
+    };
+    app.run(find).await.map(Json)
+}
+
+/// Queues a backup of each volume, directory and bucket. That of the metadata, which has secrets, needs an admin.
 #[utoipa::path(post, path = "/backup-targets/{name}/backups", tag = "backups", params(("name" = String, Path)),
     request_body = NewBackup, responses((status = 202, body = QueuedJobs)),
-    extensions(("x-cairn" = json!(Rules::NONE.records("bandwidth_limit encryption_key tags volumes")))))]
+    extensions(("x-cairn" = json!(Rules::NONE
+        .records("bandwidth_limit buckets directories encryption_key full metadata tags volumes")))))]
 async fn create_backups(
     Operator(caller): Operator,
     app: App,
@@ -151,10 +165,11 @@ async fn verify_backup(_: Operator, app: App, Path((name, id)): Path<(String, St
     app.run(async move |local| requests::verify(&local, &name, &new).await).await.map(QueuedJobs::of)
 }
 
-/// Queues jobs that read several backups back, or the newest of every volume.
+/// Queues jobs that read several backups back, or the newest of every volume, directory and bucket.
 #[utoipa::path(post, path = "/backup-targets/{name}/verify", tag = "backups", params(("name" = String, Path)),
     request_body = NewVerification, responses((status = 202, body = QueuedJobs)),
-    extensions(("x-cairn" = json!(Rules::NONE.records("all bandwidth_limit").deed("verify", "backups on target $1")))))]
+    extensions(("x-cairn" = json!(Rules::NONE.records("all backups bandwidth_limit")
+        .deed("verify", "backups on target $1")))))]
 async fn verify_backups(_: Operator, app: App, Path(name): Path<String>, Json(new): Json<NewVerification>) -> Accepted {
     app.run(async move |local| requests::verify(&local, &name, &new).await).await.map(QueuedJobs::of)
 }
@@ -177,18 +192,22 @@ async fn unprotect_backup(_: Admin, app: App, Path((name, id)): Path<(String, St
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Queues jobs that create volumes from backups. No existing volume is changed.
+/// Queues jobs that restore volumes, directories and buckets, or single files and objects.
+///
+/// Nothing that exists is replaced, except with `overwrite`. A bucket needs the role admin, also as a part of `all`.
 #[utoipa::path(post, path = "/backup-targets/{name}/restore", tag = "backups", params(("name" = String, Path)),
     request_body = NewRestore, responses((status = 202, body = Restoring)),
     extensions(("x-cairn" = json!(Rules::NONE
         .records("all bandwidth_limit before_ns cluster failure_domain name replicas salvage suffix tags tier")
+        .records("backups overwrite owner path path_hex to version_id")
         .deed("restore", "backups from target $1")))))]
 async fn restore_backups(
-    _: Operator,
+    Operator(caller): Operator,
     app: App,
     Path(name): Path<String>,
     Json(new): Json<NewRestore>,
 ) -> ApiResult<(StatusCode, Json<Restoring>)> {
+    super::backup_contents::check_restore(&app, &caller, &name, &new).await?;
     Ok((StatusCode::ACCEPTED, Json(app.run(async move |local| requests::restore(&local, &name, &new).await).await?)))
 }
 
@@ -207,6 +226,7 @@ async fn list_backup_policies(
 #[utoipa::path(post, path = "/backup-policies", tag = "backups", request_body = BackupPolicy,
     responses((status = 201, body = BackupPolicyInfo)),
     extensions(("x-cairn" = json!(Rules::NONE
+        .records("all_buckets buckets directories")
         .records("all at every_seconds full_every keep name tags target templates time_zone verify_every_seconds")))))]
 async fn create_backup_policy(
     _: Admin,
@@ -231,6 +251,7 @@ struct DryRun {
 #[utoipa::path(put, path = "/backup-policies/{name}", tag = "backups", params(("name" = String, Path), DryRun),
     request_body = BackupPolicy, responses((status = 200, body = BackupPolicyInfo)),
     extensions(("x-cairn" = json!(Rules::NONE.dry_run("dry_run")
+        .records("all_buckets buckets directories")
         .records("all at every_seconds full_every keep name tags target templates time_zone verify_every_seconds")))))]
 async fn replace_backup_policy(
     _: Admin,

@@ -86,10 +86,13 @@ struct NewRestoration {
     overwrite: bool,
 }
 
-fn file_of(text: Option<String>, hex: Option<String>) -> ApiResult<Vec<u8>> {
+/// A path that a request gives as text in the field `name`, or in hexadecimal in `name_hex`.
+pub(super) fn bytes_of(name: &str, text: Option<String>, hex: Option<String>) -> ApiResult<Vec<u8>> {
     match (text, hex) {
-        (Some(_), Some(_)) => Err(Problem::invalid("give file or file_hex, not both")),
-        (None, Some(hex)) => unhex(&hex).ok_or_else(|| Problem::invalid("file_hex has two hexadecimal digits a byte")),
+        (Some(_), Some(_)) => Err(Problem::invalid(format!("give {name} or {name}_hex, not both"))),
+        (None, Some(hex)) => {
+            unhex(&hex).ok_or_else(|| Problem::invalid(format!("{name}_hex has two hexadecimal digits a byte")))
+        }
         (text, None) => Ok(text.unwrap_or_default().into_bytes()),
     }
 }
@@ -168,7 +171,7 @@ async fn list_directory_snapshot_files(
     Query(within): Query<FileQuery>,
     Query(page): Query<PageQuery>,
 ) -> ApiResult<Json<Page<SnapshotFile>>> {
-    let file = file_of(within.file, within.file_hex)?;
+    let file = bytes_of("file", within.file, within.file_hex)?;
     let (cookie, limit) = (page.after::<u64>()?.unwrap_or(0), page.limit()? as u32);
     let browse = async move |local: Local| -> cairn_admin::Result<(Vec<SnapshotFile>, Option<u64>)> {
         let snapshot = snapshots::find(&local, &path, &name).await?;
@@ -196,7 +199,7 @@ async fn restore_from_directory_snapshot(
     Json(new): Json<NewRestoration>,
 ) -> ApiResult<Json<Restoration>> {
     let NewRestoration { file, file_hex, to, overwrite } = new;
-    let (file, instance) = (file_of(file, file_hex)?, app.clone());
+    let (file, instance) = (bytes_of("file", file, file_hex)?, app.clone());
     let restore = async move |local: Local| -> cairn_admin::Result<Restoration> {
         let snapshot = snapshots::find(&local, &path, &name).await?;
         checked.confirm_directory_snapshot(&snapshot)?;

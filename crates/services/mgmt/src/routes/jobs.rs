@@ -108,6 +108,7 @@ async fn retry_job(
     Path(id): Path<u64>,
 ) -> ApiResult<(StatusCode, Json<QueuedJobs>)> {
     app.cache.catch_up().await?;
+    super::backup_contents::check_retry(&app, &caller, id).await?;
     let scope = caller.scope.clone();
     let queued = app.run(async move |local| jobs::retry_any(&local, find(&local, &caller, id).await?.id).await).await?;
     Ok(QueuedJobs::of(visible(&app, &scope, queued)))

@@ -2,6 +2,7 @@
 
 pub(crate) mod alerts;
 mod attachments;
+mod backup_contents;
 mod backups;
 mod cluster;
 mod config;
@@ -99,6 +100,7 @@ fn api() -> OpenApiRouter<App> {
         attachments::routes,
         policies::routes,
         backups::routes,
+        backup_contents::routes,
         peers::routes,
         replication::routes,
         mirrors::routes,

@@ -3,6 +3,7 @@
 //! Keys travel in the query: a path would lose `..`, and the event log hides the query from other roles.
 
 use super::images::attachment;
+use crate::http::audit::AuditedRead;
 use crate::http::page::cursor;
 use crate::http::server::Peer;
 use crate::http::upload::Upload;
@@ -10,18 +11,17 @@ use crate::http::{audit, auth, proxy};
 use crate::prelude::*;
 use axum::Extension;
 use axum::body::Body;
-use axum::extract::{FromRequestParts, OriginalUri};
+use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use axum::http::{HeaderValue, Method, header};
 use axum::response::{IntoResponse, Response};
-use cairn_admin::audit::{Audit, Outcome};
 use cairn_client::ClientConfig;
 use cairn_objects::{Node, Objects};
 use cairn_s3::direct::{
     BucketAccess, DirectError, Download, Link, ListQuery, ListedObject, NewLink, NewObject, ObjectChange,
     ObjectDetails, ObjectName, StoredObject,
 };
-use cairn_service::{Batch, Local};
+use cairn_service::Local;
 use futures::StreamExt;
 use std::net::Ipv4Addr;
 use tokio::sync::{OnceCell, Semaphore, SemaphorePermit};
@@ -63,8 +63,7 @@ impl State {
 /// The bucket in the path, for a caller with the role admin.
 pub(super) struct AdminBucket {
     pub access: BucketAccess,
-    /// The caller and the request, for the audit event of a read.
-    request: Audit,
+    read: AuditedRead,
 }
 
 impl FromRequestParts<App> for AdminBucket {
@@ -76,20 +75,15 @@ impl FromRequestParts<App> for AdminBucket {
         let objects = app.s3.objects(app).await?;
         let source = parts.extensions.get::<Peer>().map_or(Ipv4Addr::UNSPECIFIED.into(), |peer| peer.0);
         let access = BucketAccess::new(objects, name, source, proxy::is_https(&parts.headers, app.is_tls));
-        // The router has removed the prefix, which other audit events have.
-        let mut whole = parts.clone();
-        whole.uri = parts.extensions.get::<OriginalUri>().map_or(&parts.uri, |uri| &uri.0).clone();
-        Ok(Self { access, request: audit::request(&caller, &whole, &[], None) })
+        Ok(Self { access, read: AuditedRead::new(&caller, parts) })
     }
 }
 
 impl AdminBucket {
     /// Records a read. Its result reaches the caller only after that.
     pub async fn audited<T>(&self, app: &App, result: Result<T, DirectError>) -> ApiResult<T> {
-        let refusal = result.as_ref().err().map(|error| Outcome::Refused(format!("was refused or failed: {error}")));
-        let outcome = refusal.unwrap_or(Outcome::Done);
-        tracing::info!("audit: {}", outcome.of(&self.request));
-        app.store.commit(outcome.add_to(Batch::new(), &self.request)).await?;
+        let failure = result.as_ref().err().map(ToString::to_string);
+        self.read.record(app, failure).await?;
         Ok(result?)
     }
 }
