@@ -360,7 +360,7 @@ groups:
       - alert: CairnBackupFailed
         expr: max by (cluster, alert, severity, subject, host) (cairn_alert_active{rule="backup-failed"})
         annotations:
-          summary: "The last backup of a volume, its verification or the deletion of its old backups failed."
+          summary: "The last backup of a volume, directory or bucket failed, or its verification, or the deletion of old ones."
           command: "cairn -c {{ $labels.cluster }} explain {{ $labels.alert }}"
       # drain-stalled
       - alert: CairnDrainStalled

@@ -948,7 +948,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, cluster: "bad", alert: "backup-failed"}
             exp_annotations:
-              summary: "The last backup of a volume, its verification or the deletion of its old backups failed."
+              summary: "The last backup of a volume, directory or bucket failed, or its verification, or the deletion of old ones."
               command: "cairn -c bad explain backup-failed"
   - name: CairnDrainStalled
     interval: 1m

@@ -1,4 +1,4 @@
-//! Rules about backups. Each raises one alert, however many volumes are affected.
+//! Rules about backups. Each raises one alert, however many volumes, directories and buckets are affected.
 
 use super::Condition;
 use super::protection::raise;
@@ -18,10 +18,13 @@ pub(super) fn overdue(view: &View) -> Vec<Condition> {
 pub(super) fn failed(view: &View) -> Vec<Condition> {
     let failed = view.protection.backups.failures.iter().filter(|(until_ns, _)| view.timeline.now_ns < *until_ns);
     raise(failed.map(|(_, text)| text.clone()).collect(), "backup job", "There are errors in", |list| {
-        let effect = "These volumes may have no recent backup that can be restored. The alert ends when the same kind \
+        let effect = "These may have no recent backup that can be restored. The alert ends when the same kind \
                       of job succeeds for them, or after 7 days unless their newest backup is damaged.";
         Finding::new(Warning, format!("{list}."), effect)
-            .run("cairn backup create VOLUME", "Make a new backup. After a failed verification it is a full one")
-            .run("cairn backup verify VOLUME", "Read the newest backup back")
+            .run(
+                "cairn backup create VOLUME",
+                "Make a new backup, or use --directory or --bucket. After a failed verification it is a full one",
+            )
+            .run("cairn backup verify VOLUME", "Read the newest backup back. It also takes a path or bucket/NAME")
     })
 }

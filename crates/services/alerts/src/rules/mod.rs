@@ -284,7 +284,7 @@ pub static RULES: &[Rule] = &[
     rule("backup-overdue", &[Warning], 5, Check::State(backups::overdue),
         "A scheduled backup is one period late, or another has waited for its target for an hour."),
     rule("backup-failed", &[Warning], 5, Check::State(backups::failed),
-        "The last backup of a volume, its verification or the deletion of its old backups failed."),
+        "The last backup of a volume, directory or bucket failed, or its verification, or the deletion of old ones."),
     rule("drain-stalled", &[Warning], 5 * MINUTE, Check::State(upkeep::drain),
         "A chunk server is being removed, but no replica is being copied."),
     rule("agent-missing", &[Warning], MINUTE, Check::State(upkeep::agent),
