@@ -328,6 +328,21 @@ const steps = {
     assert.ok(!(await shell("cairn backup list")).includes(id));
   },
 
+  async "a part of a directory comes back from its backup"() {
+    await shell(`cairn directory create -p '/saved/${MARKUP}/notes'`);
+    await visit(page, "Data protection", "Backups");
+    await act(page, "Back up", { Directories: "/saved" });
+    await shell(`cairn job wait && cairn directory delete '/saved/${MARKUP}/notes'`);
+    const { id } = JSON.parse(await shell("cairn -o json backup list")).find(({ kind }) => kind === "directory");
+    await link(page, "/saved").click();
+    await link(page, MARKUP).click();
+    await act(page, "Restore notes");
+    incidents.push(...(await violations(page)));
+    await shell(`cairn job wait && cairn directory show '/saved/${MARKUP}/notes'`);
+    await visit(page, "Data protection", "Backups");
+    await act(page, `Delete ${id}`);
+  },
+
   async "the object store gets an encoding"() {
     await visit(page, "Object storage");
     await act(page, "Set redundancy", { "Replicas or encoding": "2+1" });

@@ -15,8 +15,8 @@ await shell(`set -e
   cairn volume create odd 1M --tag "customer=$ODD"
   cairn template create odd iops-limit=1234 bandwidth-limit=1234567
   cairn backup target create odd "$CAIRN_QUICKSTART_DIR/$ODD"
-  cairn backup policy create odd --keep daily=7 --tag "customer=$ODD"
   cairn directory create -p "/$ODD" --quota-bytes 123456789
+  cairn backup policy create odd --keep daily=7 --tag "customer=$ODD" --directory "/$ODD" --bucket odd --all-buckets
   cairn policy create odd --keep daily=7 --tag "customer=$ODD" --directory "/$ODD"
   cairn nfs export create "/$ODD" --network 127.0.0.0/8
   cairn iscsi create -n odd --allow 127.0.0.1
@@ -96,6 +96,8 @@ try {
     await submit(await open(page, buttons[0], edit));
     assert.deepEqual(await oddValues(stored), before, name);
   }
+  const [{ policy }] = JSON.parse(await shell("cairn -o json backup policy list"));
+  assert.deepEqual([policy.keep.weekly, policy.buckets, policy.all_buckets], [2, ["odd"], true]);
   assert.deepEqual(incidents, []);
 } catch (error) {
   console.error(`${page.url()} shows:\n${await page.locator("body").innerText()}`);

@@ -75,6 +75,9 @@ test("requests and commands become sentences, also those that no table knows", (
     "DELETE /api/v1/directory-snapshots/s?path=/d": "Deleted directory snapshot “s” (path /d).",
     'POST /api/v1/directory-snapshots/s/restore?path=/d {"file":"f"}':
       "Restored files from the directory snapshot “s” (path /d, file f).",
+    "GET /api/v1/backup-targets/nas/backups/b/entries": "Listed the content of backup “b” on target “nas”.",
+    'POST /api/v1/backup-targets/nas/restore {"backups":["bucket/b"],"key":"(hidden)","overwrite":true}':
+      "Restored backups from target “nas” (backups bucket/b, overwrite: yes).",
     "cairn s3 user create ann": "Created S3 user “ann”.",
     "cairn iscsi lun-add -t db -s 1G": "Added an iSCSI LUN (-t db -s 1G).",
     "cairn volume import a.img a": "Imported a volume (a.img a).",

@@ -27,6 +27,7 @@ import { Objects } from "../pages/s3/Objects";
 import { S3Status } from "../pages/s3/S3Status";
 import { S3Users } from "../pages/s3/S3Users";
 import { Backups } from "../pages/backups/Backups";
+import { BackupContents } from "../pages/backups/Contents";
 import { GroupPage } from "../pages/protection/Groups";
 import { Manager } from "../pages/protection/Manager";
 import { Peers } from "../pages/protection/Peers";
@@ -129,6 +130,7 @@ export function Routes() {
       <Route path="/s3/users" component={S3Users} />
       <Route path="/policies" component={Policies} />
       <Route path="/backups" component={Backups} />
+      <Route path="/backups/contents" component={BackupContents} />
       <Route path="/replication" component={Replication} />
       <Route path="/replication/:id">{() => <GroupPage id={lastSegment()} />}</Route>
       <Route path="/peers" component={Peers} />

@@ -2,6 +2,7 @@
 
 import { useQuery } from "@tanstack/react-query";
 import { useState } from "react";
+import { Link } from "wouter";
 import { type Schemas, api, call, live } from "../../api/client";
 import { useJobs } from "../../api/queries";
 import { route, seenAt } from "../../api/seen";
@@ -16,8 +17,11 @@ import { Empty, Loaded, Page, Panel } from "../../ui/layout";
 import { type Columns, Table } from "../../ui/Table";
 import { Progress } from "../Jobs";
 import { ProtectionTabs, WhenNs } from "../protection/shared";
+import { contentsUrl } from "./Contents";
 import { BackupPolicies } from "./Policies";
+import { RestoreFiles, RestoreObjects, type Subject, seenBackup } from "./restoreDialogs";
 import { RestoreGroup, VerifyAll } from "./several";
+import { useSources } from "./sources";
 import { EditTarget, Targets, useTargets } from "./Targets";
 
 type Backup = Schemas["Backup"];
@@ -73,21 +77,43 @@ const JOB_COLUMNS: Columns<Job> = [
   { title: "Progress", width: 220, cell: (job) => <Progress job={job} /> },
 ];
 
+/** A manager may show a cluster of a release whose backups have no `kind`. */
+const kindOf = ({ kind, volume_id }: Backup) => kind ?? (volume_id === 0 ? "metadata" : "volume");
+
+const hasEntries = ({ kind }: Backup) => kind === "directory" || kind === "bucket";
+
+function Source({ target, backup }: Subject) {
+  if (backup.error) return <Status tone="bad">{sentence(backup.error)}</Status>;
+  return hasEntries(backup) ? <Link href={contentsUrl({ target, backup })}>{backup.volume}</Link> : backup.volume;
+}
+
+function RestoreAll(subject: Subject) {
+  const { id, kind, error } = subject.backup;
+  if (error || kindOf(subject.backup) === "metadata") return null;
+  const Dialog = kind === "bucket" ? RestoreObjects : kind === "directory" ? RestoreFiles : Restore;
+  return (
+    <Action needs={kind === "bucket" ? "admin" : "operator"} label={`Restore ${id}`} dialog={<Dialog {...subject} />}>
+      Restore
+    </Action>
+  );
+}
+
 function columnsOf(target: string): Columns<Backup> {
   return [
     {
-      title: "Volume",
+      title: "Source",
       kind: "wrap",
-      cell: ({ id, volume, error, damage, verified, protected: isProtected }) => (
+      cell: (backup) => (
         <>
-          {error ? <Status tone="bad">{sentence(error)}</Status> : volume} {isProtected && <Badge>Protected</Badge>}{" "}
-          {verified === "ok" && <Badge>Verified</Badge>}
-          <p className="muted">{id}</p>
-          {damage && !error && <Status tone="bad">{sentence(damage)}</Status>}
+          <Source {...{ target, backup }} /> {backup.protected && <Badge>Protected</Badge>}{" "}
+          {backup.verified === "ok" && <Badge>Verified</Badge>}
+          <p className="muted">{backup.id}</p>
+          {backup.damage && !backup.error && <Status tone="bad">{sentence(backup.damage)}</Status>}
         </>
       ),
     },
-    { title: "Cluster", width: 150, cell: ({ cluster, own }) => (own ? cluster : `${cluster} (other)`) },
+    { title: "Kind", width: 90, cell: (backup) => capitalize(kindOf(backup)) },
+    { title: "Cluster", kind: "wrap", width: 110, cell: ({ cluster, own }) => (own ? cluster : `${cluster} (other)`) },
     { title: "Taken", width: 110, kind: "number", cell: ({ created_ns }) => <WhenNs ns={created_ns} /> },
     { title: "Size", width: 90, kind: "number", cell: ({ size, error }) => (error ? <None /> : bytes(size)) },
     { title: "Sent", width: 90, kind: "number", cell: (it) => (it.error ? <None /> : bytes(it.sent_bytes)) },
@@ -98,11 +124,7 @@ function columnsOf(target: string): Columns<Backup> {
       width: 310,
       cell: (backup) => (
         <>
-          {backup.volume_id !== 0 && !backup.error && (
-            <Action needs="operator" label={`Restore ${backup.id}`} dialog={<Restore {...{ target, backup }} />}>
-              Restore
-            </Action>
-          )}
+          <RestoreAll {...{ target, backup }} />
           <Action needs="operator" label={`Verify ${backup.id}`} dialog={<Verify {...{ target, backup }} />}>
             Verify
           </Action>
@@ -153,7 +175,7 @@ function Stored({ target, targets, jobs }: { target: string; targets: string[]; 
       {next && <Button onClick={() => setCursors([...cursors, next])}>Older</Button>}
     </>
   );
-  const empty = <Empty title="No backups">Back a volume up, or create a policy that does so on a schedule.</Empty>;
+  const empty = <Empty title="No backups">Make a backup, or create a policy that does so on a schedule.</Empty>;
   return (
     <Panel title={`Backups on ${target}`} aside={aside}>
       <Loaded query={query}>
@@ -169,14 +191,17 @@ function CreateBackup({ targets, first }: { targets: string[]; first: string }) 
   const target = useField(first);
   const names = useField("");
   const tagged = useField("");
+  const sources = useSources();
   const full = useField(false);
-  const body = { volumes: parseList(names.value), tags: parseList(tagged.value), full: full.value };
+  const body = { volumes: parseList(names.value), tags: parseList(tagged.value), ...sources.body, full: full.value };
+  const isEmpty = body.volumes.length + body.tags.length === 0 && !body.directories && !body.buckets;
+  const options = { tag: body.tags, ...sources.options, target: target.value, full: full.value };
   return (
     <ActionDialog
-      title="Back up volumes"
+      title="Make backups"
       submit="Back up"
-      blocked={body.volumes.length + body.tags.length === 0 && "Name a volume or a tag."}
-      command={cairn("backup create", body.volumes, { tag: body.tags, target: target.value, full: full.value })}
+      blocked={isEmpty && "Name a volume, a tag, a directory or a bucket."}
+      command={cairn("backup create", body.volumes, options)}
       run={async () => {
         const params = { path: { name: target.value } };
         const { jobs } = await call(api.POST("/backup-targets/{name}/backups", { params, body }));
@@ -188,14 +213,10 @@ function CreateBackup({ targets, first }: { targets: string[]; first: string }) 
         <TextField label="And those with these tags" placeholder="vm=web" {...tagged} />
         <SelectField label="Target" options={targets} {...target} />
       </Fields>
+      {sources.fields}
       <Checkbox label="Send all data, not only what has changed" {...full} />
     </ActionDialog>
   );
-}
-
-interface Subject {
-  target: string;
-  backup: Backup;
 }
 
 function Restore({ target, backup }: Subject) {
@@ -271,6 +292,7 @@ function Protect({ target, backup: { id, protected: isProtected } }: Subject) {
 function Delete({ target, backup }: Subject) {
   const { id, own, cluster } = backup;
   const filter = own && backup.volume_id ? `?volume_id=${backup.volume_id}` : "";
+  const listed = seenAt(route`/backup-targets/${target}/backups` + filter, backup, "id", "own", "protected");
   const params = { path: { name: target, id }, query: { foreign: !own } };
   return (
     <ActionDialog
@@ -279,7 +301,7 @@ function Delete({ target, backup }: Subject) {
       loses={`This backup${own ? "" : ` of the other cluster ${cluster}`} is lost for good. All others stay complete.`}
       confirmWord={own ? undefined : cluster}
       command={cairn("backup delete", [id], { target, foreign: !own })}
-      seen={seenAt(route`/backup-targets/${target}/backups` + filter, backup, "id", "own", "protected")}
+      seen={hasEntries(backup) ? seenBackup({ target, backup }) : listed}
       run={async (headers) => {
         await call(api.DELETE("/backup-targets/{name}/backups/{id}", { params, headers }));
         return "Started to delete the backup.";

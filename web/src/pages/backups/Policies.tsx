@@ -7,20 +7,26 @@ import { seenAt } from "../../api/seen";
 import { cairn } from "../../lib/command";
 import { parseCount, plural } from "../../lib/format";
 import { Action, ActionDialog } from "../../ui/dialogs";
-import { Fields, SelectField, TextField, useField } from "../../ui/fields";
+import { Checkbox, Fields, SelectField, TextField, useField } from "../../ui/fields";
 import { Empty, Loaded, Panel } from "../../ui/layout";
 import { type Columns, Table } from "../../ui/Table";
 import { actionsColumn, policyColumns, usePolicyForm } from "../protection/policyParts";
 import { POLLED, exactInterval, parseInterval } from "../protection/shared";
+import { useSources } from "./sources";
 
 type Policy = Schemas["BackupPolicy"];
 type Row = Schemas["BackupPolicyInfo"];
+
+function describeOthers({ policy: { all, directories = [], buckets = [], all_buckets } }: Row): string {
+  const named = [...directories.map((path) => `directory ${path}`), ...buckets.map((name) => `bucket ${name}`)];
+  return [all && "all volumes", ...named, all_buckets && "all buckets"].filter(Boolean).join(", ");
+}
 
 function columnsOf(targets: string[]): Columns<Row> {
   return [
     { title: "Name", width: 120, cell: ({ policy }) => policy.name },
     { title: "Target", width: 100, cell: ({ policy }) => policy.target },
-    ...policyColumns<Row>(({ policy }) => policy.all && "all volumes"),
+    ...policyColumns<Row>(describeOthers),
     actionsColumn<Row>("admin", ({ policy }) => ({
       Run: <Run name={policy.name} />,
       Edit: <Edit targets={targets} policy={policy} />,
@@ -68,6 +74,7 @@ function Edit({ targets, policy }: { targets: string[]; policy?: Policy }) {
     keep: { daily: 7, weekly: 4, monthly: 12 },
     others: ["all", "All volumes", policy?.all],
   });
+  const [sources, allBuckets] = [useSources(policy), useField(policy?.all_buckets ?? false)];
   const target = useField(policy?.target ?? targets[0] ?? "");
   const full = useField(policy?.full_every ? String(policy.full_every) : "");
   const verify = useField(policy?.verify_every_seconds ? exactInterval(policy.verify_every_seconds) : "");
@@ -75,6 +82,8 @@ function Edit({ targets, policy }: { targets: string[]; policy?: Policy }) {
     ...form.body,
     target: target.value,
     all: form.hasOthers,
+    ...sources.body,
+    all_buckets: allBuckets.value || undefined,
     full_every: parseCount(full.value) || undefined,
     verify_every_seconds: parseInterval(verify.value) || undefined,
   };
@@ -83,6 +92,9 @@ function Edit({ targets, policy }: { targets: string[]; policy?: Policy }) {
   const options = {
     target: target.value,
     ...form.options,
+    ...sources.options,
+    "all-buckets": allBuckets.value,
+    "all-buckets=false": !allBuckets.value && policy?.all_buckets,
     "full-every": full.value || (policy?.full_every ? "0" : ""),
     "verify-every": verify.value || (policy?.verify_every_seconds ? "0" : ""),
   };
@@ -115,6 +127,8 @@ function Edit({ targets, policy }: { targets: string[]; policy?: Policy }) {
       }}
     >
       {form.fields}
+      {sources.fields}
+      <Checkbox label="All buckets" {...allBuckets} />
       <SelectField label="Target" options={targets} {...target} />
       <Fields>
         <TextField label="Every Nth backup is full" placeholder="Only the first" error={fullError} {...full} />
@@ -135,7 +149,7 @@ function Run({ name }: { name: string }) {
         return `Started ${plural(jobs.length, "backup")}.`;
       }}
     >
-      <p>Each of its volumes is backed up now, and expired backups are then deleted.</p>
+      <p>Each of its volumes, directories and buckets is backed up now, and expired backups are then deleted.</p>
     </ActionDialog>
   );
 }
@@ -146,7 +160,7 @@ function Delete({ policy }: { policy: Policy }) {
     <ActionDialog
       title={`Delete backup policy ${name}`}
       submit="Delete"
-      loses="Its volumes get no more backups from it. The existing ones stay."
+      loses="Its volumes, directories and buckets get no more backups from it. The existing ones stay."
       command={cairn("backup policy delete", [name])}
       seen={seenPolicy(policy)}
       run={async (headers) => {

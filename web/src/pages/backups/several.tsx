@@ -73,7 +73,7 @@ export function VerifyAll({ target }: { target: string }) {
         return `Started ${plural(jobs.length, "verification")}. An alert reports any damage.`;
       }}
     >
-      <p>The newest backup of every volume is read from the target and checked.</p>
+      <p>The newest backup of every volume, directory and bucket is read from the target and checked.</p>
     </ActionDialog>
   );
 }

@@ -1,6 +1,5 @@
 // The snapshots of directories, and the names in one of them.
 
-import { Fragment } from "react";
 import { Link } from "wouter";
 import { type Schemas, api, call, everything, useLive } from "../../api/client";
 import { GAUGE_PERIOD_MS } from "../../api/queries";
@@ -11,8 +10,8 @@ import { Action } from "../../ui/dialogs";
 import { Badge, Notice, When } from "../../ui/display";
 import { Empty, Loaded, Page, Panel, dataOf } from "../../ui/layout";
 import { type Columns, Table } from "../../ui/Table";
-import { EntryTable, FileTabs, PAGE_SIZE } from "./parts";
-import { DeleteSnapshot, INEXACT, Restore, type Snapshot, TakeSnapshot, textOf } from "./snapshotDialogs";
+import { EntryTable, FileTabs, HexPath, PAGE_SIZE } from "./parts";
+import { DeleteSnapshot, INEXACT, Restore, type Snapshot, TakeSnapshot } from "./snapshotDialogs";
 
 type Entry = Schemas["SnapshotFile"];
 
@@ -86,12 +85,6 @@ function List({ path }: { path: string }) {
   );
 }
 
-/** The names of a path in hexadecimal, each in hexadecimal. */
-function namesOf(hex: string): string[] {
-  const spaced = (hex.match(/../g) ?? []).join(" ");
-  return spaced.split("2f").flatMap((name) => name.replaceAll(" ", "") || []);
-}
-
 function Browser({ path, name }: { path: string; name: string }) {
   const [query, file, maySee] = [useSnapshots(path, false), useParameter("file"), useMay("operator")];
   const snapshot = dataOf(query)?.find((it) => it.name === name);
@@ -105,7 +98,6 @@ function Browser({ path, name }: { path: string; name: string }) {
       </Page>
     );
   }
-  const names = namesOf(file);
   const restore = (
     <Action needs="operator" dialog={<Restore snapshot={snapshot} fileHex={file} isDirectory />}>
       Restore this directory
@@ -114,15 +106,7 @@ function Browser({ path, name }: { path: string; name: string }) {
   return (
     <Page title={name} parent={parent} actions={restore}>
       {snapshot.inexact && <Notice tone="warn">{INEXACT}</Notice>}
-      <nav aria-label="Path" className="path">
-        <Link href={browseUrl(snapshot)}>{snapshot.path}</Link>
-        {names.map((hex, index) => (
-          <Fragment key={index}>
-            {" / "}
-            <Link href={browseUrl(snapshot, names.slice(0, index + 1).join("2f"))}>{textOf(hex)}</Link>
-          </Fragment>
-        ))}
-      </nav>
+      <HexPath root={snapshot.path} hex={file} url={(hex) => browseUrl(snapshot, hex)} />
       <Panel>
         {maySee ? <Entries snapshot={snapshot} file={file} /> : <Empty title="Only operators see the names of files" />}
       </Panel>

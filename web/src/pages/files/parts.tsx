@@ -1,20 +1,62 @@
-// What the live files and the files of a snapshot have in common.
+// What the live files, and those of a snapshot or a backup, have in common.
 
-import type { ReactNode } from "react";
+import { Fragment, type ReactNode } from "react";
 import { Link } from "wouter";
 import type { Schemas } from "../../api/client";
 import { bytes } from "../../lib/format";
 import { None, When } from "../../ui/display";
 import { Empty, Tabs } from "../../ui/layout";
 import { type Columns, Table } from "../../ui/Table";
+import { textOf } from "./snapshotDialogs";
 
-type Entry = Schemas["FileEntry"];
+type Entry = Pick<Schemas["BackupEntry"], "name" | "kind" | "size" | "mode" | "uid" | "gid" | "modified_ns">;
 
 export const PAGE_SIZE = 200;
 const KINDS: Record<string, string> = { file: "File", directory: "Directory", symlink: "Link", special: "Special" };
 
 export function FileTabs() {
   return <Tabs label="Files" tabs={{ "/files": "Browse", "/directory-snapshots": "Snapshots" }} />;
+}
+
+/** The names of a path in hexadecimal, each in hexadecimal. */
+function namesOf(hex: string): string[] {
+  const spaced = (hex.match(/../g) ?? []).join(" ");
+  return spaced.split("2f").flatMap((name) => name.replaceAll(" ", "") || []);
+}
+
+/** A link to `root`, and one to each directory of a path below it that is given in hexadecimal. */
+export function HexPath({ root, hex, url }: { root: string; hex: string; url: (hex: string) => string }) {
+  const names = namesOf(hex);
+  return (
+    <nav aria-label="Path" className="path">
+      <Link href={url("")}>{root}</Link>
+      {names.map((name, index) => (
+        <Fragment key={index}>
+          {" / "}
+          <Link href={url(names.slice(0, index + 1).join("2f"))}>{textOf(name)}</Link>
+        </Fragment>
+      ))}
+    </nav>
+  );
+}
+
+interface PagerProps {
+  cursor: string;
+  next?: string | null;
+  url: (cursor?: string) => string;
+  /** A remark on the order. */
+  children: ReactNode;
+}
+
+export function Pager({ cursor, next, url, children }: PagerProps) {
+  if (!cursor && !next) return null;
+  return (
+    <div className="body row">
+      <span className="muted">{children}</span>
+      {cursor && <Link href={url()}>First page</Link>}
+      {next && <Link href={url(next)}>Next page</Link>}
+    </div>
+  );
 }
 
 interface EntriesProps<T> {
@@ -52,13 +94,9 @@ export function EntryTable<T extends Entry>({ page, cursor, pageUrl, directoryUr
         rowKey={rowKey}
         empty={<Empty title={cursor ? "No further entries" : "This directory is empty"} />}
       />
-      {(cursor || next_cursor) && (
-        <div className="body row">
-          <span className="muted">{`A page has up to ${PAGE_SIZE} entries, and is sorted by itself.`}</span>
-          {cursor && <Link href={pageUrl()}>First page</Link>}
-          {next_cursor && <Link href={pageUrl(next_cursor)}>Next page</Link>}
-        </div>
-      )}
+      <Pager cursor={cursor} next={next_cursor} url={pageUrl}>
+        {`A page has up to ${PAGE_SIZE} entries, and is sorted by itself.`}
+      </Pager>
     </>
   );
 }

@@ -74,24 +74,54 @@ interface RestoreProps {
   isDirectory: boolean;
 }
 
-export function Restore({ snapshot, fileHex, isDirectory }: RestoreProps) {
+interface Source extends Omit<RestoreProps, "snapshot"> {
+  /** The directory of the snapshot or the backup. */
+  root: string;
+  /** The path that is proposed for all of it. */
+  whole: string;
+}
+
+/** The fields that say where a file or a directory is restored. */
+export function useDestination({ root, fileHex, isDirectory, whole }: Source) {
   const file = textOf(fileHex);
-  const above = snapshot.path.replace(/\/$/, "");
-  const former = file ? `${above}/${file}` : snapshot.path;
-  const [target, overwrite] = [useField(file ? former : `${above}/restored-${snapshot.name}`), useField(false)];
-  // Without `to` the server uses the bytes of the old path, which its text may not have.
-  const to = target.value === former ? undefined : target.value;
-  const operands = [snapshot.path, snapshot.name, ...(file ? [file.includes("\ufffd") ? "FILE" : file] : [])];
+  const former = file ? `${root.replace(/\/$/, "")}/${file}` : root;
+  const [target, overwrite] = [useField(file ? former : whole), useField(false)];
+  return {
+    former,
+    operand: file.includes("\ufffd") ? "FILE" : file,
+    // Without `to` the server uses the bytes of the old path, which its text may not have.
+    to: target.value === former ? undefined : target.value,
+    overwrite: overwrite.value,
+    problem: !target.value.startsWith("/") && "Enter a path that begins with a slash.",
+    loses: overwrite.value && "A file that has this path now is replaced.",
+    fields: (
+      <>
+        <TextField
+          label="Restore to"
+          hint={isDirectory ? "From the root of the cluster. It must not exist." : "From the root of the cluster."}
+          {...target}
+        />
+        {!isDirectory && <Checkbox label="Overwrite a file that has this path" {...overwrite} />}
+      </>
+    ),
+  };
+}
+
+export function Restore({ snapshot, fileHex, isDirectory }: RestoreProps) {
+  const whole = `${snapshot.path.replace(/\/$/, "")}/restored-${snapshot.name}`;
+  const place = useDestination({ root: snapshot.path, fileHex, isDirectory, whole });
+  const { former, operand, to, overwrite } = place;
+  const operands = [snapshot.path, snapshot.name, ...(operand ? [operand] : [])];
   return (
     <ActionDialog
       title={`Restore ${former}`}
       submit="Restore"
-      blocked={!target.value.startsWith("/") && "Enter a path that begins with a slash."}
-      loses={overwrite.value && "A file that has this path now is replaced."}
-      command={cairn("directory snapshot restore", operands, { to, overwrite: overwrite.value })}
+      blocked={place.problem}
+      loses={place.loses}
+      command={cairn("directory snapshot restore", operands, { to, overwrite })}
       seen={seenSnapshot(snapshot)}
       run={async (headers) => {
-        const request = { params: paramsOf(snapshot), body: { file_hex: fileHex, to, overwrite: overwrite.value } };
+        const request = { params: paramsOf(snapshot), body: { file_hex: fileHex, to, overwrite } };
         const done = await call(api.POST("/directory-snapshots/{name}/restore", { ...request, headers }));
         return `Restored ${done.path}${done.restored > 1 ? ` with ${count(done.restored - 1)} entries` : ""}.`;
       }}
@@ -101,12 +131,7 @@ export function Restore({ snapshot, fileHex, isDirectory }: RestoreProps) {
         {isDirectory && " A long restore is listed under Jobs, and goes on if you close this dialog."}
       </p>
       {snapshot.inexact && <Notice tone="warn">{INEXACT}</Notice>}
-      <TextField
-        label="Restore to"
-        hint={isDirectory ? "From the root of the cluster. It must not exist." : "From the root of the cluster."}
-        {...target}
-      />
-      {!isDirectory && <Checkbox label="Overwrite a file that has this path" {...overwrite} />}
+      {place.fields}
     </ActionDialog>
   );
 }
