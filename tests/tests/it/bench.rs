@@ -82,3 +82,18 @@ fn the_scale_suite_repairs_a_host_on_every_disk_and_marks_no_healthy_server_down
     let counts: Vec<_> = lines.iter().filter(|line| line["unit"] == "").collect();
     assert!(counts.len() >= 10 && counts.iter().all(|line| line["ok"] == true), "{counts:#?}");
 }
+
+#[test]
+#[ignore = "soak"]
+fn the_backup_suite_compares_files_with_restic_and_verifies_what_it_restores() {
+    crate::needs_fuse!();
+    crate::needs!("restic");
+    let scratch = scratch();
+    let mut command = Command::new(process::binary());
+    command.args(["-o", "json", "bench", "--suite", "backup", "--part", "files", "--scale", "1", "--tenfold"]);
+    let text = process::run(command.arg("--raw-dir").arg(scratch.path()), HANGS).must_succeed("the suite");
+    let lines: Vec<serde_json::Value> = serde_json::from_str(&text).expect("JSON");
+    let units: Vec<_> = lines.iter().map(|line| line["unit"].as_str().expect("a unit")).collect();
+    assert_eq!(units, ["x", "x", "x", "MB", "MB"]);
+    assert!(lines.iter().all(|line| line["value"].as_f64() > Some(0.0)) && lines[4]["ok"] == true, "{text}");
+}

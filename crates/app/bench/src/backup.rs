@@ -1,7 +1,10 @@
-//! The suite `backup`: a full backup beside rclone to the same targets, incremental ones, and the agent's memory.
+//! The suite `backup`. Its part `volumes` has a full backup beside rclone to the same targets, incremental ones, and
+//! the agent's memory.
+
+mod files;
 
 use super::report::{Goal, Line};
-use super::{BenchArgs, report_of, suite};
+use super::{BenchArgs, Part, report_of, suite};
 use anyhow::{Context as _, Result, bail, ensure};
 use cairn_admin::{Local, jobs, volumes};
 use cairn_backup::catalog;
@@ -39,23 +42,54 @@ struct Bench<'a> {
 /// Runs the suite, always in a quickstart cluster of its own.
 pub fn run(context: &Context, args: &BenchArgs) -> Result<Report> {
     let size = args.size.unwrap_or(SIZE_DEFAULT) / MIB * MIB;
+    let (has_volumes, has_files) = (args.has_part(Part::Volumes), args.has_part(Part::Files));
     if size < DATA_RATIO * WRITES * MIB {
         return Err(usage("--size takes 128M or more in this suite"));
     }
+    if args.tenfold && !has_files {
+        return Err(usage("--tenfold is for --part files"));
+    }
     if !suite::is_in_own_quickstart() {
-        if Command::new("rclone").arg("version").output().is_err() {
+        if has_volumes && Command::new("rclone").arg("version").output().is_err() {
             bail!("this suite compares with rclone; put `rclone` on the PATH");
         }
         // Deleted objects free their space only after a while.
-        let [space, size] = [(2 * ROUNDS as u64 + 2) * size + (1 << 30), size].map(|it| it.to_string());
-        let words = ["bench", "--suite", "backup", "--size", &size];
+        let for_volumes = if has_volumes { (2 * ROUNDS as u64 + 2) * size } else { 0 };
+        let for_files = if has_files { files::store_size(args.scale, args.tenfold) } else { 0 };
+        let [space, size, scale] =
+            [for_volumes + for_files + (1 << 30), size, u64::from(args.scale)].map(|it| it.to_string());
+        let mut words = vec!["bench", "--suite", "backup", "--size", &size, "--scale", &scale];
+        words.extend(args.part_words());
         return suite::run_in_quickstart(context, args, &["--no-mount", "--cs-size", &space], &words);
     }
     let dir = PathBuf::from(variable("CAIRN_QUICKSTART_DIR")?);
     super::awake::hold();
     suite::wait_until_settled();
-    let lines = context.with_local(async |local| Bench { local, dir, size }.lines().await)?;
+    // The peak of the agent's memory cannot fall, and that of the volumes is the peak of all jobs.
+    let mut lines = if has_files { files::lines(context, &dir, args.scale, args.tenfold)? } else { Vec::new() };
+    if has_volumes {
+        lines.extend(context.with_local(async |local| Bench { local, dir, size }.lines().await)?);
+    }
     report_of(&lines)
+}
+
+async fn wait(local: &Local, queued: Vec<jobs::Job>) -> Result<()> {
+    for mut job in queued {
+        while !job.is_final() {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+            job = jobs::get(&local.cluster, job.id).await?;
+            ensure!(job.error.is_none(), "job {}: {}", job.id, job.error.unwrap_or_default());
+        }
+    }
+    Ok(())
+}
+
+/// Returns the seconds from the request to the end of the job, and the backup.
+async fn back_up(local: &Local, target: &str, new: &NewBackup) -> Result<(f64, catalog::Backup)> {
+    let begun = Instant::now();
+    wait(local, requests::create(local, target, new).await?).await?;
+    let seconds = begun.elapsed().as_secs_f64();
+    Ok((seconds, catalog::list(local, target, None).await?.pop().context("the backup is not listed")?))
 }
 
 fn variable(name: &str) -> Result<String> {
@@ -143,23 +177,8 @@ impl Bench<'_> {
         Ok(volume.close().await?)
     }
 
-    async fn wait(&self, queued: Vec<jobs::Job>) -> Result<()> {
-        for mut job in queued {
-            while !job.is_final() {
-                tokio::time::sleep(Duration::from_millis(10)).await;
-                job = jobs::get(&self.local.cluster, job.id).await?;
-                ensure!(job.error.is_none(), "job {}: {}", job.id, job.error.unwrap_or_default());
-            }
-        }
-        Ok(())
-    }
-
-    /// Returns the seconds from the request to the end of the job, and the backup.
     async fn back_up(&self, target: &str, volume: &str) -> Result<(f64, catalog::Backup)> {
-        let (new, begun) = (NewBackup { volumes: vec![volume.to_owned()], ..NewBackup::default() }, Instant::now());
-        self.wait(requests::create(self.local, target, &new).await?).await?;
-        let seconds = begun.elapsed().as_secs_f64();
-        Ok((seconds, catalog::list(self.local, target, None).await?.pop().context("the backup is not listed")?))
+        back_up(self.local, target, &NewBackup { volumes: vec![volume.to_owned()], ..NewBackup::default() }).await
     }
 
     async fn full(&self, target: &str, image: &Path, copy: &str) -> Result<Line> {
@@ -177,7 +196,8 @@ impl Bench<'_> {
             let (seconds, backup) = self.back_up(target, "large").await?;
             ensure!(!backup.incremental && backup.sent_bytes >= self.size, "the backup is not a full one");
             ours.push(seconds);
-            self.wait(Deletion::plan(self.local, target, &[backup.id], false).await?.submit(self.local).await?).await?;
+            wait(self.local, Deletion::plan(self.local, target, &[backup.id], false).await?.submit(self.local).await?)
+                .await?;
         }
         let [ours, theirs] = [ours, theirs].map(|seconds| self.size as f64 / MIB as f64 / median(seconds));
         let note = format!("{ours:.0} MiB/s; rclone {theirs:.0} MiB/s; {}", format_size(self.size));

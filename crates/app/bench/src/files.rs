@@ -6,7 +6,7 @@ mod tree;
 
 use super::recovery::Lab;
 use super::report::{Goal, Line};
-use super::{BenchArgs, raw_dir, report_of, suite};
+use super::{BenchArgs, Part, raw_dir, report_of, suite};
 use anyhow::{Context as _, Result, ensure};
 use cairn_command::context::Context;
 use cairn_command::exit::usage;
@@ -34,15 +34,6 @@ const STORE_SIZE_MIB: usize = 512;
 const STORE_SIZE_MIB_PER_PERCENT: usize = 3;
 /// The percentage of each rate that is to remain with ten times the files.
 const TENFOLD_TARGET: f64 = 80.0;
-
-/// A part of the suite.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub enum Part {
-    /// The rates without snapshots, and reads with a dead chunk server.
-    Rates,
-    /// The cost of snapshots of directories.
-    Snapshots,
-}
 
 type Operation = fn(&Path) -> io::Result<()>;
 
@@ -81,9 +72,8 @@ pub fn run(context: &Context, args: &BenchArgs) -> Result<Report> {
     suite::wait_until_settled();
     super::awake::hold();
     let all_options: Vec<Option<&str>> = [None].into_iter().chain(args.mount_options.as_deref().map(Some)).collect();
-    let has = |part: Part| args.part.is_none_or(|only| only == part);
     let mut lines = Vec::new();
-    for threads in THREADS.into_iter().filter(|_| has(Part::Rates)) {
+    for threads in THREADS.into_iter().filter(|_| args.has_part(Part::Rates)) {
         let theirs = peer.as_deref().map(|peer| rates(peer, percent, threads, || Ok(()), || Ok(()))).transpose()?;
         for &options in &all_options {
             let on_mount = |percent| {
@@ -101,10 +91,10 @@ pub fn run(context: &Context, args: &BenchArgs) -> Result<Report> {
         }
     }
     // The rates above are those of a cluster without any snapshot, and the line below leaves a chunk server dead.
-    if has(Part::Snapshots) {
+    if args.has_part(Part::Snapshots) {
         lines.extend(snapshots::lines(context, &dir, percent, &all_options)?);
     }
-    if has(Part::Rates) {
+    if args.has_part(Part::Rates) {
         lines.push(dead_server_line(&dir, READ_FILES * percent / 100)?);
     }
     report_of(&lines)
@@ -124,12 +114,7 @@ fn run_in_quickstart(context: &Context, args: &BenchArgs, peer: Option<&Path>) -
         MountOptions::new("bench", "/").apply(list).map_err(|error| usage(format!("--mount-options: {error}")))?;
         words.extend(["--mount-options", list]);
     }
-    match args.part {
-        Some(Part::Rates) => words.extend(["--part", "rates"]),
-        Some(Part::Snapshots) => words.extend(["--part", "snapshots"]),
-        None => {}
-    }
-    words.extend(args.tenfold.then_some("--tenfold"));
+    words.extend(args.part_words());
     let percent = usize::from(args.scale) * if args.tenfold { 10 } else { 1 };
     let size = format!("{}M", STORE_SIZE_MIB + STORE_SIZE_MIB_PER_PERCENT * percent);
     suite::run_in_quickstart(context, args, &["--no-mount", "--cs-size", &size], &words)
@@ -228,14 +213,14 @@ fn dead_server_line(dir: &Path, count: usize) -> Result<Line> {
 }
 
 /// A mount of the quickstart cluster. Dropping it waits until its leases are released.
-struct Mount {
-    path: PathBuf,
+pub(super) struct Mount {
+    pub path: PathBuf,
     options: Option<String>,
     process: Option<Child>,
 }
 
 impl Mount {
-    fn new(dir: &Path, options: Option<&str>) -> Result<Self> {
+    pub fn new(dir: &Path, options: Option<&str>) -> Result<Self> {
         let mut mount = Self { path: dir.join("files"), options: options.map(str::to_owned), process: None };
         fs::create_dir_all(&mount.path)?;
         mount.restart()?;
@@ -243,7 +228,7 @@ impl Mount {
     }
 
     /// Mounts with a new process, which has no leases and no caches.
-    fn restart(&mut self) -> Result<()> {
+    pub fn restart(&mut self) -> Result<()> {
         self.stop();
         let (bare, begun) = (fs::metadata(&self.path)?.dev(), Instant::now());
         let mut command = Command::new(std::env::current_exe()?);

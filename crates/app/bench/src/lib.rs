@@ -106,12 +106,13 @@ pub struct BenchArgs {
     /// Runs a suite: `core` or `paths` (in a temporary quickstart cluster unless a cluster is named), `recovery`,
     /// `pauses`, `congestion`, `files`, `snapshots`, `encoding`, `management`, `overhead`, `targets`, `bridge`,
     /// `security`, `s3` or `backup` (always in a temporary one). `congestion` needs `unshare` and `tc` on the PATH,
-    /// `s3` needs `minio`, and `backup` needs `rclone`.
+    /// `s3` needs `minio`, and `backup` needs `rclone` for volumes, and uses `restic` for files.
     /// `journal` and `scale` need no cluster, and work in `--raw-dir`.
     #[arg(long)]
     suite: Option<String>,
-    /// With `--suite management`: percentage of the hosts, volumes and subscribers to use. With `--suite files`: of the
-    /// files. With `--suite scale`: of the hosts, replicas and writers. With `--suite s3`: of the keys.
+    /// With `--suite management`: percentage of the hosts, volumes and subscribers to use. With `--suite files` or
+    /// `backup`: of the files. With `--suite scale`: of the hosts, replicas and writers. With `--suite s3`: of the
+    /// keys.
     #[arg(long, value_name = "PERCENT", default_value_t = 100, value_parser = clap::value_parser!(u8).range(1..=100))]
     scale: u8,
     /// With `--suite s3`: keys in the large bucket. Default: a million, or fewer with a smaller `--size`.
@@ -133,16 +134,41 @@ pub struct BenchArgs {
     /// With `--suite files`: also measures a mount with these options, such as `async-metadata`.
     #[arg(long, value_name = "LIST", requires = "suite")]
     mount_options: Option<String>,
-    /// With `--suite files`: repeats Cairn's measurements with ten times the files.
+    /// With `--suite files` or `backup`: repeats Cairn's measurements with ten times the files.
     #[arg(long, requires = "suite")]
     tenfold: bool,
-    /// With `--suite files`: runs only this part. Default: both.
+    /// With `--suite files` or `backup`: runs only this part. Default: both.
     #[arg(long, value_enum, requires = "suite")]
-    part: Option<files::Part>,
+    part: Option<Part>,
     /// Directory for the file of the raw disk baseline. It should be on the disk of the stores. A suite keeps its
     /// temporary cluster there, which may be on tmpfs.
     #[arg(long)]
     raw_dir: Option<PathBuf>,
+}
+
+/// A part of a suite.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+enum Part {
+    /// Of the suite `files`: the rates without snapshots, and reads with a dead chunk server.
+    Rates,
+    /// Of the suite `files`: the cost of snapshots of directories.
+    Snapshots,
+    /// Of the suite `backup`: volumes, beside rclone.
+    Volumes,
+    /// Of the suite `backup`: a directory of small files, beside restic.
+    Files,
+}
+
+impl Part {
+    /// The name of its suite, and its own.
+    fn names(self) -> (&'static str, &'static str) {
+        match self {
+            Self::Rates => ("files", "rates"),
+            Self::Snapshots => ("files", "snapshots"),
+            Self::Volumes => ("backup", "volumes"),
+            Self::Files => ("backup", "files"),
+        }
+    }
 }
 
 /// The outcome of a plain run.
@@ -162,6 +188,16 @@ struct Outcome {
 }
 
 impl BenchArgs {
+    fn has_part(&self, part: Part) -> bool {
+        self.part.is_none_or(|only| only == part)
+    }
+
+    /// The words that pass `--part` and `--tenfold` on.
+    fn part_words(&self) -> Vec<&str> {
+        let part = self.part.into_iter().flat_map(|part| ["--part", part.names().1]);
+        part.chain(self.tenfold.then_some("--tenfold")).collect()
+    }
+
     fn shape(&self) -> Result<Shape> {
         let (random, direction) = match self.rw.as_str() {
             "randread" => (true, Direction::Read),
@@ -204,8 +240,8 @@ pub fn run(cluster: &Cluster, args: &BenchArgs) -> Result<Report> {
     if (!args.events.is_empty() || args.executable.is_some()) && args.suite.as_deref() != Some("pauses") {
         return Err(usage("--events and --executable are for --suite pauses"));
     }
-    if args.part.is_some() && args.suite.as_deref() != Some("files") {
-        return Err(usage("--part is for --suite files"));
+    if let Some((suite, part)) = args.part.map(Part::names).filter(|(suite, _)| args.suite.as_deref() != Some(*suite)) {
+        return Err(usage(format!("--part {part} is for --suite {suite}")));
     }
     if let Some(name) = &args.suite {
         return match name.as_str() {

@@ -286,14 +286,14 @@ pub async fn join_all<F: std::future::Future>(futures: impl IntoIterator<Item = 
 }
 
 /// What threads have done: how often each, and how often per second all together.
-struct Rate {
+pub(super) struct Rate {
     done: Vec<usize>,
     per_second: f64,
 }
 
 /// Runs `work` with rising numbers on `threads` threads, `count` times or until `limit` is over. Thread `t` of `n` has
 /// the numbers `t`, `t + n`, ...
-fn rate(
+pub(super) fn rate(
     count: usize,
     threads: usize,
     limit: Duration,
