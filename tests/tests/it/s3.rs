@@ -8,6 +8,7 @@ mod full;
 mod http;
 mod management;
 mod objects;
+mod sample;
 mod secrets;
 mod sharing;
 mod splitting;
@@ -104,7 +105,7 @@ impl S3 {
     }
 
     /// Starts another gateway, which the cluster knows as `label`.
-    fn start(&self, cluster: &mut Cluster, label: &str, options: &[&str]) -> Self {
+    pub(crate) fn start(&self, cluster: &mut Cluster, label: &str, options: &[&str]) -> Self {
         let host = format!("127.0.0.1:{}", cairn_testkit::reserve_port());
         cluster.run_by_hand(label, &[&["s3", "serve", "--listen", &host][..], options].concat());
         let other = self.with_host(host);

@@ -73,6 +73,7 @@ pub const ALL: &[Shard] = &[
     modules("hosts", &["drives", "ha", "hosts", "lifecycle", "operations", "services"]),
     modules("management", &["alerts", "api", "console", "metrics", "sso"]),
     modules("blocks", &["access", "images", "iscsi", "multipath", "nbd", "nvme", "resize"]),
+    modules("backups", &["snapshots::backups"]),
     modules("snapshots", &["directory_snapshots", "snapshots"]),
     modules("files", &["file_calls", "file_layers", "fsx", "nfs", "postgres", "shared_files", "tools"]),
     modules("s3", &["s3"]),

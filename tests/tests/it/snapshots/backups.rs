@@ -1,5 +1,9 @@
 //! Backups to directories and buckets: what is sent, what comes back, and what survives kills and damage.
 
+mod archives;
+mod buckets;
+mod directories;
+mod lost_site;
 mod worst_day;
 
 use super::{Disk, KIB, MIB, check, done, json, refused, snapshot_names};

@@ -1,0 +1,52 @@
+//! Backups of buckets.
+
+use super::*;
+use crate::s3::S3;
+
+fn restore_parts(cluster: &Cluster, s3: &S3) {
+    let current = |target: &str| s3.attempt("GET", target, b"").expect(target);
+    s3.put("/docs/twice", "third").ok();
+    refused(cluster, "backup restore bucket/docs", 1, "bucket docs exists");
+    refused(cluster, "backup restore bucket/docs --key twice", 1, "stay without --overwrite");
+    assert_eq!(current("/docs/twice"), b"third");
+    done(cluster, "backup restore bucket/docs --key twice --overwrite");
+    assert_eq!(current("/docs/twice"), b"second");
+
+    done(cluster, "backup restore bucket/docs --prefix a/ --name part");
+    assert_eq!(current("/part/a/tagged"), b"x,y");
+    assert_eq!(s3.attempt("GET", "/part/twice", b""), None);
+}
+
+#[test]
+fn a_bucket_comes_back_with_its_versions_locks_and_settings() {
+    let (mut cluster, dir) = with_directory();
+    let s3 = S3::first(&mut cluster);
+    s3.create_sample("docs");
+    done(&cluster, "s3 bucket set docs --max-objects 1000");
+    let first = back_up(&cluster, "--bucket docs");
+    assert!(first.1 > 5 * MIB, "{first:?}");
+
+    s3.put("/docs/new", "later").ok();
+    s3.set_tag("/docs/parts", "legal");
+    let (second, wanted) = (back_up(&cluster, "--bucket docs"), s3.describe("docs"));
+    assert!(second.1 < 16 * KIB, "{second:?}");
+    done(&cluster, &format!("backup delete {}", first.0));
+    done(&cluster, "backup restore bucket/docs --name copy");
+    assert_eq!(s3.describe("copy"), wanted);
+    s3.check_restored_sample("copy");
+    let [original, copy] = ["docs", "copy"].map(|name| json(&cluster, &format!("s3 bucket show {name}")));
+    assert_eq!((&copy["owner"], &copy["quota"]), (&json!("ann"), &original["quota"]));
+    restore_parts(&cluster, &s3);
+
+    let listed = json(&cluster, "backup ls bucket/docs gone");
+    let kinds = Value::from_iter(listed.as_array().expect("a list").iter().map(|it| it["kind"].clone()));
+    assert_eq!(kinds, json!(["delete_marker", "object"]));
+    let hidden = format!("gone --version-id {}", text(&listed[1]["version_id"]));
+    for (key, content) in [(hidden.as_str(), b"hidden".to_vec()), ("parts", S3::sample_parts().concat())] {
+        let file = cluster.beside(&content.len().to_string());
+        done(&cluster, &format!("backup extract {} bucket/docs {} --key {key}", dir.display(), file.display()));
+        assert!(std::fs::read(file).expect("read") == content, "{key}");
+    }
+    done(&cluster, &format!("backup delete {}", second.0));
+    assert_eq!(Vec::from_iter(files(&dir).into_keys()), [dir.join("cairn-backups.json")]);
+}
