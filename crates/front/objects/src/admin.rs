@@ -225,9 +225,23 @@ impl Catalog {
         quota: QuotaChange,
         key: Key,
     ) -> Result<Credentials, Error> {
+        self.create_user_with_id((name, None), email, quota, key).await
+    }
+
+    /// As [`Self::create_user`]. With the id that the user had in another cluster, restored grants and policies apply.
+    pub async fn create_user_with_id(
+        &self,
+        (name, id): (&str, Option<&str>),
+        email: Option<&str>,
+        quota: QuotaChange,
+        key: Key,
+    ) -> Result<Credentials, Error> {
         check_user(name, email)?;
+        if id.is_some_and(|id| id.len() != 16 || !id.bytes().all(|it| it.is_ascii_hexdigit())) {
+            return Err(MdsError::Invalid("the id of an S3 user has 16 hexadecimal digits".into()).into());
+        }
         let user = &User {
-            id: format!("{:016x}", random_u64()),
+            id: id.map_or_else(|| format!("{:016x}", random_u64()), str::to_ascii_lowercase),
             name: name.to_owned(),
             email: email.map(str::to_owned),
             disabled: false,
@@ -239,6 +253,9 @@ impl Catalog {
             let users = view.users().await?;
             if users.iter().any(|other| other.name == name) {
                 return Err(Error::from(MdsError::Exists(format!("S3 user `{name}`"))));
+            }
+            if users.iter().any(|other| other.id == user.id) {
+                return Err(MdsError::Exists("an S3 user with this id".into()).into());
             }
             if email.is_some() && users.iter().any(|other| other.email == user.email) {
                 return Err(MdsError::Exists("an S3 user with this email address".into()).into());

@@ -15,9 +15,21 @@ pub fn hide_keys(text: &mut String, audit: Option<&mut Audit>) {
     }
 }
 
+/// Where the options begin that select objects of a backup.
+fn selection(words: &[String]) -> Option<usize> {
+    let verb = words.iter().position(|word| word == "restore")?;
+    let selects = |word: &String| matches!(word.split('=').next(), Some("--key" | "--prefix"));
+    words[verb..].iter().position(selects).map(|index| verb + index)
+}
+
 /// Returns the new text if there was something to hide.
 fn hide(audit: &mut Audit) -> Option<String> {
     match &mut audit.request {
+        AuditRequest::Command { words } if words.iter().any(|word| word == "backup") && selection(words).is_some() => {
+            words.truncate(selection(words)?);
+            words.push(HIDDEN.to_owned());
+            audit.outcome.clear();
+        }
         // Options may stand between the words of a command, and its outcome may name a file.
         AuditRequest::Command { words } => {
             let s3 = words.iter().position(|word| word == "s3")?;
@@ -50,6 +62,7 @@ mod tests {
             ("a: cairn s3 -o json object share b k", "a: cairn s3 -o json object share (hidden)"),
             ("a: cairn s3 object share b 'k /api/v1/s3/buckets/?'", "a: cairn s3 object share (hidden)"),
             ("a: DELETE /api/v1/s3/buckets/b was refused?", "a: DELETE /api/v1/s3/buckets/b was refused?"),
+            ("a: cairn backup restore bucket/b --prefix=p", "a: cairn backup restore bucket/b (hidden)"),
             ("a: cairn s3 bucket delete b", "a: cairn s3 bucket delete b"),
         ] {
             let mut text = text.to_owned();

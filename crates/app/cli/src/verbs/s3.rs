@@ -110,6 +110,9 @@ pub enum UserCommand {
         /// An email address by which access control lists can name the user.
         #[arg(long)]
         email: Option<String>,
+        /// The id that the user had in a lost cluster, by which restored grants and bucket policies name the user.
+        #[arg(long)]
+        id: Option<String>,
         /// A key pair to import.
         #[command(flatten)]
         pair: keys::PairArgs,
@@ -291,9 +294,11 @@ fn user(context: &Context, command: &UserCommand) -> Result<Report> {
         with_catalog(context, async |it| it.update_user(user, disabled, quota).await).map(Report::from)
     };
     match command {
-        UserCommand::Create { user, email, pair, quota } => {
+        UserCommand::Create { user, email, id, pair, quota } => {
             let key = pair.request()?.build()?;
-            let create = async |it: &Catalog| it.create_user(user, email.as_deref(), (*quota).into(), key).await;
+            let create = async |it: &Catalog| {
+                it.create_user_with_id((user, id.as_deref()), email.as_deref(), (*quota).into(), key).await
+            };
             Ok(Report::new(with_catalog(context, create)?, print_credentials))
         }
         UserCommand::List => Ok(Report::new(with_catalog(context, async |it| it.list_users().await)?, print_users)),

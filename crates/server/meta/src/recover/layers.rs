@@ -4,7 +4,7 @@
 //! contributes names and the layers that were never written. Rules: `docs/design/layers.md`, "Recovery".
 
 use super::{Claims, Listing, Place, Problem, Recovery};
-use crate::directory_snapshots::{has_borrowers, stop_borrowing};
+use crate::directory_snapshots::{has_borrowers, original_of, stop_borrowing};
 use crate::layers::{self, files};
 use crate::storage::keys;
 use crate::storage::record::Inode;
@@ -89,7 +89,13 @@ impl Recovery<'_> {
         for (id, layer) in &old {
             let is_intact = layer.state != LayerState::Receiving && !self.gone.contains_key(&layer.data);
             let is_needed = layers.values().any(|other| other.parent == Some(*id));
-            if !used.contains(&layer.data) && (is_intact || (is_needed && self.chunks_of(layer.data) > 0)) {
+            // A merge has made the file plain again. Its head was never written, so nothing shows that it is gone.
+            let is_own_root = |parent: &LayerId| old.get(parent).is_some_and(|it| it.data == layer.volume);
+            let is_merged = layer.parent.is_some_and(|it| is_own_root(&it) && !layers.contains_key(&it))
+                && self.is_file(layer.volume)
+                && (self.chunks_of(layer.data), self.chunks_of(layer.volume) > 0) == (0, true);
+            if !used.contains(&layer.data) && !is_merged && (is_intact || (is_needed && self.chunks_of(layer.data) > 0))
+            {
                 layers.entry(*id).or_insert_with(|| Layer { job: None, ..layer.clone() });
             }
         }
@@ -278,6 +284,11 @@ impl Recovery<'_> {
         let is_listed = |layer: &&Layer| layer.state == LayerState::Head || layer.snapshot.is_some();
         for (id, layer) in layers.iter().filter(|(_, layer)| is_listed(layer)) {
             let missing = layers::ancestry(&self.meta.tx, *id).last().and_then(|(_, root)| root.parent);
+            // Its snapshot was deleted since. Chunks that are lost instead are reported by themselves.
+            if original_of(&self.meta.tx, InodeId(layer.volume.0)).is_some() {
+                self.report.unreadable_in_snapshots += u64::from(missing.is_some());
+                continue;
+            }
             let snapshot = layer.snapshot.as_ref().map(|label| label.name.clone());
             self.report.problems.extend(missing.map(|missing| Problem::LayerLost {
                 volume: layer.volume,

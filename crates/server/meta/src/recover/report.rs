@@ -429,6 +429,8 @@ pub struct Report {
     pub packs: u64,
     /// Snapshots of directories. They may show what was written after them.
     pub inexact_snapshots: u64,
+    /// Files in those snapshots that cannot be opened, because their layers are gone.
+    pub unreadable_in_snapshots: u64,
     /// The small files of the backup in packs that are lost, outdated or on servers that were not given.
     pub in_lost_packs: Vec<String>,
     /// The volumes whose present content has a part that is gone, lost, outdated or on servers that were not given.
@@ -504,6 +506,10 @@ impl fmt::Display for Report {
         if self.inexact_snapshots > 0 {
             let count = self.inexact_snapshots;
             writeln!(f, "{count} snapshots of directories are inexact: they may show what was written after them.")?;
+        }
+        if self.unreadable_in_snapshots > 0 {
+            let count = self.unreadable_in_snapshots;
+            writeln!(f, "{count} files in them cannot be opened, as happens when a snapshot was deleted since.")?;
         }
         if !self.gone.is_empty() {
             writeln!(

@@ -110,7 +110,9 @@ impl NewRestore {
             Everything { backups, ..Everything::default() }
         };
         if found.backups.is_empty() && found.skipped.is_empty() {
-            return Err(Error::NotFound(format!("target {target} has no backup of a volume{when}")));
+            return Err(Error::NotFound(format!(
+                "target {target} has no backup of a volume, directory or bucket{when}"
+            )));
         }
         let is_exact = |it: &Manifest| {
             let words = [it.id.to_string(), format!("{}@{}", it.name, moment(it).unwrap_or_default())];

@@ -45,6 +45,8 @@ struct NewS3User {
     name: String,
     /// An address by which access control lists can name the user.
     email: Option<String>,
+    /// The id that the user had in a lost cluster, by which restored grants and bucket policies name the user.
+    id: Option<String>,
     /// Most bytes in all buckets of the user.
     max_bytes: Option<u64>,
     /// Most objects in all buckets of the user.
@@ -154,7 +156,8 @@ async fn create_s3_user(_: Admin, app: App, Json(new): Json<NewS3User>) -> ApiRe
     let quota = QuotaChange { bytes: new.max_bytes, objects: new.max_objects };
     let key = NewKey { access_key: new.access_key, secret_key: new.secret_key, ..NewKey::default() };
     let key = key.build().map_err(cairn_service::Error::from)?;
-    let created = catalog(&app).create_user(&new.name, new.email.as_deref(), quota, key).await?;
+    let created =
+        catalog(&app).create_user_with_id((&new.name, new.id.as_deref()), new.email.as_deref(), quota, key).await?;
     Ok((StatusCode::CREATED, Json(created)))
 }
 

@@ -1,13 +1,14 @@
-//! A recovery from a backup in which a file was still borrowed.
+//! Recoveries from a backup that is older than what happened to the layers of a file in a snapshot.
 
-use super::Site;
+use super::{SIZE, Site};
 use crate::recover::{copy, listing, options};
 use crate::support::{SECOND, World};
 use cairn_meta::recover::{FoundCopy, FoundHeader, Listing, Problem, recover_with_layers};
 use cairn_types::{BLOCK_SIZE_U64, ChunkVersion, CsId, VolumeId};
 use cairn_wire::layer_header::LayerHeader;
 use cairn_wire::mds::directory_snapshots::Source;
-use cairn_wire::mds::layers::LAYER_HEADER_OFFSET;
+use cairn_wire::mds::layers::{LAYER_HEADER_OFFSET, LayerRequest};
+use cairn_wire::mds::{LeaseMode, MdsReply, MdsRequest};
 
 #[test]
 fn a_removed_file_that_was_preserved_after_the_backup_stays_in_its_snapshot() {
@@ -42,4 +43,28 @@ fn a_removed_file_that_was_preserved_after_the_backup_stays_in_its_snapshot() {
         assert_eq!(site.node(snapshot, file).source, source);
         assert_eq!(site.chain(VolumeId::of_inode(reader)).layers[1].data, volume);
     }
+}
+
+#[test]
+fn a_file_that_became_plain_again_when_its_snapshot_was_deleted_is_not_lost() {
+    let mut site = Site::new();
+    let file = site.closed("a");
+    let (_, volume) = (site.snapshot("s"), VolumeId::of_inode(file));
+    site.preserved(file);
+    let (root, chunk_size) = (site.chain(volume).layers[1].data, site.chain(volume).chunk_size);
+    let indexes = vec![LAYER_HEADER_OFFSET / chunk_size];
+    let chunk = site.world.chunks(root)[0].chunk.0;
+    // The backup has a chunk for the header of the first layer, which no server has any more.
+    let acquire = LayerRequest::Acquire { data: root, mode: LeaseMode::Exclusive };
+    let Ok(MdsReply::Lease(grant)) = site.call(site.admin, MdsRequest::Layer(acquire)) else { panic!("no lease") };
+    site.call(site.admin, MdsRequest::ChunkAllocate { volume: root, epoch: grant.epoch, indexes }).unwrap();
+    let copies = vec![FoundCopy { block_count: (chunk_size / BLOCK_SIZE_U64) as u32, ..copy(chunk, root, 0, 1) }];
+    let listings = Vec::from_iter((1025..1028).map(|cs| Listing { copies: copies.clone(), ..listing(CsId(cs)) }));
+    let (state, report) = recover_with_layers(&options(), &listings, &[], Some(site.world.meta.into_kv())).unwrap();
+    assert!(!report.problems.iter().any(|it| matches!(it, Problem::LayerLost { .. })), "{:?}", report.problems);
+    assert_eq!(report.unreadable_in_snapshots, 1);
+    site.world = World::resume(state, SECOND);
+    assert_eq!(site.world.attr(file).map(|attr| attr.size), Some(SIZE));
+    let reader = site.world.session();
+    site.world.acquire(reader, volume, LeaseMode::Shared).expect("a plain file needs no layers");
 }

@@ -13,6 +13,7 @@ use crate::archive::reading::{Batches, Destination, Feed, Item, Reading};
 use crate::format::rows::number_of;
 use crate::format::{Blocks, Node};
 use cairn_admin::attributes::{self, AttributeChange};
+use cairn_admin::quotas::{self, Quota};
 use cairn_admin::{directories, keys};
 use cairn_env::Buf;
 use cairn_export::packs::{NewRecord, PackWriter, Placed};
@@ -46,6 +47,31 @@ pub(super) struct FileWriter<'a> {
     packs: PackWriter,
     /// Inode numbers that are reserved for this session.
     numbers: Mutex<Range<u64>>,
+    allowance: Mutex<Allowance>,
+}
+
+/// What batches may still create. The metadata servers do not hold them to quotas, as they do single files.
+struct Allowance {
+    bytes: u64,
+    files: u64,
+}
+
+impl Allowance {
+    fn under<'q>(quotas: impl Iterator<Item = &'q Quota> + Clone) -> Self {
+        let least = |left: fn(&Quota) -> Option<u64>| quotas.clone().filter_map(left).min().unwrap_or(u64::MAX);
+        Self {
+            bytes: least(|it| Some(it.quota_bytes?.saturating_sub(it.used_bytes))),
+            files: least(|it| Some(it.quota_files?.saturating_sub(it.used_files))),
+        }
+    }
+
+    /// Charges a file, and returns whether it has fitted.
+    fn take(&mut self, size: u64) -> bool {
+        let bytes = size.next_multiple_of(BLOCK_SIZE_U64);
+        let fits = bytes <= self.bytes && self.files > 0;
+        (self.bytes, self.files) = (self.bytes.saturating_sub(bytes), self.files.saturating_sub(1));
+        fits
+    }
 }
 
 #[derive(Clone, Copy)]
@@ -91,7 +117,11 @@ impl<'a> FileWriter<'a> {
         let settings = attributes::get(&session.local, staging).await?;
         let folders = vec![(staging, settings.iter().any(|(name, value)| name == "encryption" && value != "none"))];
         let (packs, numbers) = (PackWriter::new(&session.local.cluster), Mutex::new(0..0));
-        let mut writer = Self { session, tree, spare_key, folders, links: Mutex::default(), packs, numbers };
+        let covering = quotas::covering(&session.local, staging).await?;
+        let mut allowance = Allowance::under(covering.iter().map(|(_, quota)| quota));
+        allowance.files = allowance.files.saturating_sub(tree.folders.len() as u64);
+        let (links, allowance) = (Mutex::default(), Mutex::new(allowance));
+        let mut writer = Self { session, tree, spare_key, folders, links, packs, numbers, allowance };
         while writer.folders.len() < tree.folders.len() {
             let count = writer.folders.len();
             let ready = (count..tree.folders.len()).take_while(|index| tree.folders[*index].parent < count);
@@ -316,14 +346,17 @@ impl Destination for FileWriter<'_> {
         let pick =
             |reply: &SmallFileReply| if let SmallFileReply::Described(it) = reply { Some(it.class) } else { None };
         let class = self.ask(SmallFileRequest::Describe { inode: self.folders[0].0 }, pick).await?;
+        let mut allowance = self.allowance.lock().await;
         let (batched, mut single): (Vec<&SmallFile<'_>>, Vec<_>) = files.iter().partition(|it| {
             let is_plain =
                 it.node.kind == InodeKind::File && it.node.key.is_none() && !self.folders[it.item.names[0].0].1;
-            class.is_some()
+            allowance.take(it.bytes.len() as u64)
+                && class.is_some()
                 && is_plain
                 && it.bytes.len() as u64 <= PACKED_SIZE_MAX
                 && !self.is_linked(it.item, &it.node)
         });
+        drop(allowance);
         for (some, class) in batched.chunks(BATCH_MAX / 2).zip(class.into_iter().cycle()) {
             let refused = self.pack(class, some).await?;
             if !refused.is_empty() {
@@ -337,6 +370,7 @@ impl Destination for FileWriter<'_> {
     }
 
     async fn write_large(&self, item: &Item, feed: &Feed<'_>) -> Result<()> {
+        self.allowance.lock().await.take(feed.size);
         self.place(item, &node_of(item)?, Data::Feed(feed)).await
     }
 }
@@ -344,6 +378,25 @@ impl Destination for FileWriter<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn batches_end_at_the_tightest_quota() {
+        let quota = |quota_bytes, quota_files| Quota {
+            path: String::new(),
+            quota_bytes,
+            quota_files,
+            used_bytes: 4096,
+            used_files: 1,
+            counting: false,
+        };
+        let fitting = |quotas: &[Quota]| {
+            let mut allowance = Allowance::under(quotas.iter());
+            (0..9).filter(|_| allowance.take(100)).count()
+        };
+        assert_eq!(fitting(&[quota(None, None)]), 9);
+        assert_eq!(fitting(&[quota(Some(3 * 4096), None), quota(None, Some(5))]), 2);
+        assert_eq!(fitting(&[quota(Some(9 * 4096), Some(4))]), 3);
+    }
 
     #[test]
     fn zeros_stay_holes_in_a_file_that_is_not_packed() {
