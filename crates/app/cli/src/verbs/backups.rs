@@ -18,7 +18,7 @@ use cairn_admin::Local;
 use cairn_backup::catalog::{self, Backup};
 use cairn_backup::requests::{self, Deletion, NewBackup, NewVerification};
 use cairn_backup::{protection, targets};
-use cairn_command::facts::{Facts, Life, Mark, file_is_dash, file_is_stdout};
+use cairn_command::facts::{Facts, Life, Mark, Stdout, file_is_dash, file_is_stdout};
 use cairn_command::lists;
 use cairn_service::Handle;
 use cairn_types::format_size;
@@ -79,7 +79,7 @@ pub enum BackupCommand {
         target: TargetName,
     },
     /// Lists the files or the objects in the backup of a directory or a bucket.
-    #[command(add = Facts::READS)]
+    #[command(add = Facts::READS.stdout(Stdout::Stream))]
     Ls(contents::LsArgs),
     /// Creates volumes, directories and buckets from backups, or brings back single files and objects.
     #[command(add = Facts::changes("POST /backup-targets/{name}/restore"))]

@@ -89,11 +89,13 @@ impl Recovery<'_> {
         for (id, layer) in &old {
             let is_intact = layer.state != LayerState::Receiving && !self.gone.contains_key(&layer.data);
             let is_needed = layers.values().any(|other| other.parent == Some(*id));
-            // A merge has made the file plain again. Its head was never written, so nothing shows that it is gone.
+            // A merge has made the file plain again, and its head was never written or is not freed yet. If servers are
+            // missing, they may have the header of the root instead.
             let is_own_root = |parent: &LayerId| old.get(parent).is_some_and(|it| it.data == layer.volume);
             let is_merged = layer.parent.is_some_and(|it| is_own_root(&it) && !layers.contains_key(&it))
                 && self.is_file(layer.volume)
-                && (self.chunks_of(layer.data), self.chunks_of(layer.volume) > 0) == (0, true);
+                && self.chunks_of(layer.volume) > 0
+                && (self.chunks_of(layer.data) == 0 || self.report.is_whole());
             if !used.contains(&layer.data) && !is_merged && (is_intact || (is_needed && self.chunks_of(layer.data) > 0))
             {
                 layers.entry(*id).or_insert_with(|| Layer { job: None, ..layer.clone() });

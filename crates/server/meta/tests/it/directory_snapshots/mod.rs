@@ -127,6 +127,11 @@ impl Site {
 
     /// Cuts a file that nobody holds. Returns the cut, which has not ended, and its basis.
     fn cut(&mut self, file: InodeId) -> (u64, CloneBasis) {
+        self.cut_after_allocating(file, &[])
+    }
+
+    /// The head gets the chunks with these indexes before it is frozen.
+    fn cut_after_allocating(&mut self, file: InodeId, indexes: &[u64]) -> (u64, CloneBasis) {
         let (admin, volume) = (self.admin, VolumeId::of_inode(file));
         let begin = LayerRequest::CutBegin { members: vec![(volume, None)], marker: [7; 32] };
         self.send(admin, Request::Join).unwrap();
@@ -139,6 +144,10 @@ impl Site {
                 other => panic!("{other:?}"),
             }
         });
+        for &index in indexes {
+            let (volume, epoch) = leases[0];
+            self.call(admin, MdsRequest::ChunkAllocate { volume, epoch, indexes: vec![index] }).unwrap();
+        }
         let ready = LayerRequest::CutReady { volume, next: pending.next, epoch: leases[0].1 };
         self.call(admin, MdsRequest::Layer(ready)).unwrap();
         leases.into_iter().for_each(|(data, epoch)| self.release(admin, data, epoch));

@@ -4,11 +4,11 @@ use super::{SIZE, Site};
 use crate::recover::{copy, listing, options};
 use crate::support::{SECOND, World};
 use cairn_meta::recover::{FoundCopy, FoundHeader, Listing, Problem, recover_with_layers};
-use cairn_types::{BLOCK_SIZE_U64, ChunkVersion, CsId, VolumeId};
+use cairn_types::{BLOCK_SIZE_U64, CHUNK_SIZE_DEFAULT, ChunkId, ChunkVersion, ClientId, CsId, VolumeId};
 use cairn_wire::layer_header::LayerHeader;
 use cairn_wire::mds::directory_snapshots::Source;
 use cairn_wire::mds::layers::{LAYER_HEADER_OFFSET, LayerRequest};
-use cairn_wire::mds::{LeaseMode, MdsReply, MdsRequest};
+use cairn_wire::mds::{ChunkReport, LeaseMode, MdsRequest};
 
 #[test]
 fn a_removed_file_that_was_preserved_after_the_backup_stays_in_its_snapshot() {
@@ -19,6 +19,7 @@ fn a_removed_file_that_was_preserved_after_the_backup_stays_in_its_snapshot() {
         site.unlink("a");
         let (chunk, backup) = (site.world.chunks(volume)[0].chunk.0, site.world.meta.into_kv());
         site.world = World::resume(backup.clone(), SECOND);
+        site.admin = site.world.session();
         let saved = site.preserved(file);
         let chain = site.chain(VolumeId::of_inode(saved));
         let (block_count, mut headers) = ((chain.chunk_size / BLOCK_SIZE_U64) as u32, Vec::new());
@@ -50,15 +51,16 @@ fn a_file_that_became_plain_again_when_its_snapshot_was_deleted_is_not_lost() {
     let mut site = Site::new();
     let file = site.closed("a");
     let (_, volume) = (site.snapshot("s"), VolumeId::of_inode(file));
-    site.preserved(file);
-    let (root, chunk_size) = (site.chain(volume).layers[1].data, site.chain(volume).chunk_size);
-    let indexes = vec![LAYER_HEADER_OFFSET / chunk_size];
-    let chunk = site.world.chunks(root)[0].chunk.0;
+    let (first, chunk_size) = (site.world.chunks(volume).remove(0), CHUNK_SIZE_DEFAULT);
+    let chunk = first.chunk.0;
     // The backup has a chunk for the header of the first layer, which no server has any more.
-    let acquire = LayerRequest::Acquire { data: root, mode: LeaseMode::Exclusive };
-    let Ok(MdsReply::Lease(grant)) = site.call(site.admin, MdsRequest::Layer(acquire)) else { panic!("no lease") };
-    site.call(site.admin, MdsRequest::ChunkAllocate { volume: root, epoch: grant.epoch, indexes }).unwrap();
-    let copies = vec![FoundCopy { block_count: (chunk_size / BLOCK_SIZE_U64) as u32, ..copy(chunk, root, 0, 1) }];
+    let witness = site.preserve(file, None).unwrap();
+    let (cut, basis) = site.cut_after_allocating(file, &[LAYER_HEADER_OFFSET / chunk_size]);
+    assert_eq!(site.preserve(file, Some((witness, basis))), None);
+    site.call(site.admin, MdsRequest::Layer(LayerRequest::CutEnd { cut })).unwrap();
+    let chunks = Vec::from([chunk, chunk + 1].map(|id| ChunkReport { chunk: ChunkId(id), version: first.version }));
+    site.call(ClientId(0), MdsRequest::CsReport { cs: CsId(1025), after: ChunkId(0), chunks, last: true }).unwrap();
+    let copies = vec![FoundCopy { block_count: (chunk_size / BLOCK_SIZE_U64) as u32, ..copy(chunk, volume, 0, 1) }];
     let listings = Vec::from_iter((1025..1028).map(|cs| Listing { copies: copies.clone(), ..listing(CsId(cs)) }));
     let (state, report) = recover_with_layers(&options(), &listings, &[], Some(site.world.meta.into_kv())).unwrap();
     assert!(!report.problems.iter().any(|it| matches!(it, Problem::LayerLost { .. })), "{:?}", report.problems);
