@@ -239,10 +239,9 @@ def inspections(site: Site) -> None:
 
     # The hosts lack these programs, so this machine runs them. libvirt's test driver is inside the process.
     certificate = host.path("/var/lib/cairn-msm/https.crt")
-    for command in (f"openssl x509 -noout -enddate -in {certificate}", "virsh shutdown test"):
+    for command in (f"openssl x509 -noout -enddate -in {certificate}", "virsh -c test:///default shutdown test"):
         program, *words = counted(command).split()
-        subprocess.run([shutil.which(program) or program, *words], env={"LIBVIRT_DEFAULT_URI": "test:///default"},
-                       check=True)
+        subprocess.run([shutil.which(program) or program, *words], env={}, check=True)
 
 
 def outages(site: Site) -> None:

@@ -46,6 +46,8 @@ pub struct NodeStatus {
     pub units: Vec<String>,
     /// It takes domains.
     pub libvirt: bool,
+    /// Where it reaches its own libvirt, if it said so when it joined.
+    pub libvirt_uri: Option<String>,
     /// Its available memory, while its agent runs.
     pub memory_available_bytes: Option<u64>,
     /// The number of groups that it owns.
@@ -208,6 +210,7 @@ fn node(snapshot: &Snapshot, name: &str, member: &Member, now: u64) -> NodeStatu
         dead_links: snapshot.held(name).into_iter().flat_map(|lease| lease.facts.dead_links.clone()).collect(),
         units: member.units.clone(),
         libvirt: member.migration_uri.is_some(),
+        libvirt_uri: member.libvirt_uri.clone(),
         memory_available_bytes: snapshot.held(name).map(|lease| lease.facts.memory_available_bytes),
         group_count,
     }

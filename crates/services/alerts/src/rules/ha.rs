@@ -48,7 +48,9 @@ fn stray_remedy(view: &View, group: &GroupStatus, stray: &StrayStatus, finding: 
         Some(Kind::Unit { unit }) => finding
             .run(format!("systemctl disable --now {}", shell_quote(unit)), format!("On {node}, stop it for good")),
         Some(Kind::Domain { domain }) => {
-            let finding = finding.run(format!("virsh shutdown {domain}"), format!("On {node}, shut it down"));
+            let uri = view.ha.nodes.iter().find(|it| it.name == *node).and_then(|it| it.libvirt_uri.as_deref());
+            let uri = shell_quote(uri.unwrap_or("qemu:///system"));
+            let finding = finding.run(format!("virsh -c {uri} shutdown {domain}"), format!("On {node}, shut it down"));
             match group.state {
                 "waiting" => finding.run(format!("cairn ha move {} {node}", group.name), "Or keep it where it runs"),
                 _ => finding,

@@ -380,6 +380,18 @@ fn no_remedy_starts_the_sandboxed_agent_on_an_ha_node() {
 }
 
 #[test]
+fn a_stray_domain_is_shut_down_in_the_libvirt_of_its_node() {
+    let found = conditions(|view| {
+        stray(view, true);
+        view.ha.groups[0].resources[0].kind = cairn_ha::model::Kind::Domain { domain: "vm1".into() };
+        view.ha.nodes[0].name = "node2".into();
+        view.ha.nodes[0].libvirt_uri = Some("qemu:///system?socket=/run/a".into());
+    });
+    let commands: Vec<&str> = found[0].finding.commands.iter().map(|it| it.command.as_str()).collect();
+    assert_eq!(commands, ["cairn ha status", "virsh -c 'qemu:///system?socket=/run/a' shutdown vm1"]);
+}
+
+#[test]
 fn each_disk_flag_has_its_own_remedy() {
     for ((flag, letter, _), remedy) in
         CsFlags::KNOWN.into_iter().zip(["disk replace 1025", "doctor cs", "journalctl -k", "lsblk", "/journal"])

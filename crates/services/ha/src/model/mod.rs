@@ -28,6 +28,9 @@ pub struct Member {
     pub units: Vec<String>,
     /// Where other hosts reach its libvirt. Without it, the host takes no domains.
     pub migration_uri: Option<String>,
+    /// Where it reaches its own libvirt, for display. Release 0.3.0 does not store it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub libvirt_uri: Option<String>,
     /// It is kept empty for the mode `spare`.
     pub spare: bool,
     /// The kind of watchdog that it has armed, for display.

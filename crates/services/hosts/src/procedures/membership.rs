@@ -119,6 +119,7 @@ pub fn join_ha(
         interfaces: settings.interfaces.clone(),
         units: settings.units.clone(),
         migration_uri: settings.libvirt_uri.is_some().then_some(migration_uri),
+        libvirt_uri: settings.libvirt_uri.clone(),
         spare,
         watchdog: watchdog.to_owned(),
         draining: false,
