@@ -7,7 +7,7 @@
 //! What only reads is a function of the parts that it reads, and so is the little that is needed from further down.
 
 use crate::nodes::fleet::Fleet;
-use crate::nodes::mds_health::Ailing;
+use crate::nodes::mds_health::UnhealthyMds;
 use crate::nodes::sessions::Sessions;
 use crate::redundancy::upkeep::Upkeep;
 use crate::state::Meta;
@@ -22,6 +22,68 @@ impl<T> std::ops::Deref for ReadOnly<'_, T> {
     fn deref(&self) -> &T {
         self.0
     }
+}
+
+/// Lends a part to a handler. It is private, so nothing else gets past a [`ReadOnly`].
+trait Lend<T> {
+    fn lend(&mut self) -> &mut T;
+}
+
+impl<T> Lend<T> for T {
+    fn lend(&mut self) -> &mut T {
+        self
+    }
+}
+
+impl<T> Lend<T> for &mut T {
+    fn lend(&mut self) -> &mut T {
+        self
+    }
+}
+
+impl<T> Lend<T> for ReadOnly<'_, T> {
+    fn lend(&mut self) -> &mut T {
+        self.0
+    }
+}
+
+/// The method of this name, which builds a handler from the parts of its caller.
+macro_rules! accessor {
+    (chunks) => { accessor!(chunks -> ChunkHandler: changes fleet, changes upkeep); };
+    (jobs) => { accessor!(jobs -> JobHandler: reads sessions); };
+    (membership) => { accessor!(membership -> MembershipHandler: changes fleet, changes unhealthy); };
+    (damage) => { accessor!(damage -> DamageHandler: changes fleet, changes upkeep); };
+    (redundancy) => { accessor!(redundancy -> RedundancyHandler: reads sessions, changes fleet, passes upkeep); };
+    (probation) => { accessor!(probation -> ProbationHandler: reads sessions, changes fleet, passes upkeep); };
+    (nodes) => { accessor!(nodes -> NodeHandler: reads sessions, changes fleet, passes upkeep); };
+    (leases) => { accessor!(leases -> LeaseHandler: changes sessions, passes fleet, passes upkeep); };
+    (volumes) => { accessor!(volumes -> VolumeHandler: passes sessions, passes fleet, passes upkeep); };
+    (layers) => { accessor!(layers -> LayerHandler: passes sessions, passes fleet, passes upkeep); };
+    (stripes) => { accessor!(stripes -> StripeHandler: passes sessions, passes fleet, passes upkeep); };
+    (namespace) => { accessor!(namespace -> NamespaceHandler: passes sessions, passes fleet, passes upkeep); };
+    (packs) => { accessor!(packs -> PackHandler: passes sessions, passes fleet, passes upkeep); };
+    (session_handler) => {
+        accessor!(session_handler -> SessionHandler: changes sessions, passes fleet, passes upkeep);
+    };
+    (sweeps) => { accessor!(sweeps -> SweepHandler: passes sessions, passes fleet, passes upkeep); };
+    (job_calls) => { accessor!(job_calls -> JobCallHandler: passes sessions, passes fleet, passes upkeep); };
+    ($name:ident -> $handler:ident: $($access:ident $part:ident),+) => {
+        pub(crate) fn $name(&mut self) -> $handler<'_, K> {
+            $handler { tx: Lend::lend(&mut self.tx), $($part: accessor!(@$access self.$part)),+ }
+        }
+    };
+    (@changes $part:expr) => { Lend::lend(&mut $part) };
+    (@passes $part:expr) => { ReadOnly(Lend::lend(&mut $part)) };
+    (@reads $part:expr) => { &$part };
+}
+
+/// Lets a type call these handlers.
+macro_rules! calls {
+    ($caller:ty => $($name:ident),+) => {
+        impl<K> $caller {
+            $(accessor!($name);)+
+        }
+    };
 }
 
 /// Replaces the records of chunks, with the counters, indexes, orders and stripe groups that follow from them.
@@ -41,7 +103,7 @@ pub(crate) struct JobHandler<'a, K> {
 pub(crate) struct MembershipHandler<'a, K> {
     pub tx: &'a mut Tx<K>,
     pub fleet: &'a mut Fleet,
-    pub ailing: &'a mut Ailing,
+    pub unhealthy: &'a mut UnhealthyMds,
 }
 
 /// Damaged replicas and lost blocks.
@@ -51,11 +113,7 @@ pub(crate) struct DamageHandler<'a, K> {
     pub upkeep: &'a mut Upkeep,
 }
 
-impl<K> DamageHandler<'_, K> {
-    pub(crate) fn chunks(&mut self) -> ChunkHandler<'_, K> {
-        ChunkHandler { tx: self.tx, fleet: self.fleet, upkeep: self.upkeep }
-    }
-}
+calls!(DamageHandler<'_, K> => chunks);
 
 /// Plans repairs and moves of replicas.
 pub(crate) struct RedundancyHandler<'a, K> {
@@ -65,19 +123,7 @@ pub(crate) struct RedundancyHandler<'a, K> {
     pub upkeep: ReadOnly<'a, Upkeep>,
 }
 
-impl<'a, K> RedundancyHandler<'a, K> {
-    fn new(tx: &'a mut Tx<K>, sessions: &'a Sessions, fleet: &'a mut Fleet, upkeep: &'a mut Upkeep) -> Self {
-        Self { tx, sessions, fleet, upkeep: ReadOnly(upkeep) }
-    }
-
-    pub(crate) fn chunks(&mut self) -> ChunkHandler<'_, K> {
-        ChunkHandler { tx: self.tx, fleet: self.fleet, upkeep: self.upkeep.0 }
-    }
-
-    pub(crate) fn damage(&mut self) -> DamageHandler<'_, K> {
-        DamageHandler { tx: self.tx, fleet: self.fleet, upkeep: self.upkeep.0 }
-    }
-}
+calls!(RedundancyHandler<'_, K> => chunks, damage);
 
 /// Chunk servers that flap or are slow.
 pub(crate) struct ProbationHandler<'a, K> {
@@ -87,19 +133,7 @@ pub(crate) struct ProbationHandler<'a, K> {
     pub upkeep: ReadOnly<'a, Upkeep>,
 }
 
-impl<'a, K> ProbationHandler<'a, K> {
-    fn new(tx: &'a mut Tx<K>, sessions: &'a Sessions, fleet: &'a mut Fleet, upkeep: &'a mut Upkeep) -> Self {
-        Self { tx, sessions, fleet, upkeep: ReadOnly(upkeep) }
-    }
-
-    pub(crate) fn chunks(&mut self) -> ChunkHandler<'_, K> {
-        ChunkHandler { tx: self.tx, fleet: self.fleet, upkeep: self.upkeep.0 }
-    }
-
-    pub(crate) fn redundancy(&mut self) -> RedundancyHandler<'_, K> {
-        RedundancyHandler::new(self.tx, self.sessions, self.fleet, self.upkeep.0)
-    }
-}
+calls!(ProbationHandler<'_, K> => chunks, redundancy);
 
 /// The chunk servers: joins, heartbeats, reports and removal.
 pub(crate) struct NodeHandler<'a, K> {
@@ -109,27 +143,7 @@ pub(crate) struct NodeHandler<'a, K> {
     pub upkeep: ReadOnly<'a, Upkeep>,
 }
 
-impl<'a, K> NodeHandler<'a, K> {
-    fn new(tx: &'a mut Tx<K>, sessions: &'a Sessions, fleet: &'a mut Fleet, upkeep: &'a mut Upkeep) -> Self {
-        Self { tx, sessions, fleet, upkeep: ReadOnly(upkeep) }
-    }
-
-    pub(crate) fn chunks(&mut self) -> ChunkHandler<'_, K> {
-        ChunkHandler { tx: self.tx, fleet: self.fleet, upkeep: self.upkeep.0 }
-    }
-
-    pub(crate) fn damage(&mut self) -> DamageHandler<'_, K> {
-        DamageHandler { tx: self.tx, fleet: self.fleet, upkeep: self.upkeep.0 }
-    }
-
-    pub(crate) fn redundancy(&mut self) -> RedundancyHandler<'_, K> {
-        RedundancyHandler::new(self.tx, self.sessions, self.fleet, self.upkeep.0)
-    }
-
-    pub(crate) fn probation(&mut self) -> ProbationHandler<'_, K> {
-        ProbationHandler::new(self.tx, self.sessions, self.fleet, self.upkeep.0)
-    }
-}
+calls!(NodeHandler<'_, K> => chunks, damage, redundancy, probation);
 
 /// Grants and releases leases.
 pub(crate) struct LeaseHandler<'a, K> {
@@ -139,19 +153,7 @@ pub(crate) struct LeaseHandler<'a, K> {
     pub upkeep: ReadOnly<'a, Upkeep>,
 }
 
-impl<'a, K> LeaseHandler<'a, K> {
-    fn new(tx: &'a mut Tx<K>, sessions: &'a mut Sessions, fleet: &'a mut Fleet, upkeep: &'a mut Upkeep) -> Self {
-        Self { tx, sessions, fleet: ReadOnly(fleet), upkeep: ReadOnly(upkeep) }
-    }
-
-    pub(crate) fn layers(&mut self) -> LayerHandler<'_, K> {
-        LayerHandler::new(self.tx, self.sessions, self.fleet.0, self.upkeep.0)
-    }
-
-    pub(crate) fn namespace(&mut self) -> NamespaceHandler<'_, K> {
-        NamespaceHandler::new(self.tx, self.sessions, self.fleet.0, self.upkeep.0)
-    }
-}
+calls!(LeaseHandler<'_, K> => layers, namespace);
 
 /// The catalogue of volumes, and the calls with which their holders change chunks.
 pub(crate) struct VolumeHandler<'a, K> {
@@ -161,35 +163,7 @@ pub(crate) struct VolumeHandler<'a, K> {
     pub upkeep: ReadOnly<'a, Upkeep>,
 }
 
-impl<'a, K> VolumeHandler<'a, K> {
-    fn new(tx: &'a mut Tx<K>, sessions: &'a mut Sessions, fleet: &'a mut Fleet, upkeep: &'a mut Upkeep) -> Self {
-        Self { tx, sessions: ReadOnly(sessions), fleet: ReadOnly(fleet), upkeep: ReadOnly(upkeep) }
-    }
-
-    pub(crate) fn chunks(&mut self) -> ChunkHandler<'_, K> {
-        ChunkHandler { tx: self.tx, fleet: self.fleet.0, upkeep: self.upkeep.0 }
-    }
-
-    pub(crate) fn redundancy(&mut self) -> RedundancyHandler<'_, K> {
-        RedundancyHandler::new(self.tx, &self.sessions, self.fleet.0, self.upkeep.0)
-    }
-
-    pub(crate) fn probation(&mut self) -> ProbationHandler<'_, K> {
-        ProbationHandler::new(self.tx, &self.sessions, self.fleet.0, self.upkeep.0)
-    }
-
-    pub(crate) fn layers(&mut self) -> LayerHandler<'_, K> {
-        LayerHandler::new(self.tx, self.sessions.0, self.fleet.0, self.upkeep.0)
-    }
-
-    pub(crate) fn stripes(&mut self) -> StripeHandler<'_, K> {
-        StripeHandler::new(self.tx, self.sessions.0, self.fleet.0, self.upkeep.0)
-    }
-
-    pub(crate) fn namespace(&mut self) -> NamespaceHandler<'_, K> {
-        NamespaceHandler::new(self.tx, self.sessions.0, self.fleet.0, self.upkeep.0)
-    }
-}
+calls!(VolumeHandler<'_, K> => chunks, redundancy, probation, layers, stripes, namespace);
 
 /// Layers: snapshots, clones, cuts and merges.
 pub(crate) struct LayerHandler<'a, K> {
@@ -199,31 +173,7 @@ pub(crate) struct LayerHandler<'a, K> {
     pub upkeep: ReadOnly<'a, Upkeep>,
 }
 
-impl<'a, K> LayerHandler<'a, K> {
-    fn new(tx: &'a mut Tx<K>, sessions: &'a mut Sessions, fleet: &'a mut Fleet, upkeep: &'a mut Upkeep) -> Self {
-        Self { tx, sessions: ReadOnly(sessions), fleet: ReadOnly(fleet), upkeep: ReadOnly(upkeep) }
-    }
-
-    pub(crate) fn jobs(&mut self) -> JobHandler<'_, K> {
-        JobHandler { tx: self.tx, sessions: &self.sessions }
-    }
-
-    pub(crate) fn leases(&mut self) -> LeaseHandler<'_, K> {
-        LeaseHandler::new(self.tx, self.sessions.0, self.fleet.0, self.upkeep.0)
-    }
-
-    pub(crate) fn volumes(&mut self) -> VolumeHandler<'_, K> {
-        VolumeHandler::new(self.tx, self.sessions.0, self.fleet.0, self.upkeep.0)
-    }
-
-    pub(crate) fn stripes(&mut self) -> StripeHandler<'_, K> {
-        StripeHandler::new(self.tx, self.sessions.0, self.fleet.0, self.upkeep.0)
-    }
-
-    pub(crate) fn namespace(&mut self) -> NamespaceHandler<'_, K> {
-        NamespaceHandler::new(self.tx, self.sessions.0, self.fleet.0, self.upkeep.0)
-    }
-}
+calls!(LayerHandler<'_, K> => jobs, leases, volumes, stripes, namespace);
 
 /// Erasure coding: drafts, sealed layers and the repair of shards.
 pub(crate) struct StripeHandler<'a, K> {
@@ -233,35 +183,7 @@ pub(crate) struct StripeHandler<'a, K> {
     pub upkeep: ReadOnly<'a, Upkeep>,
 }
 
-impl<'a, K> StripeHandler<'a, K> {
-    fn new(tx: &'a mut Tx<K>, sessions: &'a mut Sessions, fleet: &'a mut Fleet, upkeep: &'a mut Upkeep) -> Self {
-        Self { tx, sessions: ReadOnly(sessions), fleet: ReadOnly(fleet), upkeep: ReadOnly(upkeep) }
-    }
-
-    pub(crate) fn chunks(&mut self) -> ChunkHandler<'_, K> {
-        ChunkHandler { tx: self.tx, fleet: self.fleet.0, upkeep: self.upkeep.0 }
-    }
-
-    pub(crate) fn jobs(&mut self) -> JobHandler<'_, K> {
-        JobHandler { tx: self.tx, sessions: &self.sessions }
-    }
-
-    pub(crate) fn leases(&mut self) -> LeaseHandler<'_, K> {
-        LeaseHandler::new(self.tx, self.sessions.0, self.fleet.0, self.upkeep.0)
-    }
-
-    pub(crate) fn volumes(&mut self) -> VolumeHandler<'_, K> {
-        VolumeHandler::new(self.tx, self.sessions.0, self.fleet.0, self.upkeep.0)
-    }
-
-    pub(crate) fn layers(&mut self) -> LayerHandler<'_, K> {
-        LayerHandler::new(self.tx, self.sessions.0, self.fleet.0, self.upkeep.0)
-    }
-
-    pub(crate) fn packs(&mut self) -> PackHandler<'_, K> {
-        PackHandler::new(self.tx, self.sessions.0, self.fleet.0, self.upkeep.0)
-    }
-}
+calls!(StripeHandler<'_, K> => chunks, jobs, leases, volumes, layers, packs);
 
 /// Directories, names and inodes.
 pub(crate) struct NamespaceHandler<'a, K> {
@@ -271,31 +193,7 @@ pub(crate) struct NamespaceHandler<'a, K> {
     pub upkeep: ReadOnly<'a, Upkeep>,
 }
 
-impl<'a, K> NamespaceHandler<'a, K> {
-    fn new(tx: &'a mut Tx<K>, sessions: &'a mut Sessions, fleet: &'a mut Fleet, upkeep: &'a mut Upkeep) -> Self {
-        Self { tx, sessions: ReadOnly(sessions), fleet: ReadOnly(fleet), upkeep: ReadOnly(upkeep) }
-    }
-
-    pub(crate) fn chunks(&mut self) -> ChunkHandler<'_, K> {
-        ChunkHandler { tx: self.tx, fleet: self.fleet.0, upkeep: self.upkeep.0 }
-    }
-
-    pub(crate) fn leases(&mut self) -> LeaseHandler<'_, K> {
-        LeaseHandler::new(self.tx, self.sessions.0, self.fleet.0, self.upkeep.0)
-    }
-
-    pub(crate) fn layers(&mut self) -> LayerHandler<'_, K> {
-        LayerHandler::new(self.tx, self.sessions.0, self.fleet.0, self.upkeep.0)
-    }
-
-    pub(crate) fn stripes(&mut self) -> StripeHandler<'_, K> {
-        StripeHandler::new(self.tx, self.sessions.0, self.fleet.0, self.upkeep.0)
-    }
-
-    pub(crate) fn packs(&mut self) -> PackHandler<'_, K> {
-        PackHandler::new(self.tx, self.sessions.0, self.fleet.0, self.upkeep.0)
-    }
-}
+calls!(NamespaceHandler<'_, K> => chunks, leases, layers, stripes, packs);
 
 /// Small files in packs.
 pub(crate) struct PackHandler<'a, K> {
@@ -305,39 +203,7 @@ pub(crate) struct PackHandler<'a, K> {
     pub upkeep: ReadOnly<'a, Upkeep>,
 }
 
-impl<'a, K> PackHandler<'a, K> {
-    fn new(tx: &'a mut Tx<K>, sessions: &'a mut Sessions, fleet: &'a mut Fleet, upkeep: &'a mut Upkeep) -> Self {
-        Self { tx, sessions: ReadOnly(sessions), fleet: ReadOnly(fleet), upkeep: ReadOnly(upkeep) }
-    }
-
-    pub(crate) fn chunks(&mut self) -> ChunkHandler<'_, K> {
-        ChunkHandler { tx: self.tx, fleet: self.fleet.0, upkeep: self.upkeep.0 }
-    }
-
-    pub(crate) fn jobs(&mut self) -> JobHandler<'_, K> {
-        JobHandler { tx: self.tx, sessions: &self.sessions }
-    }
-
-    pub(crate) fn leases(&mut self) -> LeaseHandler<'_, K> {
-        LeaseHandler::new(self.tx, self.sessions.0, self.fleet.0, self.upkeep.0)
-    }
-
-    pub(crate) fn volumes(&mut self) -> VolumeHandler<'_, K> {
-        VolumeHandler::new(self.tx, self.sessions.0, self.fleet.0, self.upkeep.0)
-    }
-
-    pub(crate) fn layers(&mut self) -> LayerHandler<'_, K> {
-        LayerHandler::new(self.tx, self.sessions.0, self.fleet.0, self.upkeep.0)
-    }
-
-    pub(crate) fn stripes(&mut self) -> StripeHandler<'_, K> {
-        StripeHandler::new(self.tx, self.sessions.0, self.fleet.0, self.upkeep.0)
-    }
-
-    pub(crate) fn namespace(&mut self) -> NamespaceHandler<'_, K> {
-        NamespaceHandler::new(self.tx, self.sessions.0, self.fleet.0, self.upkeep.0)
-    }
-}
+calls!(PackHandler<'_, K> => chunks, jobs, leases, volumes, layers, stripes, namespace);
 
 /// Opens and ends sessions, and frees what they held.
 pub(crate) struct SessionHandler<'a, K> {
@@ -347,15 +213,7 @@ pub(crate) struct SessionHandler<'a, K> {
     pub upkeep: ReadOnly<'a, Upkeep>,
 }
 
-impl<'a, K> SessionHandler<'a, K> {
-    fn new(tx: &'a mut Tx<K>, sessions: &'a mut Sessions, fleet: &'a mut Fleet, upkeep: &'a mut Upkeep) -> Self {
-        Self { tx, sessions, fleet: ReadOnly(fleet), upkeep: ReadOnly(upkeep) }
-    }
-
-    pub(crate) fn namespace(&mut self) -> NamespaceHandler<'_, K> {
-        NamespaceHandler::new(self.tx, self.sessions, self.fleet.0, self.upkeep.0)
-    }
-}
+calls!(SessionHandler<'_, K> => namespace);
 
 /// Looks again at all chunks of a server whose state has changed.
 pub(crate) struct SweepHandler<'a, K> {
@@ -365,19 +223,7 @@ pub(crate) struct SweepHandler<'a, K> {
     pub upkeep: ReadOnly<'a, Upkeep>,
 }
 
-impl<'a, K> SweepHandler<'a, K> {
-    fn new(tx: &'a mut Tx<K>, sessions: &'a mut Sessions, fleet: &'a mut Fleet, upkeep: &'a mut Upkeep) -> Self {
-        Self { tx, sessions: ReadOnly(sessions), fleet: ReadOnly(fleet), upkeep: ReadOnly(upkeep) }
-    }
-
-    pub(crate) fn chunks(&mut self) -> ChunkHandler<'_, K> {
-        ChunkHandler { tx: self.tx, fleet: self.fleet.0, upkeep: self.upkeep.0 }
-    }
-
-    pub(crate) fn stripes(&mut self) -> StripeHandler<'_, K> {
-        StripeHandler::new(self.tx, self.sessions.0, self.fleet.0, self.upkeep.0)
-    }
-}
+calls!(SweepHandler<'_, K> => chunks, stripes);
 
 /// The calls about jobs. A retry goes to the concern that queued the job.
 pub(crate) struct JobCallHandler<'a, K> {
@@ -387,86 +233,7 @@ pub(crate) struct JobCallHandler<'a, K> {
     pub upkeep: ReadOnly<'a, Upkeep>,
 }
 
-impl<'a, K> JobCallHandler<'a, K> {
-    fn new(tx: &'a mut Tx<K>, sessions: &'a mut Sessions, fleet: &'a mut Fleet, upkeep: &'a mut Upkeep) -> Self {
-        Self { tx, sessions: ReadOnly(sessions), fleet: ReadOnly(fleet), upkeep: ReadOnly(upkeep) }
-    }
+calls!(JobCallHandler<'_, K> => jobs, layers, stripes, packs);
 
-    pub(crate) fn jobs(&mut self) -> JobHandler<'_, K> {
-        JobHandler { tx: self.tx, sessions: &self.sessions }
-    }
-
-    pub(crate) fn layers(&mut self) -> LayerHandler<'_, K> {
-        LayerHandler::new(self.tx, self.sessions.0, self.fleet.0, self.upkeep.0)
-    }
-
-    pub(crate) fn stripes(&mut self) -> StripeHandler<'_, K> {
-        StripeHandler::new(self.tx, self.sessions.0, self.fleet.0, self.upkeep.0)
-    }
-
-    pub(crate) fn packs(&mut self) -> PackHandler<'_, K> {
-        PackHandler::new(self.tx, self.sessions.0, self.fleet.0, self.upkeep.0)
-    }
-}
-
-impl<K> Meta<K> {
-    pub(crate) fn chunks(&mut self) -> ChunkHandler<'_, K> {
-        ChunkHandler { tx: &mut self.tx, fleet: &mut self.fleet, upkeep: &mut self.upkeep }
-    }
-
-    pub(crate) fn membership(&mut self) -> MembershipHandler<'_, K> {
-        MembershipHandler { tx: &mut self.tx, fleet: &mut self.fleet, ailing: &mut self.ailing }
-    }
-
-    pub(crate) fn damage(&mut self) -> DamageHandler<'_, K> {
-        DamageHandler { tx: &mut self.tx, fleet: &mut self.fleet, upkeep: &mut self.upkeep }
-    }
-
-    pub(crate) fn redundancy(&mut self) -> RedundancyHandler<'_, K> {
-        RedundancyHandler::new(&mut self.tx, &self.sessions, &mut self.fleet, &mut self.upkeep)
-    }
-
-    pub(crate) fn probation(&mut self) -> ProbationHandler<'_, K> {
-        ProbationHandler::new(&mut self.tx, &self.sessions, &mut self.fleet, &mut self.upkeep)
-    }
-
-    pub(crate) fn nodes(&mut self) -> NodeHandler<'_, K> {
-        NodeHandler::new(&mut self.tx, &self.sessions, &mut self.fleet, &mut self.upkeep)
-    }
-
-    pub(crate) fn leases(&mut self) -> LeaseHandler<'_, K> {
-        LeaseHandler::new(&mut self.tx, &mut self.sessions, &mut self.fleet, &mut self.upkeep)
-    }
-
-    pub(crate) fn volumes(&mut self) -> VolumeHandler<'_, K> {
-        VolumeHandler::new(&mut self.tx, &mut self.sessions, &mut self.fleet, &mut self.upkeep)
-    }
-
-    pub(crate) fn layers(&mut self) -> LayerHandler<'_, K> {
-        LayerHandler::new(&mut self.tx, &mut self.sessions, &mut self.fleet, &mut self.upkeep)
-    }
-
-    pub(crate) fn stripes(&mut self) -> StripeHandler<'_, K> {
-        StripeHandler::new(&mut self.tx, &mut self.sessions, &mut self.fleet, &mut self.upkeep)
-    }
-
-    pub(crate) fn namespace(&mut self) -> NamespaceHandler<'_, K> {
-        NamespaceHandler::new(&mut self.tx, &mut self.sessions, &mut self.fleet, &mut self.upkeep)
-    }
-
-    pub(crate) fn packs(&mut self) -> PackHandler<'_, K> {
-        PackHandler::new(&mut self.tx, &mut self.sessions, &mut self.fleet, &mut self.upkeep)
-    }
-
-    pub(crate) fn session_handler(&mut self) -> SessionHandler<'_, K> {
-        SessionHandler::new(&mut self.tx, &mut self.sessions, &mut self.fleet, &mut self.upkeep)
-    }
-
-    pub(crate) fn sweeps(&mut self) -> SweepHandler<'_, K> {
-        SweepHandler::new(&mut self.tx, &mut self.sessions, &mut self.fleet, &mut self.upkeep)
-    }
-
-    pub(crate) fn job_calls(&mut self) -> JobCallHandler<'_, K> {
-        JobCallHandler::new(&mut self.tx, &mut self.sessions, &mut self.fleet, &mut self.upkeep)
-    }
-}
+calls!(Meta<K> => chunks, membership, damage, redundancy, probation, nodes, leases, volumes);
+calls!(Meta<K> => layers, stripes, namespace, packs, session_handler, sweeps, job_calls);

@@ -11,7 +11,7 @@ use crate::level;
 use crate::monitor::{events, health_events, stat};
 use crate::namespace::{self, flags, inodes, tree};
 use crate::nodes::fleet::Fleet;
-use crate::nodes::mds_health::{self, Ailing};
+use crate::nodes::mds_health::{self, UnhealthyMds};
 use crate::nodes::removal;
 use crate::nodes::sessions::Sessions;
 use crate::nodes::topology::TopologyChanges;
@@ -80,7 +80,7 @@ pub struct Meta<K> {
     pub(crate) sessions: Sessions,
     pub(crate) fleet: Fleet,
     pub(crate) upkeep: Upkeep,
-    pub(crate) ailing: Ailing,
+    pub(crate) unhealthy: UnhealthyMds,
     topology_changes: TopologyChanges,
 }
 
@@ -110,7 +110,7 @@ impl<K: Kv> Meta<K> {
             sessions: Sessions::new(),
             fleet: Fleet::default(),
             upkeep: Upkeep::default(),
-            ailing: Ailing::new(),
+            unhealthy: UnhealthyMds::new(),
             topology_changes: TopologyChanges::default(),
         };
         meta.load();
@@ -129,7 +129,7 @@ impl<K: Kv> Meta<K> {
         self.sessions.clear();
         self.upkeep.damaged.clear();
         self.fleet.disks.clear();
-        self.ailing.clear();
+        self.unhealthy.clear();
         self.fleet.domains.take();
         self.fleet.slots.take();
         self.upkeep.queue_heads = QueueHeads::default();
@@ -155,8 +155,8 @@ impl<K: Kv> Meta<K> {
             let cs = CsId(u32::from_be_bytes(key[1..5].try_into().expect("four bytes")));
             self.fleet.disks.insert(cs, decode_record(&value));
         }
-        for (key, value) in self.tx.kv().scan(&keys::one(keys::AILING, 1), &[keys::AILING + 1], usize::MAX) {
-            self.ailing.insert(MdsId(keys::number(&key, 1)), decode_record(&value));
+        for (key, value) in self.tx.kv().scan(&keys::one(keys::MDS_HEALTH, 1), &[keys::MDS_HEALTH + 1], usize::MAX) {
+            self.unhealthy.insert(MdsId(keys::number(&key, 1)), decode_record(&value));
         }
         for (key, value) in self.tx.kv().scan(&[keys::SESSION], &[keys::SESSION + 1], usize::MAX) {
             self.sessions.insert(ClientId(keys::number(&key, 1)), decode_record(&value));
@@ -288,7 +288,7 @@ impl<K: Kv> Meta<K> {
 
     /// The checks that come before every changing call.
     pub(crate) fn admit(&self, request: &MdsRequest) -> Result<(), MdsError> {
-        if let Some(refused) = mds_health::refuse_without_room(&self.tx, &self.sessions, &self.ailing, request) {
+        if let Some(refused) = mds_health::refuse_without_room(&self.tx, &self.sessions, &self.unhealthy, request) {
             return Err(refused);
         }
         flags::refuse_if_protected(&self.tx, request)?;

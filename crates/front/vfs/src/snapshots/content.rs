@@ -1,6 +1,6 @@
 //! Opens and reads the files of snapshots.
 //!
-//! Such a file has no lease, and the kernel may keep its pages for ever. Each request finds the content anew, and has
+//! Such a file has no lease, and the kernel may keep its pages for ever. Each request finds the content again, and has
 //! its source open only for itself, so that a reader never stands in the way of a writer.
 
 use super::{Place, nodes, place_of, preserve};

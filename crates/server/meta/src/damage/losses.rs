@@ -1,4 +1,4 @@
-//! Records the blocks that no reachable replica has, and orders the replicas of damaged chunks to mend each other.
+//! Records the blocks that no reachable replica has, and orders the replicas of damaged chunks to repair each other.
 
 use super::is_enabled;
 use crate::command::Answer;
@@ -53,21 +53,21 @@ impl<K: Kv> DamageHandler<'_, K> {
     }
 
     /// Has the replica on `cs` fetch its damaged blocks, unless it has another order.
-    pub(crate) fn order_mend(&mut self, (volume, index): Place, chunk: &Chunk, cs: CsId) {
+    pub(crate) fn order_repair_in_place(&mut self, (volume, index): Place, chunk: &Chunk, cs: CsId) {
         if self.tx.record::<Order>(&keys::order(cs, chunk.id)).is_none() {
             let order = Order { kind: OrderKindRecord::Check, volume, index, version: chunk.version };
             self.chunks().set_order(cs, chunk.id, None, Some(order));
         }
     }
 
-    /// Has the replicas of a torn chunk mend each other now: the one on `changed`, those that are due, and all while it
-    /// is not known what is lost.
+    /// Has the replicas of a torn chunk repair each other now: the one on `changed`, those that are due, and all while
+    /// it is not known what is lost.
     pub(crate) fn review(&mut self, place: Place, changed: Option<CsId>) {
         if self.upkeep.damaged.is_empty() || !is_enabled(self.tx) {
             return;
         }
         let Some(chunk) = chunks::chunk(self.tx, place.0, place.1)
-            .filter(|it| damaged::is_torn(self.fleet, self.upkeep, it) && is_mended(self.tx, place, it))
+            .filter(|it| damaged::is_torn(self.fleet, self.upkeep, it) && is_repaired_in_place(self.tx, place, it))
         else {
             return;
         };
@@ -89,7 +89,7 @@ impl<K: Kv> DamageHandler<'_, K> {
 
     /// A replica lacks `block`, and so did its sources. What else they lack is not known yet.
     pub(crate) fn note_first(&mut self, place: Place, chunk: &Chunk, block: u32) {
-        if is_mended(self.tx, place, chunk) && damaged::is_torn(self.fleet, self.upkeep, chunk) {
+        if is_repaired_in_place(self.tx, place, chunk) && damaged::is_torn(self.fleet, self.upkeep, chunk) {
             if of(self.tx, self.upkeep, place, chunk.id).is_none() {
                 self.store(place, &LostBlocks { chunk: chunk.id, runs: vec![(block, 1)], ..LostBlocks::default() });
             }
@@ -229,8 +229,8 @@ pub(crate) fn chunk_changed<K: Kv>(chunks: &mut ChunkHandler<'_, K>, place: Plac
     }
 }
 
-/// True for a chunk whose replicas mend each other. A shard has none, and is decoded instead.
-pub(crate) fn is_mended<K: Kv>(tx: &Tx<K>, place: Place, chunk: &Chunk) -> bool {
+/// True for a chunk whose replicas repair each other. A shard has none, and is decoded instead.
+pub(crate) fn is_repaired_in_place<K: Kv>(tx: &Tx<K>, place: Place, chunk: &Chunk) -> bool {
     is_enabled(tx) && stripes::health::group_of(tx, place.0, chunk).is_none()
 }
 

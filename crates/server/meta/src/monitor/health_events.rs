@@ -8,7 +8,7 @@ use crate::command::Answer;
 use crate::layers;
 use crate::monitor::stat;
 use crate::nodes::fleet::Fleet;
-use crate::nodes::mds_health::Ailing;
+use crate::nodes::mds_health::UnhealthyMds;
 use crate::nodes::sessions::Sessions;
 use crate::redundancy::upkeep::Upkeep;
 use crate::storage::keys;
@@ -76,13 +76,19 @@ fn names(servers: &[CsId]) -> String {
 
 /// Says how the cluster is when that changed, with the servers that are active. While the leader has not
 /// heard many of them (`is_in_doubt`), it does not call the cluster healthy.
-pub(crate) fn tell_health<K: Kv>(tx: &mut Tx<K>, fleet: &Fleet, upkeep: &Upkeep, ailing: &Ailing, is_in_doubt: bool) {
+pub(crate) fn tell_health<K: Kv>(
+    tx: &mut Tx<K>,
+    fleet: &Fleet,
+    upkeep: &Upkeep,
+    unhealthy: &UnhealthyMds,
+    is_in_doubt: bool,
+) {
     let key = keys::server(keys::HEALTH, CsId(0));
     let told: Option<Told> = tx.record(&key);
     let count = |state: CsState| fleet.servers.values().filter(|server| server.state() == state).count() as u32;
     let active = count(CsState::Active) + count(CsState::Draining);
     let (inactive, offline) = (count(CsState::Inactive), count(CsState::Offline) + count(CsState::Failed));
-    let health = stat::health(tx, fleet, upkeep, ailing);
+    let health = stat::health(tx, fleet, upkeep, unhealthy);
     if is_in_doubt && health == ClusterHealth::Healthy {
         return;
     }

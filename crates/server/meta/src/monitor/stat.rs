@@ -2,7 +2,7 @@
 //! request.
 
 use crate::nodes::fleet::Fleet;
-use crate::nodes::mds_health::Ailing;
+use crate::nodes::mds_health::UnhealthyMds;
 use crate::nodes::{members, servers};
 use crate::quota;
 use crate::redundancy::upkeep::Upkeep;
@@ -65,7 +65,7 @@ impl<K: Kv> Meta<K> {
         MdsReply::Stat(Box::new(ClusterStat {
             name: identity.name.clone(),
             cluster: identity.cluster,
-            health: health_with(&self.tx, &self.fleet, &self.upkeep, &self.ailing, &chunks),
+            health: health_with(&self.tx, &self.fleet, &self.upkeep, &self.unhealthy, &chunks),
             capacity,
             used,
             inodes: self.tx.globals.inodes - crate::packs::sums(&self.tx).packs,
@@ -77,7 +77,7 @@ impl<K: Kv> Meta<K> {
             mds_silent: Vec::new(),
             cs: self.cs_infos(),
             clients: self.session_infos(),
-            mds_ill: self.ailing.iter().map(|(mds, condition)| (*mds, *condition)).collect(),
+            mds_ill: self.unhealthy.iter().map(|(mds, condition)| (*mds, *condition)).collect(),
             brake: self.tx.globals.brake.clone(),
             counting: !is_exact,
             stuck: queue::stuck(&self.tx, &self.fleet, &self.upkeep)
@@ -99,24 +99,24 @@ pub(crate) fn topology<K: Kv>(tx: &Tx<K>, fleet: &Fleet, cs: Vec<CsInfo>) -> Mds
     MdsReply::Topology { revision: tx.globals.topology_revision, mds, cs, disks }
 }
 
-pub(crate) fn health<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, ailing: &Ailing) -> ClusterHealth {
-    health_with(tx, fleet, upkeep, ailing, &tx.globals.counts)
+pub(crate) fn health<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, unhealthy: &UnhealthyMds) -> ClusterHealth {
+    health_with(tx, fleet, upkeep, unhealthy, &tx.globals.counts)
 }
 
 fn health_with<K: Kv>(
     tx: &Tx<K>,
     fleet: &Fleet,
     upkeep: &Upkeep,
-    ailing: &Ailing,
+    unhealthy: &UnhealthyMds,
     counts: &ChunkCounts,
 ) -> ClusterHealth {
     let ill = |state| matches!(state, CsState::Inactive | CsState::Offline | CsState::Failed);
     if tx.globals.brake.is_some() {
         ClusterHealth::Failed
     } else if fleet.servers.values().any(|server| ill(server.state()))
-        || !ailing.is_empty()
+        || !unhealthy.is_empty()
         || upkeep.damage.has_losses()
-        || fleet.probation.is_any_ailing(tx.globals.clock_ns)
+        || fleet.probation.is_any_unhealthy(tx.globals.clock_ns)
         || !tx.kv().scan(&[keys::UNHEALTHY], &[keys::UNHEALTHY + 1], 1).is_empty()
         || counts.offline + counts.blocked + counts.urgent + counts.degraded + counts.standby > 0
     {

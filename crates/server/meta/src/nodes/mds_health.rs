@@ -35,12 +35,12 @@ pub(crate) struct Figures {
 }
 
 /// Metadata servers that something ails.
-pub(crate) type Ailing = BTreeMap<MdsId, MdsCondition>;
+pub(crate) type UnhealthyMds = BTreeMap<MdsId, MdsCondition>;
 
 impl<K: Kv> Meta<K> {
     /// What ails a metadata server, as the cluster knows.
     pub fn mds_condition(&self, mds: MdsId) -> MdsCondition {
-        mds_condition(&self.ailing, mds)
+        mds_condition(&self.unhealthy, mds)
     }
 
     /// Who leads, and from which term, as the log of events says.
@@ -50,18 +50,18 @@ impl<K: Kv> Meta<K> {
 
     /// True while too few metadata servers have room for what would add to the metadata.
     pub fn lacks_room(&self) -> bool {
-        lacks_room(&self.tx, &self.ailing)
+        lacks_room(&self.tx, &self.unhealthy)
     }
 }
 
 impl<K: Kv> MembershipHandler<'_, K> {
     pub(crate) fn mds_condition_changed(&mut self, mds: MdsId, new: MdsCondition, figures: &Figures) {
         let Some(info) = self.tx.globals.members.get(&mds).map(|member| member.info.clone()) else { return };
-        let old = mds_condition(self.ailing, mds);
+        let old = mds_condition(self.unhealthy, mds);
         if new == old {
             return;
         }
-        let lacked = lacks_room(self.tx, self.ailing);
+        let lacked = lacks_room(self.tx, self.unhealthy);
         self.set_condition(mds, new);
         let who = format!("{mds} at {}", info.addr);
         if new.no_room != old.no_room {
@@ -111,26 +111,26 @@ impl<K: Kv> MembershipHandler<'_, K> {
 
     /// The record of a server that has left goes with it.
     pub(crate) fn forget_condition(&mut self, mds: MdsId) {
-        let lacked = lacks_room(self.tx, self.ailing);
+        let lacked = lacks_room(self.tx, self.unhealthy);
         self.set_condition(mds, MdsCondition::default());
         self.tell_of_room(lacked);
     }
 
     fn set_condition(&mut self, mds: MdsId, new: MdsCondition) {
-        let key = keys::one(keys::AILING, mds.0);
+        let key = keys::one(keys::MDS_HEALTH, mds.0);
         if new != MdsCondition::default() {
-            self.ailing.insert(mds, new);
+            self.unhealthy.insert(mds, new);
             self.tx.put_record(&key, &new);
-        } else if self.ailing.remove(&mds).is_some() {
+        } else if self.unhealthy.remove(&mds).is_some() {
             self.tx.delete(&key);
         }
     }
 
     fn tell_of_room(&mut self, lacked: bool) {
-        if lacks_room(self.tx, self.ailing) == lacked {
+        if lacks_room(self.tx, self.unhealthy) == lacked {
             return;
         }
-        let (all, with_room, needed) = voters_with_room(self.tx, self.ailing);
+        let (all, with_room, needed) = voters_with_room(self.tx, self.unhealthy);
         let figures = format!("{with_room} of {all} metadata servers have free disk space, {needed} are required");
         let (severity, code, text) = match lacked {
             false => {
@@ -147,33 +147,33 @@ impl<K: Kv> MembershipHandler<'_, K> {
         if leader_told(self.tx).is_some_and(|(_, told)| told >= term) {
             return;
         }
-        self.tx.put_record(&keys::one(keys::AILING, 0), &(mds, term));
+        self.tx.put_record(&keys::one(keys::MDS_HEALTH, 0), &(mds, term));
         health_events::tell_health_again(self.tx);
         let text = format!("{mds} at {addr} is the leader of the metadata servers in term {term}");
         self.tx.event(Severity::Info, "JRN-1036", text);
     }
 }
 
-pub(crate) fn mds_condition(ailing: &Ailing, mds: MdsId) -> MdsCondition {
-    ailing.get(&mds).copied().unwrap_or_default()
+pub(crate) fn mds_condition(unhealthy: &UnhealthyMds, mds: MdsId) -> MdsCondition {
+    unhealthy.get(&mds).copied().unwrap_or_default()
 }
 
 pub(crate) fn leader_told<K: Kv>(tx: &Tx<K>) -> Option<(MdsId, u64)> {
-    tx.record(&keys::one(keys::AILING, 0))
+    tx.record(&keys::one(keys::MDS_HEALTH, 0))
 }
 
 /// Those that vote, how many of them have room, and how many must.
-fn voters_with_room<K: Kv>(tx: &Tx<K>, ailing: &Ailing) -> (usize, usize, usize) {
+fn voters_with_room<K: Kv>(tx: &Tx<K>, unhealthy: &UnhealthyMds) -> (usize, usize, usize) {
     let voters = || tx.globals.members.values().filter(|member| member.info.voter);
     let all = voters().count();
-    let with_room = voters().filter(|member| !mds_condition(ailing, member.info.mds).no_room).count();
+    let with_room = voters().filter(|member| !mds_condition(unhealthy, member.info.mds).no_room).count();
     (all, with_room, all / 2 + 1)
 }
 
-pub(crate) fn lacks_room<K: Kv>(tx: &Tx<K>, ailing: &Ailing) -> bool {
+pub(crate) fn lacks_room<K: Kv>(tx: &Tx<K>, unhealthy: &UnhealthyMds) -> bool {
     // With all in order, as nearly always, nothing is counted.
-    !ailing.is_empty() && {
-        let (_, with_room, needed) = voters_with_room(tx, ailing);
+    !unhealthy.is_empty() && {
+        let (_, with_room, needed) = voters_with_room(tx, unhealthy);
         with_room < needed
     }
 }
@@ -208,13 +208,13 @@ fn grows<K: Kv>(tx: &Tx<K>, sessions: &Sessions, request: &MdsRequest) -> bool {
 pub(crate) fn refuse_without_room<K: Kv>(
     tx: &Tx<K>,
     sessions: &Sessions,
-    ailing: &Ailing,
+    unhealthy: &UnhealthyMds,
     request: &MdsRequest,
 ) -> Option<MdsError> {
-    if !lacks_room(tx, ailing) || !grows(tx, sessions, request) || planted!("metadata_grow_without_room") {
+    if !lacks_room(tx, unhealthy) || !grows(tx, sessions, request) || planted!("metadata_grow_without_room") {
         return None;
     }
-    let full: Vec<String> = ailing.iter().filter(|(_, c)| c.no_room).map(|(mds, _)| mds.to_string()).collect();
+    let full: Vec<String> = unhealthy.iter().filter(|(_, c)| c.no_room).map(|(mds, _)| mds.to_string()).collect();
     // Deleting data frees nothing there.
     let is_free = tx.level() >= cairn_types::Level::FREE_WORDING;
     let or = if is_free { "add metadata servers elsewhere" } else { "delete files or volumes" };

@@ -3,7 +3,7 @@
 use crate::command::{Answer, MetaEffect};
 use crate::handlers::MembershipHandler;
 use crate::nodes::fleet;
-use crate::nodes::mds_health::Ailing;
+use crate::nodes::mds_health::UnhealthyMds;
 use crate::state::{Meta, short};
 use crate::storage::kv::Kv;
 use crate::storage::record::Member;
@@ -64,7 +64,7 @@ impl<K: Kv> MembershipHandler<'_, K> {
                     };
                     return Err(MdsError::Refused(format!("{mds} of this cluster has the address {addr}; {hint}")));
                 }
-                refuse_beside_silent(self.tx, self.ailing)?;
+                refuse_beside_silent(self.tx, self.unhealthy)?;
                 if self.tx.globals.members.len() >= MEMBERS_MAX {
                     return Err(MdsError::Refused(format!(
                         "a cluster has at most {MEMBERS_MAX} metadata servers; to move one, remove it first with \
@@ -148,10 +148,10 @@ impl<K: Kv> MembershipHandler<'_, K> {
 }
 
 /// One more beside a silent one tolerates no more failures than before, and needs a larger majority (R0058).
-fn refuse_beside_silent<K: Kv>(tx: &Tx<K>, ailing: &Ailing) -> Result<(), MdsError> {
+fn refuse_beside_silent<K: Kv>(tx: &Tx<K>, unhealthy: &UnhealthyMds) -> Result<(), MdsError> {
     let votes = |mds: &MdsId| tx.globals.members.get(mds).is_some_and(|member| member.info.voter);
     let away = |lag| matches!(lag, MdsLag::Silent | MdsLag::Stopped);
-    let silent = ailing.iter().find(|(mds, condition)| away(condition.lag) && votes(mds));
+    let silent = unhealthy.iter().find(|(mds, condition)| away(condition.lag) && votes(mds));
     silent.map_or(Ok(()), |(mds, _)| {
         Err(MdsError::Refused(format!(
             "{mds} is not running, and one more server would make a quorum harder to reach: start it again, or \

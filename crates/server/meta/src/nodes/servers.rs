@@ -215,13 +215,14 @@ impl<K: Kv> NodeHandler<'_, K> {
         for (&chunk, &block) in &damaged {
             // A check that meets damage tells of it both ways.
             let tells = |done: &OrderDone| (done.kind, done.chunk, done.lost) == (OrderKind::Check, chunk, Some(block));
-            // A replica that is being mended accounts for what is found meanwhile.
+            // A replica that is being repaired accounts for what is found meanwhile.
             let has_ended = |done: &OrderDone| (done.kind, done.chunk) == (OrderKind::Check, chunk);
             let mut done = beat.done.iter().take(REPORT_MAX);
-            let is_mended = chunks::place(self.tx, cs, chunk).is_some_and(|place| {
-                chunks::chunk(self.tx, place.0, place.1).is_some_and(|chunk| losses::is_mended(self.tx, place, &chunk))
+            let is_repaired_in_place = chunks::place(self.tx, cs, chunk).is_some_and(|place| {
+                chunks::chunk(self.tx, place.0, place.1)
+                    .is_some_and(|chunk| losses::is_repaired_in_place(self.tx, place, &chunk))
             });
-            if if is_mended { done.any(has_ended) } else { !done.any(tells) } {
+            if if is_repaired_in_place { done.any(has_ended) } else { !done.any(tells) } {
                 self.damage().call_check_off(cs, chunk);
             }
             self.copy_damaged(cs, chunk, block);

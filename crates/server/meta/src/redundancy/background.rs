@@ -116,7 +116,7 @@ impl<K: Kv> Meta<K> {
         crate::moves::follow(&mut self.tx, &self.sessions, &self.fleet);
         self.redundancy().report_repair();
         health_events::tell_offline(&mut self.tx);
-        health_events::tell_health(&mut self.tx, &self.fleet, &self.upkeep, &self.ailing, budget.is_held);
+        health_events::tell_health(&mut self.tx, &self.fleet, &self.upkeep, &self.unhealthy, budget.is_held);
     }
 
     /// True while a tick has something to do at once; otherwise one a second is enough.

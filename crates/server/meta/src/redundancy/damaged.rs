@@ -47,7 +47,7 @@ impl Chunk {
 }
 
 impl<K: Kv> DamageHandler<'_, K> {
-    /// A block of a copy is damaged. `is_old`: it was found long ago, and may be mended since.
+    /// A block of a copy is damaged. `is_old`: it was found long ago, and may be repaired since.
     pub(crate) fn mark(&mut self, chunk: &Chunk, cs: CsId, block: u32, is_old: bool) {
         let is_new = self.upkeep.damaged.insert((chunk.id, cs));
         let seen_ns = if is_old { 0 } else { self.tx.globals.clock_ns };

@@ -159,7 +159,7 @@ fn urgent_order<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, cs: CsId, id:
             let since = chunk.replica(cs)?.since;
             Some(CsOrder::Raise { chunk: id, since, version: chunk.version, replicas: chunk.replicas })
         }
-        OrderKindRecord::Check if losses::is_mended(tx, (order.volume, order.index), &chunk) => {
+        OrderKindRecord::Check if losses::is_repaired_in_place(tx, (order.volume, order.index), &chunk) => {
             let others = chunk.currents().filter(|other| *other != cs && repair::standing(fleet, *other).answers());
             Some(CsOrder::Mend { chunk: id, sources: others.map(|cs| (cs, fleet.servers[&cs].addr)).collect() })
         }

@@ -94,7 +94,7 @@ impl Probation {
     }
 
     /// True when a server on probation has held up requests or has failed lately.
-    pub fn is_any_ailing(&self, now_ns: u64) -> bool {
+    pub fn is_any_unhealthy(&self, now_ns: u64) -> bool {
         self.0.values().any(|conduct| conduct.term_ns > 0 && now_ns < conduct.imposed_ns + DEGRADED_NS)
     }
 }

@@ -179,11 +179,14 @@ impl<K: Kv> RedundancyHandler<'_, K> {
                 chunk.replicas.push(Replica { cs, role, since: chunk.version });
             }
         }
-        if stuck && losses::is_mended(self.tx, place, chunk) && !planted!("repair_in_place_deletes_first") {
+        if stuck && losses::is_repaired_in_place(self.tx, place, chunk) && !planted!("repair_in_place_deletes_first") {
             let damaged = chunk
                 .currents()
                 .filter(|cs| standing(self.fleet, *cs).answers() && is_damaged(self.fleet, &self.upkeep, chunk, *cs));
-            damaged.collect::<Vec<_>>().into_iter().for_each(|cs| self.damage().order_mend(place, chunk, cs));
+            damaged
+                .collect::<Vec<_>>()
+                .into_iter()
+                .for_each(|cs| self.damage().order_repair_in_place(place, chunk, cs));
         } else if stuck && let Some(cs) = replaceable_in_place(self.tx, self.fleet, &self.upkeep, chunk) {
             chunk.bump();
             chunk.take_out(cs, true);
