@@ -89,13 +89,12 @@ impl Recovery<'_> {
         for (id, layer) in &old {
             let is_intact = layer.state != LayerState::Receiving && !self.gone.contains_key(&layer.data);
             let is_needed = layers.values().any(|other| other.parent == Some(*id));
-            // A merge has made the file plain again, and its head was never written or is not freed yet. If servers are
-            // missing, they may have the header of the root instead.
+            // A merge has made the file plain again, and its head was never written or is not freed yet.
             let is_own_root = |parent: &LayerId| old.get(parent).is_some_and(|it| it.data == layer.volume);
             let is_merged = layer.parent.is_some_and(|it| is_own_root(&it) && !layers.contains_key(&it))
                 && self.is_file(layer.volume)
                 && self.chunks_of(layer.volume) > 0
-                && (self.chunks_of(layer.data) == 0 || self.report.is_whole());
+                && (self.chunks_of(layer.data) == 0 || self.is_fully_seen(layer.volume));
             if !used.contains(&layer.data) && !is_merged && (is_intact || (is_needed && self.chunks_of(layer.data) > 0))
             {
                 layers.entry(*id).or_insert_with(|| Layer { job: None, ..layer.clone() });
@@ -129,6 +128,18 @@ impl Recovery<'_> {
         for volume in self.heads.keys() {
             stop_borrowing(&mut self.meta.tx, InodeId(volume.0));
         }
+    }
+
+    /// False when a volume may have a header that was not read. The losses of other volumes say nothing about that.
+    fn is_fully_seen(&self, data: VolumeId) -> bool {
+        !self.report.problems.iter().any(|problem| match problem {
+            Problem::ServerNotGiven { .. } | Problem::NotBelieved { .. } => true,
+            Problem::Lost { volume, .. }
+            | Problem::Outdated { volume, .. }
+            | Problem::Waits { volume, .. }
+            | Problem::Odd { volume, whole: true, .. } => *volume == data,
+            _ => false,
+        })
     }
 
     /// Chunks of layers that no head reads do not count: they go with each snapshot that is deleted.

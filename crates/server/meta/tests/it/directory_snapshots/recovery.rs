@@ -3,12 +3,12 @@
 use super::{SIZE, Site};
 use crate::recover::{copy, listing, options};
 use crate::support::{SECOND, World};
-use cairn_meta::recover::{FoundCopy, FoundHeader, Listing, Problem, recover_with_layers};
-use cairn_types::{BLOCK_SIZE_U64, CHUNK_SIZE_DEFAULT, ChunkId, ChunkVersion, ClientId, CsId, VolumeId};
+use cairn_meta::recover::{FoundCopy, FoundHeader, Listing, Problem, Report, recover_with_layers};
+use cairn_types::{BLOCK_SIZE_U64, CHUNK_SIZE_DEFAULT, ChunkId, ChunkVersion, ClientId, CsId, InodeId, VolumeId};
 use cairn_wire::layer_header::LayerHeader;
 use cairn_wire::mds::directory_snapshots::Source;
 use cairn_wire::mds::layers::{LAYER_HEADER_OFFSET, LayerRequest};
-use cairn_wire::mds::{ChunkReport, LeaseMode, MdsRequest};
+use cairn_wire::mds::{ChunkReport, InodeKind, LeaseMode, MdsRequest};
 
 #[test]
 fn a_removed_file_that_was_preserved_after_the_backup_stays_in_its_snapshot() {
@@ -46,27 +46,89 @@ fn a_removed_file_that_was_preserved_after_the_backup_stays_in_its_snapshot() {
     }
 }
 
+/// A backup in which a file was preserved, and what the servers have after its snapshot was deleted and its head was
+/// merged into its first layer.
+struct Merged {
+    site: Site,
+    volume: VolumeId,
+    copies: Vec<FoundCopy>,
+    headers: Vec<FoundHeader>,
+}
+
+fn whole_copy(chunk: u64, volume: VolumeId, index: u64) -> FoundCopy {
+    FoundCopy { block_count: (CHUNK_SIZE_DEFAULT / BLOCK_SIZE_U64) as u32, ..copy(chunk, volume, index, 1) }
+}
+
+impl Merged {
+    fn new() -> Self {
+        let mut site = Site::new();
+        let file = site.closed("a");
+        let (_, volume) = (site.snapshot("s"), VolumeId::of_inode(file));
+        let first = site.world.chunks(volume).remove(0);
+        let chunk = first.chunk.0;
+        // The backup has a chunk for the header of the first layer, which no server has any more.
+        let witness = site.preserve(file, None).unwrap();
+        let (cut, basis) = site.cut_after_allocating(file, &[LAYER_HEADER_OFFSET / CHUNK_SIZE_DEFAULT]);
+        assert_eq!(site.preserve(file, Some((witness, basis))), None);
+        site.call(site.admin, MdsRequest::Layer(LayerRequest::CutEnd { cut })).unwrap();
+        let chunks = Vec::from([chunk, chunk + 1].map(|id| ChunkReport { chunk: ChunkId(id), version: first.version }));
+        site.call(ClientId(0), MdsRequest::CsReport { cs: CsId(1025), after: ChunkId(0), chunks, last: true }).unwrap();
+        Self { site, volume, copies: vec![whole_copy(chunk, volume, 0)], headers: Vec::new() }
+    }
+
+    /// The head was written, and the servers still have its data and its header.
+    fn with_unfreed_head() -> Self {
+        let mut merged = Self::new();
+        let head = merged.site.chain(merged.volume).layers.remove(0);
+        let (data, header) = (head.data, Some(LayerHeader::of(&head, [7; 32])));
+        merged.headers.push(FoundHeader { data, version: ChunkVersion(1), header, stripe: None });
+        merged.add_copy(data, 0);
+        merged.add_copy(data, LAYER_HEADER_OFFSET / CHUNK_SIZE_DEFAULT);
+        merged
+    }
+
+    /// Adds a chunk that is newer than the backup.
+    fn add_copy(&mut self, volume: VolumeId, index: u64) -> &mut FoundCopy {
+        let chunk = self.copies[0].chunk.0 + 1 + self.copies.len() as u64;
+        self.copies.push(whole_copy(chunk, volume, index));
+        self.copies.last_mut().unwrap()
+    }
+
+    /// Recovers from so many of the three servers. Returns the report, and whether the file is plain.
+    fn recover(self, server_count: usize) -> (Report, bool) {
+        let Self { site, volume, copies, headers } = self;
+        let servers = (1025..1028).take(server_count);
+        let listings = Vec::from_iter(servers.map(|cs| Listing { copies: copies.clone(), ..listing(CsId(cs)) }));
+        let (state, report) =
+            recover_with_layers(&options(), &listings, &headers, Some(site.world.meta.into_kv())).unwrap();
+        let mut world = World::resume(state, SECOND);
+        assert_eq!(world.attr(InodeId(volume.0)).map(|attr| attr.size), Some(SIZE));
+        let reader = world.session();
+        (report, world.acquire(reader, volume, LeaseMode::Shared).is_ok())
+    }
+}
+
 #[test]
 fn a_file_that_became_plain_again_when_its_snapshot_was_deleted_is_not_lost() {
-    let mut site = Site::new();
-    let file = site.closed("a");
-    let (_, volume) = (site.snapshot("s"), VolumeId::of_inode(file));
-    let (first, chunk_size) = (site.world.chunks(volume).remove(0), CHUNK_SIZE_DEFAULT);
-    let chunk = first.chunk.0;
-    // The backup has a chunk for the header of the first layer, which no server has any more.
-    let witness = site.preserve(file, None).unwrap();
-    let (cut, basis) = site.cut_after_allocating(file, &[LAYER_HEADER_OFFSET / chunk_size]);
-    assert_eq!(site.preserve(file, Some((witness, basis))), None);
-    site.call(site.admin, MdsRequest::Layer(LayerRequest::CutEnd { cut })).unwrap();
-    let chunks = Vec::from([chunk, chunk + 1].map(|id| ChunkReport { chunk: ChunkId(id), version: first.version }));
-    site.call(ClientId(0), MdsRequest::CsReport { cs: CsId(1025), after: ChunkId(0), chunks, last: true }).unwrap();
-    let copies = vec![FoundCopy { block_count: (chunk_size / BLOCK_SIZE_U64) as u32, ..copy(chunk, volume, 0, 1) }];
-    let listings = Vec::from_iter((1025..1028).map(|cs| Listing { copies: copies.clone(), ..listing(CsId(cs)) }));
-    let (state, report) = recover_with_layers(&options(), &listings, &[], Some(site.world.meta.into_kv())).unwrap();
+    for merged in [Merged::new(), Merged::with_unfreed_head()] {
+        let (report, is_plain) = merged.recover(3);
+        assert!(is_plain && report.is_whole(), "{:?}", report.problems);
+        assert_eq!(report.unreadable_in_snapshots, 1);
+    }
+}
+
+#[test]
+fn the_loss_of_another_file_does_not_bring_a_merged_head_back() {
+    let mut merged = Merged::with_unfreed_head();
+    let other = merged.site.world.make(merged.site.admin, InodeId::ROOT, "b", InodeKind::File).unwrap().inode;
+    merged.add_copy(VolumeId::of_inode(other), 0).whole = false;
+    let (report, is_plain) = merged.recover(3);
+    assert!(is_plain && !report.is_whole(), "{:?}", report.problems);
     assert!(!report.problems.iter().any(|it| matches!(it, Problem::LayerLost { .. })), "{:?}", report.problems);
-    assert_eq!(report.unreadable_in_snapshots, 1);
-    site.world = World::resume(state, SECOND);
-    assert_eq!(site.world.attr(file).map(|attr| attr.size), Some(SIZE));
-    let reader = site.world.session();
-    site.world.acquire(reader, volume, LeaseMode::Shared).expect("a plain file needs no layers");
+}
+
+#[test]
+fn a_head_with_data_stays_while_a_missing_server_may_have_the_header_below_it() {
+    let (report, is_plain) = Merged::with_unfreed_head().recover(2);
+    assert!(!is_plain, "{:?}", report.problems);
 }
