@@ -511,7 +511,7 @@ impl<B: Base> MdsCore<B> {
                         self.applying.count_read(self.meta.kv().operations() - before + listed as u64);
                         directory_leases::grant(self, now, asked, &call, &mut answer);
                         self.add_volatile(now, &mut answer);
-                        if *request == MdsRequest::StatFs && self.meta.has_directory_quotas() {
+                        if *request == MdsRequest::StatFs && self.meta.may_have_quota_limits() {
                             let news = cairn_wire::encode(&Push::Quota(QuotaNews::InUse));
                             effects.send(asked.link, FrameKind::MdsPush, 0, news);
                         }

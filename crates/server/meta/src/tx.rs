@@ -92,10 +92,20 @@ impl<K: Kv> Tx<K> {
 
     pub(crate) fn put(&mut self, key: &[u8], value: Vec<u8>) {
         directory_snapshots::note_row(self, key, Some(&value));
+        directory_quotas::note_row(self, key, Some(&value));
+        self.store(key, value);
+    }
+
+    /// Writes a new saved inode. It has no name, so no root and no quota needs to look at it.
+    pub(crate) fn put_saved_inode(&mut self, inode: InodeId, record: &Inode) {
+        let value = self.encode_record(record);
+        self.store(&keys::inode(inode), value);
+    }
+
+    fn store(&mut self, key: &[u8], value: Vec<u8>) {
         self.writes += 1;
         self.globals.digest = mix(mix(self.globals.digest, crc64(key)), crc64(&value));
         self.note_row(key);
-        directory_quotas::note_row(self, key, Some(&value));
         self.kv.put(key, value);
     }
 

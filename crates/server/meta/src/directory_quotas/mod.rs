@@ -36,6 +36,9 @@ use cairn_wire::mds::{InodeKind, MdsError, MdsReply, Push};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
+/// A cluster with more quotas is taken to have one with a limit.
+const LIMITS_EXAMINED_MAX: usize = 256;
+
 /// Names one quota. A directory that gets a quota again gets another, so old shares do not count for it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct QuotaId {
@@ -110,6 +113,14 @@ impl<K: Kv> Meta<K> {
     /// True when a directory has a quota.
     pub fn has_directory_quotas(&self) -> bool {
         !self.tx.quotas.is_empty()
+    }
+
+    /// False when no quota has a limit, as those of the roots of snapshots need not.
+    pub fn may_have_quota_limits(&self) -> bool {
+        let all = &self.tx.quotas.generations;
+        let mut limits =
+            all.iter().map(|(&directory, &generation)| quota(&self.tx, QuotaId { directory, generation }).limit);
+        all.len() > LIMITS_EXAMINED_MAX || limits.any(|limit| limit != QuotaAmount::default())
     }
 }
 

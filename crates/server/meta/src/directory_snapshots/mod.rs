@@ -76,6 +76,11 @@ impl DirectorySnapshots {
         self.live.get(&root)?.last().copied()
     }
 
+    /// False when no later snapshot of the root, live or deleted, can have saved rows.
+    fn has_rows_after(&self, root: InodeId, id: SnapshotId) -> bool {
+        self.newest(root) > Some(id) || self.deleted.last_key_value().is_some_and(|(last, _)| *last > id)
+    }
+
     fn of(&self, root: InodeId) -> impl DoubleEndedIterator<Item = SnapshotId> + '_ {
         self.live.get(&root).into_iter().flatten().copied()
     }

@@ -44,7 +44,7 @@ impl<'a> History<'a> {
     }
 
     fn key(self, id: SnapshotId) -> Vec<u8> {
-        [&self.prefix()[..], &id.0.to_be_bytes()].concat()
+        [&keys::one(keys::SAVED, self.root.0)[..], self.live, &[0], &id.0.to_be_bytes()].concat()
     }
 
     pub fn index_key(self, id: SnapshotId) -> Vec<u8> {
@@ -59,6 +59,10 @@ impl<'a> History<'a> {
 
     /// What a snapshot reads in the place of the live row.
     pub fn at<K: Kv>(self, tx: &Tx<K>, id: SnapshotId) -> Option<Saved> {
+        // Every change below a root asks this several times, and a scan costs much more than a lookup.
+        if !tx.snapshots.has_rows_after(self.root, id) {
+            return tx.row(&self.key(id));
+        }
         self.since(tx, id, 1).pop().map(|(_, saved)| saved)
     }
 
@@ -75,7 +79,9 @@ impl<'a> History<'a> {
     /// The live row is absent. If the last saved one says the same from `id` on, it is not needed: files that come and
     /// go between two snapshots leave nothing behind.
     pub fn forget_absence<K: Kv>(self, tx: &mut Tx<K>, id: SnapshotId) {
-        if let [(last, Saved::Absent)] = self.since(tx, id, 2)[..] {
+        if self.at(tx, id) == Some(Saved::Absent)
+            && let [(last, _)] = self.since(tx, id, 2)[..]
+        {
             self.delete(tx, last);
         }
     }
@@ -163,7 +169,7 @@ fn save_in<K: Kv>(tx: &mut Tx<K>, root: InodeId, newest: SnapshotId, id: InodeId
     tx.globals.inodes += 1;
     History { root, live: &keys::inode(id) }.put(tx, newest, Saved::Inode(copy));
     tx.put_row(&keys::one(keys::SAVED_INODE, copy.0), &(root, id));
-    tx.put_record(&keys::inode(copy), &attributes(inode.clone()));
+    tx.put_saved_inode(copy, &attributes(inode.clone()));
     if inode.xattr_bytes > 0 {
         let prefix = keys::one(keys::XATTR, id.0);
         for (key, value) in tx.kv().scan(&prefix, &keys::after(&prefix), usize::MAX) {

@@ -415,3 +415,14 @@ fn one_tick_frees_only_some_of_the_files_with_layers_that_a_deleted_snapshot_had
     site.world.meta.check();
     assert_eq!(left(&site), 0);
 }
+
+/// Mounts that are told of limits make more calls before they write.
+#[test]
+fn the_quota_of_a_root_is_no_limit_until_it_gets_one() {
+    let mut site = Site::new();
+    site.snapshot("s");
+    assert!(!site.world.meta.may_have_quota_limits());
+    let set = QuotaRequest::Set { directory: site.top, path: b"/top".to_vec(), bytes: None, files: Some(9) };
+    site.call(site.admin, MdsRequest::Quota(set)).unwrap();
+    assert!(site.world.meta.may_have_quota_limits());
+}
