@@ -365,3 +365,22 @@ fn a_full_cluster_keeps_its_snapshot_and_gets_the_space_back_when_that_is_delete
     poll("its chunks are freed", HANGS, || (chunks() + 12 <= before).then_some(()));
     poll("there is space again", HANGS, || store(&root.join("new")).then_some(()));
 }
+
+#[test]
+fn a_mount_defers_creates_in_a_root_but_not_its_removal() {
+    needs_fuse!();
+    let mut cluster = Cluster::shared();
+    let deferring = Mount::new(&mut cluster, "root-deferring", "async-metadata");
+    let (root, beside) = (deferring.dir.join("root"), cluster.work_dir().join("beside"));
+    [&root, &beside].into_iter().for_each(|dir| fs::create_dir(dir).expect("mkdir"));
+    snapshot(&cluster, "create", "s");
+    let next_inode = |dir: &Path| {
+        let number = File::create_new(dir.join("f")).and_then(|file| file.metadata()).expect("create").ino();
+        fs::remove_file(dir.join("f")).expect("unlink");
+        number
+    };
+    // Only a deferred create takes a number that was reserved earlier.
+    poll("a create is deferred", HANGS, || (next_inode(&beside) > next_inode(&root)).then_some(()));
+    assert_eq!(errno(fs::remove_dir(&root)), Some(libc::ENOTEMPTY));
+    snapshot(&cluster, "delete", "s");
+}

@@ -29,6 +29,8 @@ pub(super) struct Held {
     pub is_leaving: bool,
     pub is_recalled: bool,
     pub class: Option<StorageClass>,
+    /// Whether its own inode has extended attributes, once that was asked. It is true until the answer comes.
+    pub has_xattrs: Option<bool>,
     /// Files that are read under it.
     pub readers: Vec<Weak<Content>>,
     /// A name without an inode is known not to exist.
@@ -53,6 +55,7 @@ impl Held {
             is_leaving: false,
             is_recalled: false,
             class: None,
+            has_xattrs: None,
             readers: Vec::new(),
             names: BTreeMap::new(),
             is_complete: false,

@@ -164,8 +164,8 @@ fn deferrable(shared: &Rc<Shared>, inode: InodeId) -> Option<(InodeId, Node)> {
     let (under, node) = queries::node(shared, inode)?;
     let is_exclusive = shared.cache.borrow().leases[&under].is_exclusive;
     // Flags and ACLs are extended attributes.
-    (is_exclusive && !node.has_xattrs && node.attr.nlink > 0 && !shared.queue.borrow().is_full())
-        .then_some((under, node))
+    let is_plain = is_exclusive && !queries::may_have_xattrs(shared, under, &node);
+    (is_plain && node.attr.nlink > 0 && !shared.queue.borrow().is_full()).then_some((under, node))
 }
 
 /// True when the change may be answered before it commits. By default that holds only for a file that was just created
@@ -380,8 +380,10 @@ fn remove(shared: &Rc<Shared>, request: &MdsRequest) -> Option<Attr> {
     let (parent, name) = name_of(request)?;
     deferrable(shared, parent).filter(|(under, _)| *under == parent)?;
     let inode = queries::entry(shared, parent, name)??;
-    let (under, Node { attr, .. }) = deferrable(shared, inode)?;
+    let (under, Node { attr, has_xattrs, .. }) = deferrable(shared, inode)?;
     let is_certain = match request {
+        // It is a root of snapshots.
+        _ if has_xattrs => false,
         // Only its own lease keeps others from creating in a directory.
         MdsRequest::Rmdir { .. } => attr.kind == InodeKind::Directory && attr.size == 0 && under == inode,
         _ => attr.kind != InodeKind::Directory && under == parent,

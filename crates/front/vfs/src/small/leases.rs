@@ -59,6 +59,7 @@ fn learn(shared: &Rc<Shared>, inode: InodeId, (question, description): (&Questio
     }
     if let Some(held) = cache.leases.get_mut(&inode).filter(|held| held.id == lease.id) {
         held.asked_at = held.asked_at.max(asked_at);
+        held.is_exclusive |= lease.is_exclusive;
         // A directory that is not committed yet has the class of its parent.
         if description.own.is_some() {
             held.class = description.class;

@@ -6,7 +6,7 @@ use cairn_env_real::clock::monotonic;
 use cairn_metrics::Counter;
 use cairn_types::InodeId;
 use cairn_wire::mds::small_files::{Description, Node, Question};
-use cairn_wire::mds::{Attr, DirEntry, MdsError, MdsReply, MdsRequest};
+use cairn_wire::mds::{Attr, DirEntry, InodeKind, MdsError, MdsReply, MdsRequest};
 use std::rc::Rc;
 
 /// Entries that are fetched ahead at a time.
@@ -26,9 +26,32 @@ pub(super) fn entry(shared: &Rc<Shared>, parent: InodeId, name: &[u8]) -> Option
     Some(entry)
 }
 
+/// A root of snapshots is described as having extended attributes, so that no client defers its removal. So those of
+/// a directory are listed once under each of its leases, which any change of them would recall.
+pub(super) fn may_have_xattrs(shared: &Rc<Shared>, under: InodeId, node: &Node) -> bool {
+    if !node.has_xattrs || under != node.attr.inode || node.attr.kind != InodeKind::Directory {
+        return node.has_xattrs;
+    }
+    let mut cache = shared.cache.borrow_mut();
+    let Some(held) = cache.leases.get_mut(&under) else { return true };
+    if let Some(known) = held.has_xattrs {
+        return known;
+    }
+    held.has_xattrs = Some(true);
+    let (lease, owner) = (held.id, Rc::clone(shared));
+    drop(cache);
+    let learn = move |answer: Result<MdsReply, MdsError>| {
+        if let Some(held) = owner.cache.borrow_mut().leases.get_mut(&under).filter(|held| held.id == lease) {
+            held.has_xattrs = Some(!matches!(answer, Ok(MdsReply::Bytes(names)) if names.is_empty()));
+        }
+    };
+    shared.inner.call(MdsRequest::ListXattr { inode: under }, Box::new(learn));
+    true
+}
+
 fn cached(shared: &Rc<Shared>, request: &MdsRequest) -> Option<Result<MdsReply, MdsError>> {
     let attr = |inode| node(shared, inode).map(|(_, node)| Ok(MdsReply::Attr(node.attr)));
-    let without_xattrs = |inode| node(shared, inode).filter(|(_, node)| !node.has_xattrs);
+    let without_xattrs = |inode| node(shared, inode).filter(|(under, node)| !may_have_xattrs(shared, *under, node));
     match *request {
         MdsRequest::Lookup { parent, ref name } => {
             entry(shared, parent, name)?.map_or(Some(Err(MdsError::Posix(libc::ENOENT))), attr)

@@ -5,6 +5,7 @@ use crate::calls::Asked;
 use cairn_meta::Answer;
 use cairn_stdx::planted;
 use cairn_types::{ClientId, Duration, InodeId, Instant};
+use cairn_wire::mds::directory_snapshots::{DirectorySnapshotReply, Progress};
 use cairn_wire::mds::small_files::{
     DIRECTORY_LEASE_TERM, Description, DirectoryLease, NAME_LINGER_TIME, SmallFileRequest,
 };
@@ -24,6 +25,8 @@ struct Lease {
     session: ClientId,
     inode: InodeId,
     is_exclusive: bool,
+    /// It is shared only because a snapshot was waiting, and becomes exclusive at a renewal.
+    is_held_back: bool,
     until: Instant,
     recalled_at: Option<Instant>,
     /// Its own inode, and the entries that its holder may cache.
@@ -126,7 +129,8 @@ impl DirectoryLeases {
                 lease.recalled_at = Some(now);
                 recalls.push((lease.session, Push::DirectoryRecall { inode: lease.inode, lease: id }));
             }
-            if lease.session != access.session {
+            // A snapshot reads once, so the directory need not be left to it.
+            if lease.session != access.session && (is_write || access.snapshot_of.is_none()) {
                 let contention =
                     Contention { until: now + CONTENTION_TIME, writer: is_write.then_some(access.session) };
                 self.contended.insert(if is_write { inode } else { lease.inode }, contention);
@@ -187,6 +191,11 @@ impl DirectoryLeases {
 
     /// A call was answered. What it has created is covered by its caller's lease on the directory.
     pub fn end(&mut self, now: Instant, asked: Asked, answer: &Answer) {
+        if matches!(answer, Ok(MdsReply::DirectorySnapshot(DirectorySnapshotReply::Progress(Progress::Taken(_)))))
+            && self.parked.iter().all(|(.., access)| access.snapshot_of.is_none())
+        {
+            self.shared_until = now;
+        }
         let Some(access) = self.under_way.remove(&asked) else { return };
         self.unmark(&access);
         let answered = if let Ok(MdsReply::CreatedIn { attr, .. }) = answer { Some(attr.inode) } else { None };
@@ -212,13 +221,32 @@ impl DirectoryLeases {
             && self.covering(inode, now).all(|(_, other)| other.session == session || !other.is_exclusive)
     }
 
-    fn create(&mut self, now: Instant, session: ClientId, inode: InodeId, is_directory: bool) -> u64 {
+    fn may_be_exclusive(&self, now: Instant, session: ClientId, inode: InodeId) -> bool {
         let is_alone = self.covering(inode, now).all(|(_, other)| other.session == session || other.inode != inode);
         let is_contended = self.contended.get(&inode).is_some_and(|it| it.until > now && it.writer != Some(session));
-        let is_contended = is_contended || now < self.shared_until;
-        let is_exclusive = is_directory && is_alone && !is_contended && !self.lingers_elsewhere(now, session, inode);
+        is_alone && !is_contended && !self.lingers_elsewhere(now, session, inode)
+    }
+
+    /// Makes a lease exclusive that a snapshot has held back, unless another session has come meanwhile.
+    fn promote(&mut self, now: Instant, id: u64) {
+        let Lease { session, inode, is_held_back, recalled_at, ref covered, .. } = self.leases[&id];
+        if !is_held_back || now < self.shared_until || recalled_at.is_some() {
+            return;
+        }
+        let is_alone = |entry: InodeId| self.covering(entry, now).all(|(_, other)| other.session == session);
+        let is_exclusive =
+            self.may_be_exclusive(now, session, inode) && covered.iter().all(|it| *it == inode || is_alone(*it));
+        let lease = self.leases.get_mut(&id).expect("just found");
+        (lease.is_exclusive, lease.is_held_back) = (is_exclusive, false);
+    }
+
+    fn create(&mut self, now: Instant, session: ClientId, inode: InodeId, is_directory: bool) -> u64 {
+        let is_alone = is_directory && self.may_be_exclusive(now, session, inode);
+        let is_held_back = is_alone && now < self.shared_until;
+        let is_exclusive = is_alone && !is_held_back;
         self.last_id += 1;
-        let lease = Lease { session, inode, is_exclusive, until: now, recalled_at: None, covered: Vec::new() };
+        let lease =
+            Lease { session, inode, is_exclusive, is_held_back, until: now, recalled_at: None, covered: Vec::new() };
         self.leases.insert(self.last_id, lease);
         self.cover(self.last_id, inode);
         self.last_id
@@ -233,6 +261,9 @@ impl DirectoryLeases {
         let is_directory = own.is_none_or(|own| own.attr.kind == InodeKind::Directory);
         let held = self.held(session, inode, now);
         let Some(id) = held.or_else(|| is_free.then(|| self.create(now, session, inode, is_directory))) else { return };
+        if is_free {
+            self.promote(now, id);
+        }
         let is_overfull = self.covers.len() > COVERED_MAX;
         let lease = self.leases.get_mut(&id).expect("just found");
         // A lease must cover what its holder creates, so only its end makes room.

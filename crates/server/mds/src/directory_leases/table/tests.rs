@@ -2,6 +2,7 @@
 
 use super::*;
 use cairn_wire::LinkId;
+use cairn_wire::mds::directory_snapshots::{DirectorySnapshot, SnapshotId};
 use cairn_wire::mds::small_files::{Content, Node};
 use cairn_wire::mds::{Attr, DirEntry};
 
@@ -82,6 +83,27 @@ fn no_new_exclusive_lease_keeps_a_snapshot_waiting() {
         description.lease.expect("a lease").is_exclusive
     };
     assert_eq!([is_exclusive(2, 7), is_exclusive(100, 8)], [false, true]);
+}
+
+#[test]
+fn a_lease_is_exclusive_again_after_a_snapshot_unless_another_session_has_come() {
+    for other in [None, Some(DIRECTORY), Some(FILE)] {
+        let mut table = DirectoryLeases::default();
+        let first = list(&mut table, 0, A).0;
+        assert_eq!(table.obstacles(at(1), &Access { snapshot_of: Some(DIRECTORY), ..read(B) }), recall(first));
+        table.release(A, first.expect("a lease").id);
+        let [during, renewed] = [2, 3].map(|ms| list(&mut table, ms, A).0.expect("a lease"));
+        assert!(!during.is_exclusive && !renewed.is_exclusive);
+        if let Some(inode) = other {
+            table.grant(at(3), B, inode, &mut Description::default());
+        }
+        let (id, name) = (SnapshotId(9), "s".to_owned());
+        let taken =
+            Progress::Taken(DirectorySnapshot { id, directory: DIRECTORY, name, created_ns: 0, is_inexact: false });
+        table.end(at(4), ASKED, &Ok(MdsReply::DirectorySnapshot(DirectorySnapshotReply::Progress(taken))));
+        let after = list(&mut table, 5, A).0.expect("a lease");
+        assert_eq!((after.id, after.is_exclusive), (during.id, other.is_none()));
+    }
 }
 
 #[test]
