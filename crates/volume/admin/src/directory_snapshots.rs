@@ -6,7 +6,7 @@ pub(crate) mod search;
 mod staging;
 
 pub(crate) use redundancy::set_redundancy;
-pub use restore::{Restoration, RestoreRequest, plan_restore, restore};
+pub use restore::{Restoration, RestoreRequest, is_restoring, plan_restore, restore};
 pub(crate) use staging::quota_refusal;
 pub use staging::{is_record, sweep};
 

@@ -6,6 +6,7 @@ use super::*;
 use crate::needs_fuse;
 use cairn_csi::proto::access_mode::MULTI_NODE_MULTI_WRITER;
 use cairn_tests::cluster::Cluster;
+use cairn_tests::tree;
 use std::fs;
 use std::io::{ErrorKind, Write};
 use std::os::unix::fs::MetadataExt;
@@ -130,6 +131,46 @@ fn two_nodes_share_a_directory_within_its_quota_while_the_driver_restarts() {
     assert_eq!(fs::read_to_string(one.pod.target.join("log")).expect("read"), "1234");
     assert_eq!((fs::read_dir(&one.pod.target).expect("list the volume").count(), one.quota().0), (1, 8 * MIB));
     one.pod.stop(&one.node);
+}
+
+#[test]
+#[ignore = "soak"]
+fn a_restore_whose_controller_is_killed_gives_all_files_when_it_is_repeated() {
+    needs_fuse!();
+    let cluster = Cluster::start_sized(4 * HANGS, "512M");
+    let (mut first, all) = (start(&cluster, "controller"), cluster.mount().join("kubernetes"));
+    fs::create_dir(cluster.beside("second")).expect("make a directory");
+    let second = Plugin::start(cluster.command(process::binary()), "controller", &cluster.beside("second"));
+    let id = first.create(&request("pvc-source", &[])).volume_id;
+    first.expand(&id, 128 * MIB);
+    tree::make(&all.join("pvc-source"), 5000, 1).expect("make a tree");
+    let request = restoring("pvc-copy", &first.snapshot(&id, "snapshot").snapshot_id);
+    let (encoded, pid) = (request.encode_to_vec(), first.daemon.child.id());
+    let names = || fs::read_dir(&all).expect("list").map(|it| it.expect("an entry").file_name().display().to_string());
+    let staging = std::thread::scope(|scope| {
+        let call = scope.spawn(|| first.exchange(CREATE, &encoded));
+        let staging =
+            poll("the restore has begun", HANGS, || names().find(|it| all.join(it).join("unfinished").exists()));
+        process::signal(pid, libc::SIGSTOP);
+        // A root cannot be removed, so the removal of the partial result will stop half-way.
+        let pinned =
+            cluster.cairn(&["directory", "snapshot", "create", &format!("/kubernetes/{staging}/unfinished"), "pin"]);
+        let meanwhile = second.exchange(CREATE, &encoded).map_err(|status| status.code());
+        process::signal(pid, libc::SIGKILL);
+        assert!(call.join().is_err(), "the first call gets no answer");
+        pinned.must_succeed("take a snapshot");
+        assert_eq!(meanwhile, Err(Code::Aborted));
+        staging
+    });
+    first.daemon.kill();
+    poll("the partial result has lost the name by which its maker would publish it", HANGS, || {
+        assert!(second.exchange(CREATE, &encoded).is_err() && !all.join("pvc-copy").exists());
+        (!all.join(&staging).join("unfinished").exists()).then_some(())
+    });
+    run(&cluster, &format!("directory snapshot delete /kubernetes/{staging}/discarded pin"));
+    assert_eq!(second.create(&request).capacity_bytes, 128 * MIB);
+    assert!(tree::compare(&all.join("pvc-source"), &all.join("pvc-copy")) > 5000);
+    assert_eq!(names().count(), 2, "no temporary directory is left");
 }
 
 #[test]

@@ -82,11 +82,23 @@ impl Controller {
     /// Makes the directory `path` from a snapshot. It gets that name when it is complete.
     pub(super) async fn restore_directory(&self, snapshot: &DirectorySnapshot, path: &str) -> Result<()> {
         let request = RestoreRequest { snapshot, file: &[], to: Some(path), overwrite: false };
+        self.check_not_restoring(request, path).await?;
         match Box::pin(directory_snapshots::restore(&self.local, request, std::future::pending())).await {
             Ok(done) => tracing::info!("restored {} files and directories to {path}", done.restored),
             // Another controller was faster.
             Err(cairn_admin::Error::Exists(_)) if if_found(self.directory(path).await)?.is_some() => {}
-            Err(error) => return Err(error.into()),
+            Err(error) => {
+                self.check_not_restoring(request, path).await?;
+                return Err(error.into());
+            }
+        }
+        Ok(())
+    }
+
+    /// After any other code, Kubernetes may forget a volume that another controller is still making.
+    async fn check_not_restoring(&self, request: RestoreRequest<'_>, path: &str) -> Result<()> {
+        if directory_snapshots::is_restoring(&self.local, request).await? {
+            return Err(Error::new(Code::Aborted, format!("an earlier restore to {path} has not ended yet")));
         }
         Ok(())
     }

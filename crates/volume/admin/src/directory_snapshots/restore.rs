@@ -1,6 +1,6 @@
 //! Brings back a file or a tree of a snapshot as clones, which copy no data.
 
-use super::staging::{self, Staging};
+use super::staging::{self, Staging, UNFINISHED};
 use super::{DirectorySnapshot, former_path, names_within, node_at};
 use crate::directories::{attr, explained, is, joined, names_of, walk};
 use crate::file_clones::described;
@@ -16,9 +16,6 @@ use futures::FutureExt;
 use serde::Serialize;
 use std::io::ErrorKind;
 use utoipa::ToSchema;
-
-/// The name of the result within its staging directory.
-const UNFINISHED: &[u8] = b"unfinished";
 
 /// What to restore, and where to.
 #[derive(Clone, Copy, Debug)]
@@ -62,6 +59,12 @@ struct Resolved {
 /// Fails where [`restore`] would because of a path, and changes nothing.
 pub async fn plan_restore(local: &Local, request: RestoreRequest<'_>) -> Result<Restoration> {
     Resolved::new(local, request).await?.plan(local).await
+}
+
+/// True while [`restore`] would wait for another one to the same path, or for the session of one that has died.
+pub async fn is_restoring(local: &Local, request: RestoreRequest<'_>) -> Result<bool> {
+    let Resolved { parent, name, .. } = Resolved::new(local, request).await?;
+    staging::has_claim(local, parent, &name).await
 }
 
 /// Restores a file or a tree. The result gets its name when it is complete. A failure leaves nothing, and neither does

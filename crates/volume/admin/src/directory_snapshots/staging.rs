@@ -10,7 +10,7 @@ use crate::{Error, Local, Result, keys, table};
 use cairn_env_real::runtime;
 use cairn_service::{Batch, Record, Store};
 use cairn_types::InodeId;
-use cairn_wire::mds::{MdsError, MdsRequest};
+use cairn_wire::mds::{MdsError, MdsRequest, RenameMode};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use std::io::ErrorKind;
@@ -19,6 +19,9 @@ use std::time::Duration;
 const PREFIX: &str = "restores/";
 const RUNNING: &str = "/running";
 const NAME_PREFIX: &str = ".cairn-restore-";
+/// The name of the result within the directory, and its name while it is being removed.
+pub(super) const UNFINISHED: &[u8] = b"unfinished";
+const DISCARDED: &[u8] = b"discarded";
 /// The wait for a claim outlasts the session of a process that has died.
 const CLAIM_ATTEMPTS_MAX: usize = 150;
 const CLAIM_PAUSE: Duration = Duration::from_millis(200);
@@ -50,7 +53,7 @@ impl Staging {
         path: &str,
         check_stop: &dyn Fn() -> Result<()>,
     ) -> Result<Self> {
-        let key = format!("{PREFIX}{}-{}", parent.0, hex(&Sha256::digest(name)));
+        let key = key_of(parent, name);
         for _ in 0..CLAIM_ATTEMPTS_MAX {
             if let Some(staging) = Self::try_claim(local, &key).await? {
                 return Ok(staging);
@@ -107,12 +110,23 @@ impl Staging {
         removed.and(released)
     }
 
+    /// Renames the result before it is emptied. An earlier holder that has stalled since its last look at the claim
+    /// then moves all of it into place, or nothing.
+    async fn discard(&self, parent: InodeId) -> std::result::Result<(), MdsError> {
+        let (name, new_name, mode) = (UNFINISHED.to_vec(), DISCARDED.to_vec(), RenameMode::NoReplace);
+        match self.local.client.call(MdsRequest::Rename { parent, name, new_parent: parent, new_name, mode }).await {
+            Err(error) if !is(&error, ErrorKind::NotFound) && !is(&error, ErrorKind::AlreadyExists) => Err(error),
+            _ => Ok(()),
+        }
+    }
+
     async fn remove(&self) -> Result<()> {
         let Some(stored) = self.store.get::<StagingRecord>(&self.key).await? else { return Ok(()) };
         // Otherwise the record may be that of the next holder.
         self.check_claim().await?;
         let (parent, name) = (InodeId(stored.value.parent), stored.value.name);
         if let Some(inode) = stored.value.inode {
+            self.discard(InodeId(inode)).await.map_err(|error| explained(error, &name))?;
             return remove_by_inode(&self.local, (parent, name.as_str()), InodeId(inode)).await.map(drop);
         }
         let not_ours = [ErrorKind::NotFound, ErrorKind::NotADirectory, ErrorKind::DirectoryNotEmpty];
@@ -121,6 +135,16 @@ impl Staging {
             _ => Ok(()),
         }
     }
+}
+
+fn key_of(parent: InodeId, name: &[u8]) -> String {
+    format!("{PREFIX}{}-{}", parent.0, hex(&Sha256::digest(name)))
+}
+
+/// True while a session has the claim on `name` in `parent`.
+pub(super) async fn has_claim(local: &Local, parent: InodeId, name: &[u8]) -> Result<bool> {
+    let claim = format!("{}{RUNNING}", key_of(parent, name));
+    Ok(keys::store(local).get::<Mark>(&claim).await?.is_some())
 }
 
 /// Says what a restore of `path` needs, if a quota has refused it.
