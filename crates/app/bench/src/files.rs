@@ -31,11 +31,13 @@ const MOUNT_WAIT_MAX: Duration = Duration::from_secs(30);
 const THREADS: [usize; 2] = [1, 8];
 /// The stores have this size, and more for each percent of the files.
 const STORE_SIZE_MIB: usize = 512;
-const STORE_SIZE_MIB_PER_PERCENT: usize = 3;
+const STORE_SIZE_MIB_PER_PERCENT: usize = 6;
 /// The percentage of each rate that is to remain with ten times the files.
 const TENFOLD_TARGET: f64 = 80.0;
 
 type Operation = fn(&Path) -> io::Result<()>;
+/// What one thread does in its directory during a phase.
+type Step<'a> = &'a (dyn Fn(&Path) -> io::Result<()> + Sync);
 
 /// The operations on empty files, in the order in which they run.
 const OPERATIONS: [Operation; 4] = [
@@ -74,11 +76,11 @@ pub fn run(context: &Context, args: &BenchArgs) -> Result<Report> {
     let all_options: Vec<Option<&str>> = [None].into_iter().chain(args.mount_options.as_deref().map(Some)).collect();
     let mut lines = Vec::new();
     for threads in THREADS.into_iter().filter(|_| args.has_part(Part::Rates)) {
-        let theirs = peer.as_deref().map(|peer| rates(peer, percent, threads, || Ok(()), || Ok(()))).transpose()?;
+        let theirs = peer.as_deref().map(|peer| rates(peer, percent, threads, || Ok(()))).transpose()?;
         for &options in &all_options {
             let on_mount = |percent| {
                 let mut mount = Mount::new(&dir, options)?;
-                rates(&mount.path.clone(), percent, threads, || mount.restart(), || Ok(()))
+                rates(&mount.path.clone(), percent, threads, || mount.restart())
             };
             let suffix = suffix_of(threads, options);
             let is_async = options.is_some_and(|list| list.split(',').any(|option| option == "async-metadata"));
@@ -144,38 +146,53 @@ fn kept_lines(suffix: &str, target: f64, rates: &[f64], base: &[f64]) -> Vec<Lin
 }
 
 /// The rate of each of the [`PHASES`] with `percent` of the files. Every thread has a directory of its own below
-/// `root`. `forget` empties the caches of the file system's client, and `prepare` runs before each phase.
-fn rates(
-    root: &Path,
+/// `root`. `forget` empties the caches of the file system's client.
+fn rates(root: &Path, percent: usize, threads: usize, forget: impl FnMut() -> Result<()>) -> Result<Vec<f64>> {
+    Ok(rates_in_turns(&[root.to_owned()], percent, threads, forget, |_| Ok(()))?.remove(0))
+}
+
+/// The [`rates`] in each of `roots`, which take turns in each phase. `prepare` gets the index of the next one.
+fn rates_in_turns(
+    roots: &[PathBuf],
     percent: usize,
     threads: usize,
     mut forget: impl FnMut() -> Result<()>,
-    prepare: impl Fn() -> Result<()>,
-) -> Result<Vec<f64>> {
-    let dir_of = |thread| root.join(format!("cairn-bench-{}-{thread}", std::process::id()));
-    let dirs: Vec<PathBuf> = (0..threads).map(dir_of).collect();
-    dirs.iter().try_for_each(fs::create_dir).with_context(|| format!("create a directory in {}", root.display()))?;
+    prepare: impl Fn(usize) -> Result<()>,
+) -> Result<Vec<Vec<f64>>> {
+    let mut dirs = Vec::new();
+    for root in roots {
+        for thread in 0..threads {
+            let dir = root.join(format!("cairn-bench-{}-{thread}", std::process::id()));
+            fs::create_dir(&dir).with_context(|| format!("create a directory in {}", root.display()))?;
+            dirs.push(dir);
+        }
+    }
     let [file_count, entry_count] = [FILES, TREE_ENTRIES].map(|count| count * percent / 100 / threads);
-    let (tree, mut rates) = (Tree::generate(entry_count), Vec::new());
-    let mut measure = |count: usize, work: &(dyn Fn(&Path) -> io::Result<()> + Sync)| -> Result<()> {
-        prepare()?;
-        let what = format!("{} in {}", PHASES[rates.len()].0, root.display());
-        rate(&dirs, count, work).context(what).map(|rate| rates.push(rate))
+    let (tree, mut rates) = (Tree::generate(entry_count), vec![Vec::<f64>::new(); roots.len()]);
+    // The steps of one turn follow each other at once, so that a later one finds the caches of an earlier one.
+    let mut measure = |count: usize, steps: &[Step<'_>]| -> Result<()> {
+        for (index, own) in dirs.chunks(threads).enumerate() {
+            for step in steps {
+                prepare(index)?;
+                let what = format!("{} in {}", PHASES[rates[index].len()].0, roots[index].display());
+                rates[index].push(rate(own, count, *step).context(what)?);
+            }
+        }
+        Ok(())
     };
     let mut run = || {
         for operation in OPERATIONS {
             std::thread::sleep(CACHE_TIME);
-            measure(file_count, &|dir| on_each_file(dir, file_count, operation))?;
+            measure(file_count, &[&|dir: &Path| on_each_file(dir, file_count, operation)])?;
         }
-        measure(entry_count, &|dir| tree.untar(dir))?;
+        measure(entry_count, &[&|dir: &Path| tree.untar(dir)])?;
         forget()?;
         nix::unistd::sync();
         std::thread::sleep(CACHE_TIME);
         suite::drop_caches("3");
-        measure(entry_count, &|dir| tree.list(dir))?;
-        measure(entry_count, &|dir| tree.read(dir))?;
-        measure(entry_count, &|dir| tree.read(dir))?;
-        measure(entry_count, &|dir| fs::remove_dir_all(dir))
+        let read = |dir: &Path| tree.read(dir);
+        let steps: [Step<'_>; 4] = [&|dir: &Path| tree.list(dir), &read, &read, &|dir: &Path| fs::remove_dir_all(dir)];
+        measure(entry_count, &steps)
     };
     run().inspect_err(|_| dirs.iter().for_each(|dir| drop(fs::remove_dir_all(dir))))?;
     Ok(rates)
@@ -186,7 +203,7 @@ fn on_each_file(dir: &Path, count: usize, operation: Operation) -> io::Result<()
 }
 
 /// Entries per second, when `work` handles `count` of them in each directory, all directories at once.
-fn rate(dirs: &[PathBuf], count: usize, work: &(dyn Fn(&Path) -> io::Result<()> + Sync)) -> io::Result<f64> {
+fn rate(dirs: &[PathBuf], count: usize, work: Step<'_>) -> io::Result<f64> {
     let begun = Instant::now();
     std::thread::scope(|scope| {
         let threads: Vec<_> = dirs.iter().map(|dir| scope.spawn(move || work(dir))).collect();

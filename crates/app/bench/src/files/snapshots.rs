@@ -1,6 +1,6 @@
 //! The part `snapshots` of the suite: what snapshots of directories cost, each figure beside another of the same run.
 
-use super::{CONTENT, Mount, THREADS, kept_lines, rates, suffix_of};
+use super::{CONTENT, Mount, THREADS, kept_lines, rates_in_turns, suffix_of};
 use crate::report::{Goal, Line};
 use anyhow::{Context as _, Result};
 use cairn_admin::directories::{self, NewDirectory};
@@ -37,6 +37,10 @@ const WRITE_TIME: Duration = Duration::from_millis(200);
 const KEPT_SNAPSHOTS: usize = 24;
 /// The rates are measured with this fraction of the files of the part `rates`.
 const RATES_DIVISOR: usize = 5;
+/// A phase takes a fraction of a second, so one ratio says little.
+const RATE_PAIRS: usize = 5;
+/// In this time the mount commits what the turn before has deferred.
+const SETTLE_TIME: Duration = Duration::from_millis(120);
 const RATES_TARGET: f64 = 80.0;
 
 /// Takes snapshots, each with a new name.
@@ -82,19 +86,54 @@ pub(super) fn lines(context: &Context, dir: &Path, percent: usize, all_options: 
     for threads in THREADS {
         for (number, options) in all_options.iter().copied().enumerate() {
             let (mut mount, name) = (Mount::new(dir, options)?, format!("snapshots-rates-{threads}-{number}"));
-            let (root, path, percent) = (mount.path.join(&name), format!("/{name}"), percent.div_ceil(RATES_DIVISOR));
-            fs::create_dir(&root)?;
-            let without = rates(&root, percent, threads, || mount.restart(), || Ok(()))?;
-            mount.restart()?;
-            taker.take_several(&path, KEPT_SNAPSHOTS, Duration::ZERO)?;
-            // Files that are newer than the newest snapshot would cost nothing.
-            let another = || taker.take_several(&path, 1, Duration::ZERO);
-            let with = rates(&root, percent, threads, || mount.restart(), another)?;
+            let (with, without) = paired_rates(&taker, &mut mount, &name, percent.div_ceil(RATES_DIVISOR), threads)?;
             let suffix = format!("{}, {KEPT_SNAPSHOTS} snapshots", suffix_of(threads, options));
             lines.extend(kept_lines(&suffix, RATES_TARGET, &with, &without));
         }
     }
     Ok(lines)
+}
+
+/// Directories take turns in pairs, and each kind goes first in every other pair.
+fn has_snapshots(index: usize) -> bool {
+    matches!(index % 4, 1 | 2)
+}
+
+/// The rates with snapshots and without, in directories whose names begin with `name`.
+fn paired_rates(
+    taker: &Taker<'_>,
+    mount: &mut Mount,
+    name: &str,
+    percent: usize,
+    threads: usize,
+) -> Result<(Vec<f64>, Vec<f64>)> {
+    let take = |index: usize, count: usize| match has_snapshots(index) {
+        true => taker.take_several(&format!("/{name}-{index}"), count, Duration::ZERO),
+        false => Ok(()),
+    };
+    let roots = Vec::from_iter((0..2 * RATE_PAIRS).map(|index| mount.path.join(format!("{name}-{index}"))));
+    for (index, root) in roots.iter().enumerate() {
+        fs::create_dir(root)?;
+        take(index, KEPT_SNAPSHOTS)?;
+    }
+    // Files that are newer than the newest snapshot would cost nothing.
+    let prepare = |index: usize| {
+        std::thread::sleep(SETTLE_TIME);
+        take(index, 1)
+    };
+    let rates = rates_in_turns(&roots, percent, threads, || mount.restart(), prepare)?;
+    Ok((0..rates[0].len()).map(|phase| median_pair(&rates, phase)).unzip())
+}
+
+/// The rates with snapshots and without of the pair that has the median ratio in a phase.
+fn median_pair(rates: &[Vec<f64>], phase: usize) -> (f64, f64) {
+    let with = (0..rates.len()).filter(|index| has_snapshots(*index));
+    median_by_ratio(with.map(|index| (rates[index][phase], rates[index ^ 1][phase])).collect())
+}
+
+fn median_by_ratio(mut pairs: Vec<(f64, f64)>) -> (f64, f64) {
+    pairs.sort_by(|one, other| (one.0 / one.1).total_cmp(&(other.0 / other.1)));
+    pairs[pairs.len() / 2]
 }
 
 /// Makes `count` directories of empty files below `path`. A mount would take minutes for that.
@@ -169,8 +208,7 @@ async fn time_line(taker: &Taker<'_>, local: &Local, files: usize) -> Result<Lin
     for _ in 0..ROUNDS {
         rounds.push((taker.take(local, LARGE).await?, taker.take(local, SMALL).await?));
     }
-    rounds.sort_by(|one, other| (one.0 / one.1).total_cmp(&(other.0 / other.1)));
-    let (large, small) = rounds[ROUNDS / 2];
+    let (large, small) = median_by_ratio(rounds);
     let note = format!("{large:.1} ms at {files} files against {small:.1} ms at {FILES_PER_DIRECTORY}");
     Ok(Line::new("snapshots: time of one in a large tree", large / small, "x", Goal::AtMost, TIME_TARGET, note))
 }
@@ -208,4 +246,13 @@ fn longest_write(file: &File, meanwhile: impl FnOnce() -> Result<()>) -> Result<
         let longest = writer.join().expect("a thread does not panic").context("write during the snapshots");
         outcome.and(longest).map(milliseconds)
     })
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn each_rate_with_snapshots_is_held_against_its_neighbor_without() {
+        let rates = [100.0, 10.0, 160.0, 200.0, 50.0, 49.0].map(|rate| vec![rate]);
+        assert_eq!(super::median_pair(&rates, 0), (160.0, 200.0));
+    }
 }
