@@ -55,6 +55,7 @@ fn seeds() -> Seeds {
         atime_ns: 3,
         mtime_ns: 4,
         key: None,
+        storage: None,
         target: Vec::new(),
         xattrs: vec![(b"user.a".to_vec(), b"b".to_vec())],
     };

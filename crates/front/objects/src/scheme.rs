@@ -2,6 +2,7 @@
 
 use crate::catalog::Catalog;
 use cairn_admin::placement::{Layout, Placement};
+use cairn_admin::protection::Protection;
 use cairn_export::Cluster;
 use cairn_service::{Error, Local, Record};
 use cairn_types::{InodeId, Redundancy};
@@ -98,6 +99,16 @@ impl Catalog {
             store.commit(self.audit.clone().put(SCHEME, &scheme)).await?;
         }
         Ok(())
+    }
+
+    /// How the store protects new objects.
+    pub async fn protection(&self, local: &Local) -> cairn_admin::Result<Protection> {
+        let template = self.layout().await?.and_then(|layout| layout.template);
+        let template = template_settings(&local.cluster, template.as_deref()).await?;
+        let scheme = self.handle.store().get::<Scheme>(SCHEME).await?.map(|it| it.value.settings());
+        // The store does not inherit an encoding.
+        let root = Protection { encoding: None, ..Protection::of_inode(&local.client, InodeId::ROOT).await? };
+        Ok(root.with(&template).with(&scheme.unwrap_or_default()))
     }
 
     /// The scheme, if one was set, and how many of `shards` have not converted what they had at that time.

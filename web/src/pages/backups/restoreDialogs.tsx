@@ -33,8 +33,13 @@ export function RestoreFiles({ pathHex = "", isDirectory = true, ...subject }: F
   const { target, backup } = subject;
   const whole = backup.volume === "/" ? "/restored" : backup.volume;
   const place = useDestination({ root: backup.volume, fileHex: pathHex, isDirectory, whole });
-  const salvage = useField(false);
-  const options = { to: place.to, overwrite: place.overwrite, salvage: salvage.value };
+  const [replicas, salvage] = [useField(""), useField(false)];
+  const options = {
+    to: place.to,
+    overwrite: place.overwrite,
+    replicas: replicas.value || undefined,
+    salvage: salvage.value,
+  };
   return (
     <ActionDialog
       title={`Restore ${place.former}`}
@@ -47,6 +52,7 @@ export function RestoreFiles({ pathHex = "", isDirectory = true, ...subject }: F
     >
       <p>It comes back as it was in the backup, and gets its name when it is complete.</p>
       {place.fields}
+      <TextField label="Replicas" placeholder="As it had" {...replicas} />
       <Checkbox label={SALVAGE} {...salvage} />
     </ActionDialog>
   );

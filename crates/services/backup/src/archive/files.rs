@@ -5,7 +5,7 @@ use super::catalogue::{Catalogue, Chunk, Scan};
 use super::reading::{BATCH_SIZE_MAX, Batches, ITEM_OVERHEAD, Item, Reading};
 use super::{header, malformed};
 use crate::format::rows::{DirectoryHeader, INODES, numbered};
-use crate::format::{Entry, Node, Value};
+use crate::format::{Entry, Node, StorageAttributes, Value};
 use crate::{Error, Result};
 use cairn_admin::Error::{Invalid, NotFound};
 use cairn_wire::mds::InodeKind;
@@ -64,6 +64,7 @@ pub(crate) struct Folder {
     pub parent: usize,
     pub name: Vec<u8>,
     pub key: Option<KeyId>,
+    pub storage: Option<StorageAttributes>,
 }
 
 /// A name: the index of its folder, itself, and its inode.
@@ -81,7 +82,7 @@ pub(crate) struct Tree<'a> {
 
 impl<'a> Tree<'a> {
     pub async fn read(reading: &Reading<'_>, catalogue: &'a Catalogue<'a>, top: &Located, path: &str) -> Result<Self> {
-        let folder = |(parent, name, inode): Name| Folder { inode, parent, name, key: None };
+        let folder = |(parent, name, inode): Name| Folder { inode, parent, name, key: None, storage: None };
         let top_file = (top.node.kind != InodeKind::Directory).then_some(top.inode);
         let mut tree = Self { catalogue, folders: vec![folder((0, Vec::new(), 0))], top_file, path: path.to_owned() };
         tree.folders.extend(top_file.is_none().then(|| folder((0, TOP.to_vec(), top.inode))));
@@ -102,6 +103,7 @@ impl<'a> Tree<'a> {
         for first in (1..tree.folders.len()).step_by(LOOKUPS_MAX) {
             for (index, node) in tree.folder_nodes(reading, first).await? {
                 tree.folders[index].key = node.key;
+                tree.folders[index].storage = node.storage;
             }
         }
         Ok(tree)

@@ -1,5 +1,6 @@
 //! What is stored on a target: `docs/formats/backup.md`. The parsers take any bytes.
 
+pub(crate) mod attributes;
 mod blocks;
 mod bundle;
 mod catalogue;
@@ -8,6 +9,7 @@ mod index;
 mod manifest;
 pub(crate) mod rows;
 
+pub use attributes::StorageAttributes;
 pub(crate) use blocks::Blocks;
 pub use bundle::Bundle;
 pub use catalogue::{CataloguePage, Content, RowRef};

@@ -1,5 +1,6 @@
 //! The tables of a catalogue. Numbers in keys are big-endian, so that keys sort by them.
 
+use super::StorageAttributes;
 use super::codec::{Reader, put_bytes, put_number};
 use cairn_objects::Version;
 use cairn_wire::mds::encryption::KeyId;
@@ -19,6 +20,8 @@ pub(crate) const PENDING: u8 = b't';
 
 /// Bytes of the key of an object.
 const OBJECT_KEY_MAX: usize = 1024;
+/// This bit of the kind of an inode says that its storage attributes follow.
+const HAS_STORAGE: u8 = 0x80;
 /// Each is stored as its position here.
 const KINDS: [InodeKind; 7] = [
     InodeKind::File,
@@ -107,6 +110,8 @@ pub struct Node {
     pub mtime_ns: u64,
     /// The master key that encrypted it in its cluster.
     pub key: Option<KeyId>,
+    /// Only files and directories have any. Without them, a restore gives it those of its parent.
+    pub storage: Option<StorageAttributes>,
     /// The text of a symbolic link.
     pub target: Vec<u8>,
     /// Names and values of its extended attributes, which include ACLs and the flags of chattr(1).
@@ -117,7 +122,8 @@ impl Node {
     /// The value of its row.
     pub fn encode(&self) -> Vec<u8> {
         let kind = KINDS.iter().position(|kind| *kind == self.kind).expect("no directory has a volume");
-        let mut out = vec![kind as u8];
+        let mut out = vec![kind as u8 | self.storage.map_or(0, |_| HAS_STORAGE)];
+        out.extend(self.storage.into_iter().flat_map(StorageAttributes::encode));
         let shorts = [self.mode, self.uid, self.gid, self.nlink, self.rdev].map(u64::from);
         shorts.into_iter().chain([self.atime_ns, self.mtime_ns]).for_each(|number| put_number(&mut out, number));
         put_bytes(&mut out, self.key.as_ref().map_or(&[][..], |key| &key.0[..]));
@@ -132,8 +138,10 @@ impl Node {
     /// The inverse of [`Node::encode`].
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let mut reader = Reader(bytes);
+        let [kind] = reader.array::<1>()?;
         let mut node = Self {
-            kind: *KINDS.get(usize::from(reader.array::<1>()?[0]))?,
+            kind: *KINDS.get(usize::from(kind & !HAS_STORAGE))?,
+            storage: if kind & HAS_STORAGE == 0 { None } else { Some(StorageAttributes::decode(reader.array()?)?) },
             mode: reader.short().filter(|mode| *mode <= 0o7777)?,
             uid: reader.short()?,
             gid: reader.short()?,
@@ -196,7 +204,20 @@ pub(crate) mod tests {
     pub fn node(kind: InodeKind) -> Node {
         let target = if kind == InodeKind::Symlink { b"/etc".to_vec() } else { Vec::new() };
         let (key, xattrs) = (None, Vec::new());
-        Node { kind, mode: 0o640, uid: 1, gid: 2, nlink: 1, rdev: 0, atime_ns: 3, mtime_ns: 4, key, target, xattrs }
+        Node {
+            kind,
+            mode: 0o640,
+            uid: 1,
+            gid: 2,
+            nlink: 1,
+            rdev: 0,
+            atime_ns: 3,
+            mtime_ns: 4,
+            key,
+            storage: None,
+            target,
+            xattrs,
+        }
     }
 
     #[test]
@@ -208,6 +229,9 @@ pub(crate) mod tests {
         assert_eq!(Node::decode(bytes), Some(link.clone()));
         assert_eq!(Node::decode(&bytes[..bytes.len() - 1]), None);
         assert_eq!(Node::decode(&Node { kind: InodeKind::File, ..link }.encode()), None);
+        let file = Node { storage: Some(crate::format::attributes::tests::encoded()), ..node(InodeKind::File) };
+        assert!(file.encode().starts_with(b"\x80\x03\x02\x04\x02\x02\x01\x17\xa0\x03"));
+        assert_eq!(Node::decode(&file.encode()), Some(file));
     }
 
     #[test]

@@ -2,10 +2,10 @@
 
 use super::{NewRestore, Order};
 use crate::archive::versions::Selection;
-use crate::format::{Manifest, Series, SnapshotRecord, SourceKind};
+use crate::format::{Manifest, Series, SnapshotRecord, SourceKind, VolumeSettings};
 use crate::tasks::archive::save::{Origin, Save};
 use crate::tasks::archive::{buckets, needs_key, restore_bucket, restore_directory};
-use crate::tasks::{Task, save};
+use crate::tasks::{Task, restore, save};
 use cairn_admin::directory_snapshots::{self, names_within};
 use cairn_admin::jobs::Job;
 use cairn_admin::{Error, Local, Result, attributes, backup_jobs, directories, keys};
@@ -145,7 +145,12 @@ impl NewRestore {
         let has = |kind: SourceKind| chosen.iter().any(|it| it.id.series.kind == kind);
         let is_one = |kind: SourceKind| !self.all && chosen.len() == 1 && has(kind);
         let (has_path, has_objects) = (self.path.is_some() || self.path_hex.is_some(), self.selects_objects());
+        let overrides = self.overriding(VolumeSettings::default());
+        restore::placement(&overrides)?;
         let problem = match () {
+            () if overrides != VolumeSettings::default() && is_one(SourceKind::Bucket) => {
+                "a bucket has the replicas, failure domain and tier of the S3 store; see `cairn s3 set`"
+            }
             () if (has_path || self.to.is_some()) && !is_one(SourceKind::Directory) => {
                 "a path goes with the backup of one directory"
             }
@@ -201,7 +206,8 @@ impl NewRestore {
         let (backup, overwrite, salvage) = (manifest.id.clone(), self.overwrite, self.salvage);
         if manifest.id.series.kind == SourceKind::Directory {
             let (within, to) = self.paths(manifest)?;
-            let task = restore_directory::Restore { backup, within, to, overwrite, salvage };
+            let overrides = self.overriding(VolumeSettings::default());
+            let task = restore_directory::Restore { backup, within, to, overwrite, salvage, overrides };
             task.check(local, task.within.is_empty()).await?;
             return Ok(Task::RestoreDirectory(task));
         }
@@ -272,6 +278,8 @@ mod tests {
         assert!(path.check_parts(&all[..1]).is_ok() && key.check_parts(&all[1..]).is_ok());
         assert!(path.check_parts(&all[1..]).is_err() && path.check_parts(&all).is_err());
         assert!(key.check_parts(&all[..1]).is_err());
+        let tier = NewRestore { tier: Some(1), ..Default::default() };
+        assert!(tier.check_parts(&all[..1]).is_ok() && tier.check_parts(&all[1..]).is_err());
         assert!(NewRestore { overwrite: true, ..Default::default() }.check_parts(&all[..1]).is_err());
     }
 }

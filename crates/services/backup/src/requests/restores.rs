@@ -3,9 +3,10 @@
 use super::archives::is_below;
 use super::check_counts;
 use crate::catalog::{self, Everything, Filter, Several, moment};
-use crate::format::{Manifest, Series};
+use crate::format::{Manifest, Series, VolumeSettings};
 use crate::omissions::{self, Omission};
 use crate::targets;
+use crate::tasks::archive::{buckets, restore_bucket};
 use crate::tasks::{self, Task, restore};
 use cairn_admin::backup_jobs::{self, BackupJob, Kind, State};
 use cairn_admin::jobs::Job;
@@ -37,7 +38,7 @@ pub struct NewRestore {
     pub before_ns: Option<u64>,
     /// Restores what can be read of a damaged backup, and zeros for the rest. The job then fails and lists the holes.
     pub salvage: bool,
-    /// Number of replicas, in place of the replicas or the encoding that the volume had.
+    /// Number of replicas, in place of the replicas or the encoding that the volume or the files had.
     pub replicas: Option<String>,
     /// A failure domain in place of the one that it had.
     pub failure_domain: Option<String>,
@@ -136,14 +137,19 @@ impl NewRestore {
         Ok(found)
     }
 
-    fn task(&self, manifest: Manifest) -> restore::Restore {
-        let mut settings = manifest.settings;
+    /// These settings with the replicas, the failure domain and the tier of the request, where it has them.
+    pub(super) fn overriding(&self, mut settings: VolumeSettings) -> VolumeSettings {
         if self.replicas.is_some() {
             (settings.replicas, settings.encoding) = (self.replicas.clone(), None);
         }
         settings.failure_domain = self.failure_domain.clone().or(settings.failure_domain);
         settings.tier = self.tier.or(settings.tier);
-        restore::Restore { backup: manifest.id, settings, salvage: self.salvage, suffix: self.suffix.clone() }
+        settings
+    }
+
+    fn task(&self, manifest: &Manifest) -> restore::Restore {
+        let (backup, settings) = (manifest.id.clone(), self.overriding(manifest.settings.clone()));
+        restore::Restore { backup, settings, salvage: self.salvage, suffix: self.suffix.clone() }
     }
 }
 
@@ -179,7 +185,7 @@ pub async fn restore(local: &Local, target: &str, new: &NewRestore) -> Result<Re
         }
         let task = match running.is_none() && names.insert(name.clone()) {
             true if kind.is_volume() => {
-                restore::check_name(local, &name).await.map(|()| Task::Restore(new.task(manifest)))
+                restore::check_name(local, &name).await.map(|()| Task::Restore(new.task(&manifest)))
             }
             true => new.archive_task(local, &manifest).await,
             false => {
@@ -202,6 +208,10 @@ pub async fn restore(local: &Local, target: &str, new: &NewRestore) -> Result<Re
             layout.require_writable(root, &restore::placement(&task.settings)?).map_err(|error| {
                 Error::Refused(format!("{name}: {error}; restore it with fewer replicas or a smaller failure domain"))
             })?;
+        }
+        if let Task::RestoreBucket(_) = &task {
+            let present = buckets(local).protection(local).await?;
+            warnings.extend(restore_bucket::weaker_store(present, &manifest.settings, &name)?);
         }
         let job = tasks::job(local, target, (&id.series, &name), &task);
         jobs.push(BackupJob { subject: format!("{name} from {id}"), bandwidth_limit: new.bandwidth_limit, ..job });

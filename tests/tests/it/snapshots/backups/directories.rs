@@ -87,6 +87,23 @@ fn change(root: &Path) -> Vec<u8> {
     fs::read(root.join("sub/moved")).expect("read")
 }
 
+/// Each file and directory gets its own attributes, and those that the cluster cannot give stop the restore.
+fn restore_attributes(cluster: &Cluster) {
+    let show = |path: &str| done(cluster, &format!("file show -p {path}")).replace(path, "");
+    done(cluster, "file set -p /data/sub replicas=2 tier=1 chunk-size=8M");
+    done(cluster, "file set -p /data/sub/nothing encoding=2+1");
+    done(cluster, "file set -p /data/empty failure-domain=rack");
+    done(cluster, "backup create --directory /data");
+    done(cluster, "backup restore /data --path sub --to /data/again");
+    for name in ["", "/nothing", "/link", "/moved"] {
+        let [copy, original] = ["again", "sub"].map(|it| show(&format!("/data/{it}{name}")));
+        assert_eq!(copy, original, "{name}");
+    }
+    refused(cluster, "backup restore /data --to /racks", 1, "needs 3 racks");
+    done(cluster, "backup restore /data --path empty --to /racks --failure-domain disk");
+    assert!(show("/racks").contains("failure-domain=disk"));
+}
+
 fn restore_parts(cluster: &Cluster, root: &Path) {
     done(cluster, "backup restore /data --path renamed/d000 --to /deep/part");
     check_tree(&cluster.mount().join("deep/part"), &describe(&root.join("renamed/d000")));
@@ -124,6 +141,7 @@ fn a_directory_comes_back_whole_and_in_part_and_later_backups_send_only_changes(
     let hole = seek(File::open(copy.join("sparse")).expect("open"), SeekFrom::Hole(0)).expect("a hole");
     assert!(hole < 8 << 20, "the first hole is at {hole}");
     restore_parts(&cluster, &root);
+    restore_attributes(&cluster);
 
     let listed = json(&cluster, "backup ls /data sub");
     let rows = listed.as_array().expect("a list").iter().map(|it| json!([it["name"], it["kind"]]));

@@ -5,6 +5,7 @@ use super::check;
 use super::model::{File, Input, MIB, Notes, ROOT, Target, draft, file, secret};
 use crate::browse::{Member, OpenArchive};
 use crate::catalog::Filter;
+use crate::format::attributes::tests::encoded;
 use crate::format::rows::tests::node;
 use crate::format::{Manifest, Node, SourceKind, version_key};
 use crate::keys::KeyMaterial;
@@ -46,9 +47,10 @@ fn versions() -> [(&'static str, Version, &'static str); 3] {
 }
 
 #[test]
-#[ignore = "writes the fixture, which never changes once it is released"]
+#[ignore = "writes the fixture, in its place or to CAIRN_FIXTURE_DIR; it never changes once it is released"]
 fn the_fixture_of_version_2_is_written() {
-    let (directory, first) = (fixture("backup-target-2"), draft(SourceKind::Directory, 1));
+    let directory = std::env::var_os("CAIRN_FIXTURE_DIR").map_or_else(|| fixture("backup-target-2"), PathBuf::from);
+    let first = draft(SourceKind::Directory, 1);
     std::fs::create_dir(&directory).unwrap();
     let key = std::fs::read(fixture(&format!("backup-target-1/keys/6b059508d85977444e715ecfee54ac36/{KEY}.json")));
     let write = async {
@@ -57,7 +59,7 @@ fn the_fixture_of_version_2_is_written() {
         let name = format!("keys/{}/{KEY}.json", first.id.series.cluster);
         target.repository.storage.put(name, key.unwrap()).await.unwrap();
         input.add(ROOT, b"a", 100, File { row: linked().encode(), ..file(b"first".to_vec()) });
-        input.add_empty(ROOT, b"sub", 101, &node(InodeKind::Directory));
+        input.add_empty(ROOT, b"sub", 101, &Node { storage: Some(encoded()), ..node(InodeKind::Directory) });
         input.link(101, b"b", 100, false);
         input.add_empty(101, b"link", 102, &node(InodeKind::Symlink));
         input.add(101, b"sparse", 103, sparse());

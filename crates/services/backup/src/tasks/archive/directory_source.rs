@@ -9,7 +9,7 @@ use crate::archive::malformed;
 use crate::archive::sending::{self, Opened, Pending};
 use crate::changes::extents_of;
 use crate::format::rows::{DirectoryHeader, INODES, UNLISTED, number_of, numbered};
-use crate::format::{Content, Entry, Node, Row, Value};
+use crate::format::{Content, Entry, Node, Row, StorageAttributes, Value};
 use crate::{Error, Result};
 use cairn_env::block::Extent;
 use cairn_export::Cluster;
@@ -233,6 +233,23 @@ impl DirectorySource {
         }
     }
 
+    /// None for a directory or an empty file that was removed after the snapshot.
+    async fn storage(&self, node: &SnapshotNode) -> Result<Option<StorageAttributes>> {
+        if !matches!(node.attr.kind, InodeKind::File | InodeKind::Directory) {
+            return Ok(None);
+        }
+        let (namespace, inode) = (Namespace(&self.session.local), node.attr.inode);
+        let holder = |source: Source| match source {
+            Source::Packed { file, .. } | Source::Saved(file) => file,
+            Source::None | Source::Live { .. } => inode,
+        };
+        match namespace.storage(holder(node.source)).await? {
+            // It was removed just now, so a saved inode has its content.
+            None => namespace.storage(holder(self.cluster().snapshot_node(self.snapshot, inode).await?.source)).await,
+            found => Ok(found),
+        }
+    }
+
     async fn describe(&self, node: &SnapshotNode) -> Result<Node> {
         let (snapshot, inode, attr) = (self.snapshot, node.attr.inode, &node.attr);
         let (mut target, mut xattrs) = (Vec::new(), Vec::new());
@@ -254,6 +271,7 @@ impl DirectorySource {
             atime_ns: attr.atime_ns,
             mtime_ns: attr.mtime_ns,
             key: node.key,
+            storage: self.storage(node).await?,
             target,
             xattrs,
         })

@@ -5,13 +5,14 @@
 //! an encrypted file whose directory is not.
 
 use super::namespace::{Namespace, PRIVATE_MODE, Spot, attributes_of};
-use crate::Result;
+use super::placement::Placer;
 use crate::access::{FileSession, OpenFile};
 use crate::archive::files::{Files, LOOKUPS_MAX, Tree, flags_of};
 use crate::archive::malformed;
 use crate::archive::reading::{Batches, Destination, Feed, Item, Reading};
 use crate::format::rows::number_of;
-use crate::format::{Blocks, Node};
+use crate::format::{Blocks, Node, StorageAttributes};
+use crate::{Error, Result};
 use cairn_admin::attributes::{self, AttributeChange};
 use cairn_admin::quotas::{self, Quota};
 use cairn_admin::{directories, keys};
@@ -41,13 +42,23 @@ pub(super) struct FileWriter<'a> {
     tree: &'a Tree<'a>,
     /// The name of the key that stands in for those that the cluster lacks.
     spare_key: Option<String>,
-    /// What each folder of the tree has become, and whether that is encrypted.
-    folders: Vec<(InodeId, bool)>,
+    /// What each folder of the tree has become.
+    folders: Vec<Directory>,
+    /// None once the result is complete, since it may be immutable then.
+    placer: Option<Placer<'a>>,
     links: Mutex<BTreeMap<Option<KeyId>, InodeId>>,
     packs: PackWriter,
     /// Inode numbers that are reserved for this session.
     numbers: Mutex<Range<u64>>,
     allowance: Mutex<Allowance>,
+}
+
+/// A directory of the result, and what its new entries inherit.
+#[derive(Clone, Copy)]
+struct Directory {
+    inode: InodeId,
+    is_encrypted: bool,
+    storage: StorageAttributes,
 }
 
 /// What batches may still create. The metadata servers do not hold them to quotas, as they do single files.
@@ -113,20 +124,24 @@ impl<'a> FileWriter<'a> {
         tree: &'a Tree<'a>,
         staging: InodeId,
         spare_key: Option<String>,
+        placer: Option<Placer<'a>>,
     ) -> Result<Self> {
         let settings = attributes::get(&session.local, staging).await?;
-        let folders = vec![(staging, settings.iter().any(|(name, value)| name == "encryption" && value != "none"))];
+        let is_encrypted = settings.iter().any(|(name, value)| name == "encryption" && value != "none");
+        let storage = Namespace(&session.local).storage(staging).await?;
+        let storage = storage.ok_or_else(|| Error::refused("the unfinished result was deleted"))?;
+        let folders = vec![Directory { inode: staging, is_encrypted, storage }];
         let (packs, numbers) = (PackWriter::new(&session.local.cluster), Mutex::new(0..0));
         let covering = quotas::covering(&session.local, staging).await?;
         let mut allowance = Allowance::under(covering.iter().map(|(_, quota)| quota));
         allowance.files = allowance.files.saturating_sub(tree.folders.len() as u64);
         let (links, allowance) = (Mutex::default(), Mutex::new(allowance));
-        let mut writer = Self { session, tree, spare_key, folders, links, packs, numbers, allowance };
+        let mut writer = Self { session, tree, spare_key, folders, placer, links, packs, numbers, allowance };
         while writer.folders.len() < tree.folders.len() {
             let count = writer.folders.len();
             let ready = (count..tree.folders.len()).take_while(|index| tree.folders[*index].parent < count);
             let makes = stream::iter(ready).map(|index| writer.make_folder(index));
-            let made: Vec<(InodeId, bool)> = makes.buffered(CALLS_MAX).try_collect().await?;
+            let made: Vec<Directory> = makes.buffered(CALLS_MAX).try_collect().await?;
             writer.folders.extend(made);
         }
         Ok(writer)
@@ -136,12 +151,40 @@ impl<'a> FileWriter<'a> {
         Namespace(&self.session.local)
     }
 
-    async fn make_folder(&self, index: usize) -> Result<(InodeId, bool)> {
+    async fn make_folder(&self, index: usize) -> Result<Directory> {
         let folder = &self.tree.folders[index];
-        let (parent, is_inherited) = self.folders[folder.parent];
-        let made = self.namespace().directory((parent, &folder.name[..])).await?;
-        self.encrypt(&made, folder.key.filter(|_| !is_inherited)).await?;
-        Ok((made.inode, is_inherited || folder.key.is_some()))
+        let parent = self.folders[folder.parent];
+        let made = self.namespace().directory((parent.inode, &folder.name[..])).await?;
+        self.encrypt(&made, folder.key.filter(|_| !parent.is_encrypted)).await?;
+        let storage = self.set_storage(made.inode, folder.storage, parent.storage).await?;
+        Ok(Directory { inode: made.inode, is_encrypted: parent.is_encrypted || folder.key.is_some(), storage })
+    }
+
+    /// Returns the attributes that the inode has now.
+    async fn set_storage(
+        &self,
+        inode: InodeId,
+        former: Option<StorageAttributes>,
+        inherited: StorageAttributes,
+    ) -> Result<StorageAttributes> {
+        let Some(placer) = &self.placer else { return Ok(inherited) };
+        let wanted = placer.wanted(former, inherited);
+        placer.apply(inode, wanted, inherited).await.map(|()| wanted)
+    }
+
+    /// The directory of its first name.
+    fn parent(&self, item: &Item) -> Directory {
+        self.folders[item.names[0].0]
+    }
+
+    /// True for a file that a batch can create.
+    fn is_packable(&self, SmallFile { item, node, bytes }: &SmallFile<'_>) -> bool {
+        let Directory { is_encrypted, storage, .. } = self.parent(item);
+        node.kind == InodeKind::File
+            && !is_encrypted
+            && bytes.len() as u64 <= PACKED_SIZE_MAX
+            && !self.is_linked(item, node)
+            && self.placer.as_ref().is_none_or(|placer| placer.wanted(node.storage, storage) == storage)
     }
 
     /// Gives a new directory the key that its original had, or else that of the backup.
@@ -158,30 +201,30 @@ impl<'a> FileWriter<'a> {
     }
 
     async fn links_directory(&self, key: Option<KeyId>) -> Result<InodeId> {
-        let (mut known, (staging, is_inherited)) = (self.links.lock().await, self.folders[0]);
+        let (mut known, staging) = (self.links.lock().await, self.folders[0]);
         if let Some(directory) = known.get(&key) {
             return Ok(*directory);
         }
         let name = key.map_or_else(|| "plain".to_owned(), |key| key.to_string());
-        let parent = self.namespace().directory((staging, LINKS.as_bytes())).await?.inode;
+        let parent = self.namespace().directory((staging.inode, LINKS.as_bytes())).await?.inode;
         let made = self.namespace().directory((parent, name.as_bytes())).await?;
-        self.encrypt(&made, key.filter(|_| !is_inherited)).await?;
+        self.encrypt(&made, key.filter(|_| !staging.is_encrypted)).await?;
         known.insert(key, made.inode);
         Ok(made.inode)
     }
 
     fn spot<'n>(&self, (folder, name): &'n (usize, Vec<u8>)) -> Spot<'n> {
-        (self.folders[*folder].0, &name[..])
+        (self.folders[*folder].inode, &name[..])
     }
 
     fn is_linked(&self, item: &Item, node: &Node) -> bool {
-        node.nlink > 1 || item.names.len() > 1 || (node.key.is_some() && !self.folders[item.names[0].0].1)
+        node.nlink > 1 || item.names.len() > 1 || (node.key.is_some() && !self.parent(item).is_encrypted)
     }
 
     /// Makes one inode with all its names.
     async fn place(&self, item: &Item, node: &Node, data: Data<'_>) -> Result<()> {
         if !self.is_linked(item, node) {
-            return self.make(self.spot(&item.names[0]), node, data).await.map(drop);
+            return self.make(self.spot(&item.names[0]), self.parent(item).storage, node, data).await.map(drop);
         }
         let (namespace, directory) = (self.namespace(), self.links_directory(node.key).await?);
         let name = number_of(&item.key).ok_or_else(|| malformed(&item.key))?.to_string();
@@ -189,7 +232,7 @@ impl<'a> FileWriter<'a> {
         let inode = match namespace.lookup(complete).await? {
             Some(attr) => attr.inode,
             None => {
-                let inode = self.make((directory, unfinished.as_bytes()), node, data).await?;
+                let inode = self.make((directory, unfinished.as_bytes()), self.folders[0].storage, node, data).await?;
                 namespace.rename((directory, unfinished.as_bytes()), complete, RenameMode::Replace).await?;
                 inode
             }
@@ -198,7 +241,7 @@ impl<'a> FileWriter<'a> {
         links.buffer_unordered(FILES_MAX).try_collect().await
     }
 
-    async fn make(&self, spot: Spot<'_>, node: &Node, data: Data<'_>) -> Result<InodeId> {
+    async fn make(&self, spot: Spot<'_>, inherited: StorageAttributes, node: &Node, data: Data<'_>) -> Result<InodeId> {
         let (size, start) = match data {
             Data::Bytes(bytes) => (bytes.len() as u64, 0),
             Data::Feed(feed) => (feed.size, feed.start),
@@ -208,6 +251,9 @@ impl<'a> FileWriter<'a> {
             Some(attr) => (attr.inode, start),
             None => (self.namespace().create(spot, node).await?, 0),
         };
+        if node.kind == InodeKind::File && start == 0 {
+            self.set_storage(inode, node.storage, inherited).await?;
+        }
         if node.kind == InodeKind::File && size > 0 {
             let file = self.session.open_for_writing(inode).await?;
             match data {
@@ -295,15 +341,34 @@ impl<'a> FileWriter<'a> {
         try_join_all(xattrs).await.map(|_| refused)
     }
 
+    /// Packs files whose directories have the same attributes. Returns those that must be written one by one.
+    async fn pack_all<'f>(&self, files: &[&'f SmallFile<'f>]) -> Result<Vec<&'f SmallFile<'f>>> {
+        let pick =
+            |reply: &SmallFileReply| if let SmallFileReply::Described(it) = reply { Some(it.class) } else { None };
+        let class = self.ask(SmallFileRequest::Describe { inode: self.parent(files[0].item).inode }, pick).await?;
+        let Some(class) = class else { return Ok(files.to_vec()) };
+        let mut left = Vec::new();
+        for some in files.chunks(BATCH_MAX / 2) {
+            let refused = self.pack(class, some).await?;
+            if !refused.is_empty() {
+                // An earlier attempt has made them. Any other cause shows when they are written one by one.
+                try_join_all(refused.iter().map(|it| self.namespace().unlink(self.spot(&it.item.names[0])))).await?;
+                left.extend(self.pack(class, &refused).await?);
+            }
+        }
+        Ok(left)
+    }
+
     /// Removes the extra names, and gives the directories their attributes.
     pub async fn finish(&self, reading: &Reading<'_>) -> Result<()> {
-        let (namespace, staging) = (self.namespace(), self.folders[0].0);
+        let (namespace, staging) = (self.namespace(), self.folders[0].inode);
         if let Some(links) = namespace.lookup((staging, LINKS.as_bytes())).await? {
             directories::remove_by_inode(&self.session.local, (staging, LINKS), links.inode).await?;
         }
         for first in (1..self.folders.len()).step_by(LOOKUPS_MAX) {
             let nodes = self.tree.folder_nodes(reading, first).await?;
-            let sets = stream::iter(&nodes).map(|(index, node)| namespace.set_attributes(self.folders[*index].0, node));
+            let sets =
+                stream::iter(&nodes).map(|(index, node)| namespace.set_attributes(self.folders[*index].inode, node));
             sets.buffer_unordered(CALLS_MAX).try_collect::<()>().await?;
         }
         Ok(())
@@ -319,7 +384,7 @@ impl<'a> FileWriter<'a> {
         for first in (2..self.folders.len()).step_by(LOOKUPS_MAX) {
             let nodes = self.tree.folder_nodes(reading, first).await?;
             let sets =
-                stream::iter(&nodes).map(|(index, node)| self.namespace().set_flags(self.folders[*index].0, node));
+                stream::iter(&nodes).map(|(index, node)| self.namespace().set_flags(self.folders[*index].inode, node));
             sets.buffer_unordered(CALLS_MAX).try_collect::<()>().await?;
         }
         Ok(())
@@ -343,27 +408,13 @@ impl Destination for FileWriter<'_> {
         for &(item, bytes) in items {
             files.push(SmallFile { item, node: node_of(item)?, bytes });
         }
-        let pick =
-            |reply: &SmallFileReply| if let SmallFileReply::Described(it) = reply { Some(it.class) } else { None };
-        let class = self.ask(SmallFileRequest::Describe { inode: self.folders[0].0 }, pick).await?;
         let mut allowance = self.allowance.lock().await;
-        let (batched, mut single): (Vec<&SmallFile<'_>>, Vec<_>) = files.iter().partition(|it| {
-            let is_plain =
-                it.node.kind == InodeKind::File && it.node.key.is_none() && !self.folders[it.item.names[0].0].1;
-            allowance.take(it.bytes.len() as u64)
-                && class.is_some()
-                && is_plain
-                && it.bytes.len() as u64 <= PACKED_SIZE_MAX
-                && !self.is_linked(it.item, &it.node)
-        });
+        let (mut batched, mut single): (Vec<&SmallFile<'_>>, Vec<_>) =
+            files.iter().partition(|it| allowance.take(it.bytes.len() as u64) && self.is_packable(it));
         drop(allowance);
-        for (some, class) in batched.chunks(BATCH_MAX / 2).zip(class.into_iter().cycle()) {
-            let refused = self.pack(class, some).await?;
-            if !refused.is_empty() {
-                // An earlier attempt has made them. Any other cause shows when they are written one by one.
-                try_join_all(refused.iter().map(|it| self.namespace().unlink(self.spot(&it.item.names[0])))).await?;
-                single.extend(self.pack(class, &refused).await?);
-            }
+        batched.sort_by_key(|it| self.parent(it.item).storage.encode());
+        for alike in batched.chunk_by(|one, other| self.parent(one.item).storage == self.parent(other.item).storage) {
+            single.extend(self.pack_all(alike).await?);
         }
         let writes = stream::iter(single).map(|it| self.place(it.item, &it.node, Data::Bytes(it.bytes)));
         writes.buffer_unordered(FILES_MAX).try_collect().await

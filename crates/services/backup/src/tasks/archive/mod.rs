@@ -4,6 +4,7 @@ mod bucket_source;
 mod directory_source;
 mod file_writer;
 mod namespace;
+mod placement;
 pub(crate) mod restore_bucket;
 pub(crate) mod restore_directory;
 pub(crate) mod save;

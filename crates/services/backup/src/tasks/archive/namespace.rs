@@ -2,8 +2,8 @@
 //! symbolic link can redirect it.
 
 use crate::archive::files::{FLAGS, flags_of};
-use crate::format::Node;
 use crate::format::rows::Permissions;
+use crate::format::{Node, StorageAttributes};
 use crate::{Error, Result};
 use cairn_admin::Local;
 use cairn_types::InodeId;
@@ -133,6 +133,16 @@ impl Namespace<'_> {
             Err(MdsError::Posix(libc::EEXIST | libc::EISDIR)) => Ok(false),
             renamed => renamed.map(|_| true).map_err(|error| failed(to, error)),
         }
+    }
+
+    /// None if the inode is gone.
+    pub async fn storage(self, inode: InodeId) -> Result<Option<StorageAttributes>> {
+        let reply = match self.0.client.call(MdsRequest::AttributesGet { inode }).await {
+            Err(MdsError::Posix(libc::ENOENT)) => return Ok(None),
+            reply => reply?,
+        };
+        let found = if let MdsReply::Pairs(pairs) = &reply { StorageAttributes::from_pairs(pairs) } else { None };
+        Ok(Some(found.ok_or_else(|| cairn_admin::Error::unexpected(&reply))?))
     }
 
     async fn set_xattr(self, inode: InodeId, name: &[u8], value: &[u8]) -> Result<()> {

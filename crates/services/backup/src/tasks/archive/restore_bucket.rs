@@ -7,9 +7,10 @@ use crate::archive::catalogue::Catalogue;
 use crate::archive::header;
 use crate::archive::reading::{Checkpoint, Destination, Feed, Item, Reading};
 use crate::archive::versions::{self, Selection, Versions};
-use crate::format::BackupId;
-use crate::tasks::Attempt;
+use crate::format::{BackupId, VolumeSettings};
+use crate::tasks::{Attempt, restore};
 use crate::{Error, Result};
+use cairn_admin::protection::Protection;
 use cairn_objects::Error::{Conflict, NoSuchKey, PreconditionFailed};
 use cairn_objects::catalog::{Bucket, Catalog};
 use cairn_objects::model::{Condition, Grant, Grantee, Which};
@@ -54,6 +55,17 @@ pub(crate) enum Place {
 pub(crate) fn is_temporary(name: &str) -> bool {
     let is_number = |text: &str| text.len() >= 10 && text.bytes().all(|byte| byte.is_ascii_digit());
     matches!(*Vec::from_iter(name.split('-')), [TEMPORARY_PREFIX, job, time] if is_number(job) && is_number(time))
+}
+
+/// Says so if the S3 store protects objects less than the one of a backup did. All buckets share its scheme, so a
+/// restore does not change that.
+pub(crate) fn weaker_store(store: Protection, former: &VolumeSettings, name: &str) -> Result<Option<String>> {
+    let former = store.with(&restore::placement(former)?);
+    let warnings = store.warnings(former, name);
+    let option =
+        former.encoding.map_or_else(|| format!("--replicas {}", former.redundancy), |it| format!("--encoding {it}"));
+    let advice = format!("its S3 store had `cairn s3 set {option}` and failure-domain={}", former.domain);
+    Ok((!warnings.is_empty()).then(|| format!("{}; {advice}", warnings.join("; "))))
 }
 
 /// Fits owners and grants to the users of this cluster.
@@ -252,6 +264,8 @@ pub(crate) async fn run(attempt: &Attempt, task: &Restore) -> Result<()> {
             attempt.remarks.borrow_mut().push(format!("uploads fail until the cluster has its default key {key:?}"));
         }
     }
+    let weaker = weaker_store(objects.catalog().protection(local).await?, &manifest.settings, "the objects")?;
+    attempt.remarks.borrow_mut().extend(weaker);
     outcome(attempt, &reading)
 }
 
@@ -287,6 +301,19 @@ mod tests {
         users().adopt(&mut owner, &mut grants);
         assert_eq!(owner, Grantee::BucketOwner);
         assert_eq!(grants, [Grantee::BucketOwner, Grantee::BucketOwner, user("kept"), Grantee::Everyone].map(grant));
+    }
+
+    #[test]
+    fn a_store_with_less_redundancy_than_the_former_one_is_reported() {
+        let former = VolumeSettings { encoding: Some("4+2".to_owned()), ..VolumeSettings::default() };
+        let warning = |replicas: &str| {
+            let store =
+                Protection { redundancy: replicas.parse().unwrap(), encoding: None, domain: Default::default() };
+            weaker_store(store, &former, "b").unwrap()
+        };
+        let text = warning("2").unwrap();
+        assert!(text.contains("survives 1 failure(s), not 2") && text.contains("s3 set --encoding 4+2"), "{text}");
+        assert_eq!(warning("3"), None);
     }
 
     #[test]

@@ -3,14 +3,15 @@
 
 use super::file_writer::FileWriter;
 use super::namespace::{Namespace, PRIVATE_MODE};
+use super::placement::Placer;
 use super::{key_name, open, outcome};
 use crate::archive::catalogue::Catalogue;
 use crate::archive::files::{self, Files, Located, TOP, Tree};
 use crate::archive::header;
 use crate::archive::reading::{Checkpoint, Reading};
 use crate::format::rows::{DirectoryHeader, Permissions};
-use crate::format::{BackupId, Node};
-use crate::tasks::Attempt;
+use crate::format::{BackupId, Node, VolumeSettings};
+use crate::tasks::{Attempt, restore};
 use crate::{Error, Result};
 use cairn_admin::Error::{Exists, Invalid};
 use cairn_admin::directory_snapshots::names_within;
@@ -33,6 +34,9 @@ pub(crate) struct Restore {
     pub overwrite: bool,
     /// What is damaged is left out, or becomes zeros.
     pub salvage: bool,
+    /// The replicas, failure domain and tier that take the place of the former ones.
+    #[serde(default)]
+    pub overrides: VolumeSettings,
 }
 
 impl Restore {
@@ -74,7 +78,7 @@ pub(crate) async fn run(attempt: &Attempt, task: &Restore) -> Result<()> {
         let former =
             String::from_utf8_lossy(&[&[manifest.name.as_bytes()][..], &within[..]].concat().join(&b'/')).into_owned();
         let tree = Tree::read(&reading, &catalogue, &top, &former).await?;
-        Box::pin(build(attempt, &reading, (&tree, staging), key_name(local, &manifest).await?)).await?;
+        Box::pin(build(attempt, task, &reading, (&tree, staging), key_name(local, &manifest).await?)).await?;
         let replaces = task.overwrite && top.node.kind != InodeKind::Directory;
         let mode = if replaces { RenameMode::Replace } else { RenameMode::NoReplace };
         if !namespace.rename((staging, TOP), (parent, task.destination()?.1), mode).await? {
@@ -156,12 +160,18 @@ async fn stage(
 
 async fn build(
     attempt: &Attempt,
+    task: &Restore,
     reading: &Reading<'_>,
     (tree, staging): (&Tree<'_>, InodeId),
     spare_key: Option<String>,
 ) -> Result<()> {
+    let overrides = restore::placement(&task.overrides)?;
+    let placer = reading.result().is_none().then_some(Placer { attempt, overrides });
+    if let Some(placer) = &placer {
+        placer.check(reading, tree).await?;
+    }
     let session = attempt.access.files().await?;
-    let (writer, mut has_flags) = (FileWriter::new(&session, tree, staging, spare_key).await?, true);
+    let (writer, mut has_flags) = (FileWriter::new(&session, tree, staging, spare_key, placer).await?, true);
     if reading.result().is_none() {
         let mut files = Files::new(tree);
         reading.copy(&mut files, &writer).await?;

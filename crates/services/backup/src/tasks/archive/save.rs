@@ -178,11 +178,15 @@ impl Saving<'_> {
 
     async fn manifest(&self, state: &State) -> Result<Manifest> {
         let (Attempt { local, job, .. }, series) = (self.attempt, &self.lineage.series);
-        let mut owner = None;
+        let (mut owner, mut settings) = (None, VolumeSettings::default());
         if let Origin::Bucket { id, name } = &self.task.origin {
             // This also proves that no deletion of the bucket has emptied its listing.
             let bucket = find_bucket(local, *id, name).await?;
             owner = buckets(local).refresh().await?.user(&bucket.owner).await?.map(|user| user.name.clone());
+            let store = buckets(local).protection(local).await?;
+            settings.replicas = store.encoding.is_none().then(|| store.redundancy.to_string());
+            settings.encoding = store.encoding.map(|it| it.to_string());
+            settings.failure_domain = Some(store.domain.to_string());
         }
         Ok(Manifest {
             version: series.kind.version(),
@@ -200,7 +204,7 @@ impl Saving<'_> {
             base_ns: state.base_ns,
             key: self.task.key.clone(),
             root: state.root.expect("a complete catalogue has a header"),
-            settings: VolumeSettings::default(),
+            settings,
             archive: Some(ArchiveRecord { entries: state.entries, owner }),
         })
     }
