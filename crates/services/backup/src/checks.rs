@@ -75,9 +75,10 @@ pub(crate) async fn is_damaged(attempt: &Attempt, id: &BackupId) -> Result<bool>
 /// Stores the result for a backup of the job's series. Damage raises an alert.
 pub(crate) async fn record(attempt: &Attempt, id: &BackupId, damage: Option<&str>) -> Result<()> {
     let Attempt { store, job, .. } = attempt;
-    let check = Check { checked_ns: cairn_env_real::clock::wall_ns(), damage: damage.map(str::to_owned) };
+    let damage = damage.map(|why| job.public_error(why));
+    let check = Check { checked_ns: cairn_env_real::clock::wall_ns(), damage };
     let mut batch = attempt.batch().put(format!("{}{id}", prefix(&job.target)), &check);
-    if let Some(why) = damage {
+    if let Some(why) = &check.damage {
         batch = health::record_finding(store, batch, job, id, why).await?;
     }
     Ok(store.commit(batch).await.map(drop)?)

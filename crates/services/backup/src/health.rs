@@ -88,7 +88,7 @@ pub(crate) async fn record(store: &Store, batch: Batch, job: &BackupJob) -> Resu
             return Ok(if verified_ns < outcome.damaged_ns { batch } else { batch.delete(key) });
         }
         (State::Failed(error), Kind::Backup | Kind::Verify | Kind::Prune) => {
-            outcome.failure = Some((wall_ns(), error.clone()));
+            outcome.failure = Some((wall_ns(), job.public_error(error)));
         }
         _ => return Ok(batch),
     }

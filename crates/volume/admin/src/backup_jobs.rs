@@ -19,6 +19,9 @@ pub const CLAIMS: &str = "backup/jobs/claims/";
 /// The prefix of the progress of unfinished jobs. It changes often, so it lies outside of what is watched.
 pub const PROGRESS: &str = "backup-log/progress/";
 
+/// Stands for the part of an error that names objects.
+const HIDDEN: &str = "[keys of objects, which the job shows to admins]";
+
 /// What a backup job does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -127,7 +130,19 @@ impl BackupJob {
         self.task.as_object()?.values().next()?["key"].as_str()
     }
 
-    /// It as a job of any kind.
+    /// One of its errors as every role may read it. Only admins see the keys of objects, which errors always quote.
+    pub fn public_error(&self, error: &str) -> String {
+        let is_of_bucket = self.series.split('-').any(|word| word == "bucket");
+        let Some((before, rest)) = error.split_once('"').filter(|_| is_of_bucket) else { return error.to_owned() };
+        format!("{before}{HIDDEN}{}", rest.rsplit_once('"').map_or("", |(_, after)| after))
+    }
+
+    /// True for the restore of a directory or a bucket, which nobody may ask for through a bridge.
+    pub fn restores_files_or_objects(&self) -> bool {
+        ["restore_directory", "restore_bucket"].iter().any(|name| self.task.get(*name).is_some())
+    }
+
+    /// It as a job of any kind, with its [public error](Self::public_error).
     pub fn describe(&self, progress: Option<Progress>, agent: Option<u64>) -> Job {
         let Progress { done, total, error, .. } = progress.unwrap_or_default();
         let (state, done_bytes, total_bytes, error) = match &self.state {
@@ -147,7 +162,7 @@ impl BackupJob {
             agent,
             done_bytes,
             total_bytes,
-            error,
+            error: error.map(|error| self.public_error(&error)),
             created_ns: self.created_ns,
             seconds_left: None,
             step: None,
@@ -210,6 +225,21 @@ pub(crate) async fn get(cluster: &Cluster, id: u64) -> Result<Option<Job>> {
     Ok(Some(job.describe(progress, agents.get(&id).map(|agent| agent.0))))
 }
 
+/// Puts the keys of objects back into the errors of these jobs, for an admin of this cluster.
+pub async fn reveal_keys(cluster: &Cluster, jobs: &mut [Job]) -> Result<()> {
+    for job in jobs.iter_mut().filter(|job| job.error.as_ref().is_some_and(|error| error.contains(HIDDEN))) {
+        let whole = match queue::get::<BackupJob>(cluster, job.id).await?.map(|it| it.state) {
+            Some(State::Failed(error)) => Some(error),
+            _ => {
+                let progress: Option<Progress> = table::get(cluster, format!("{PROGRESS}{}", job.id)).await?;
+                progress.and_then(|it| it.error)
+            }
+        };
+        job.error = whole.or(job.error.take());
+    }
+    Ok(())
+}
+
 pub(crate) async fn cancel(store: &Store, id: u64) -> Result<()> {
     let change = |job: Option<BackupJob>| match job {
         Some(job) => Ok(Some(BackupJob { state: State::Cancelling, ..job })),
@@ -242,6 +272,20 @@ mod tests {
     fn only_a_name_with_a_time_is_that_of_a_backup() {
         assert_eq!(target_of_snapshot("backup-off-site-20260101T000000.123Z"), Some("off-site"));
         assert_eq!(target_of_snapshot("backup-before-upgrade"), None);
+    }
+
+    #[test]
+    fn the_error_of_a_job_for_a_bucket_names_no_key() {
+        let error = format!("lost: {:?}; {:?}: it is missing", "a\"secret", "b");
+        let shown = |series: &str| {
+            let stored = serde_json::json!({"id": 1, "kind": "verify", "subject": "s", "target": "t", "series": series,
+                "volume": "v", "state": {"failed": error}, "created_ns": 5, "bandwidth_limit": 0, "task": {}});
+            serde_json::from_value::<BackupJob>(stored).unwrap().describe(None, None).error.unwrap()
+        };
+        for series in ["bucket-000000000000001a", "75fbe25b-bucket-000000000000001a"] {
+            assert_eq!(shown(series), format!("lost: {HIDDEN}: it is missing"));
+        }
+        assert_eq!(shown("dir-7"), error);
     }
 
     #[test]

@@ -6,8 +6,8 @@ use crate::report::Report;
 use crate::table::print_table;
 use crate::units::format_time;
 use anyhow::{Result, anyhow, bail};
-use cairn_admin::Local;
 use cairn_admin::jobs::{self, Job};
+use cairn_admin::{Local, backup_jobs};
 use cairn_client::LocalClient;
 use cairn_command::facts::Facts;
 use cairn_export::Cluster;
@@ -81,10 +81,11 @@ async fn carry_out(local @ Local { client, cluster }: &Local, verb: &JobVerb, is
         JobVerb::List { unfinished } => {
             let mut jobs = jobs::list(cluster, *unfinished).await?;
             jobs.retain(|job| !(is_remote && job.is_maintenance()));
+            reveal_keys(cluster, &mut jobs).await?;
             let note = missing_agent(cluster, &crate::context::stat(client).await?).await?;
             Ok(Report::new(jobs, |jobs| print_many(&jobs)).remarks("note", note))
         }
-        JobVerb::Show { id } => Ok(Report::new(jobs::get(cluster, *id).await?, print_one)),
+        JobVerb::Show { id } => Ok(Report::new(get(cluster, *id).await?, print_one)),
         JobVerb::Cancel { id } => Ok(Report::new(cairn_bridge::moves::cancel_job(local, *id).await?, print_one)),
         JobVerb::Retry { id } => {
             let jobs = jobs::retry_any(local, *id).await?;
@@ -107,6 +108,20 @@ async fn carry_out(local @ Local { client, cluster }: &Local, verb: &JobVerb, is
             Ok(conclude(jobs))
         }
     }
+}
+
+/// Whoever asks through a bridge does not reach objects, and so does not see their keys in errors.
+async fn reveal_keys(cluster: &Cluster, jobs: &mut [Job]) -> Result<()> {
+    if !cairn_command::audit::is_requested_remotely() {
+        backup_jobs::reveal_keys(cluster, jobs).await?;
+    }
+    Ok(())
+}
+
+async fn get(cluster: &Cluster, id: u64) -> Result<Job> {
+    let mut job = jobs::get(cluster, id).await?;
+    reveal_keys(cluster, std::slice::from_mut(&mut job)).await?;
+    Ok(job)
 }
 
 /// The jobs that a command has queued, when they are finished if it is to `wait`.
@@ -132,7 +147,7 @@ async fn wait(cluster: &Cluster, ids: &[u64]) -> Result<Vec<Job>> {
         let bar = super::snapshot::stream::progress_bar();
         let (mut said, mut looks) = (None, 0);
         finished.push(loop {
-            let job = jobs::get(cluster, *id).await?;
+            let job = get(cluster, *id).await?;
             if job.is_final() {
                 break job;
             }

@@ -109,7 +109,7 @@ impl<'a> Builder<'a> {
         for ((key, new), old) in keys.into_iter().zip(values).zip(olds).filter(|((_, new), old)| new != old) {
             if new.as_ref().is_some_and(|new| new.with_key(&key).size() > RowRef::SIZE_MAX) {
                 let (key, limit) = (key.escape_ascii(), RowRef::SIZE_MAX);
-                return Err(Error::refused(format!("the attributes of {key} have more than {limit} bytes")));
+                return Err(Error::refused(format!("the attributes of \"{key}\" have more than {limit} bytes")));
             }
             for (value, sign) in [(&old, -1_i64), (&new, 1)] {
                 let Some(Value { content, .. }) = value else { continue };

@@ -49,7 +49,7 @@ fn round<I: Iterator>(groups: &mut Peekable<I>, is_alone: impl Fn(&I::Item) -> b
 
 /// The error for a row that its table cannot have.
 pub(crate) fn malformed(key: &[u8]) -> Error {
-    Error::Damaged(format!("the row {:.200} of the catalogue is damaged", key.escape_ascii().to_string()))
+    Error::Damaged(format!("the row \"{:.200}\" of the catalogue is damaged", key.escape_ascii().to_string()))
 }
 
 /// The header of a directory or a bucket.

@@ -58,7 +58,9 @@ impl Losses {
     pub fn add(&mut self, text: &str) {
         tracing::warn!("{text}");
         self.count += 1;
-        self.named.extend((self.named.len() < NAMED_MAX).then(|| format!("{text:.NAMED_CHARS_MAX$}")));
+        // A key that is truncated must still end in a quote, or `BackupJob::public_error` would show it.
+        let end = if text.chars().count() > NAMED_CHARS_MAX { "…\"" } else { "" };
+        self.named.extend((self.named.len() < NAMED_MAX).then(|| format!("{text:.NAMED_CHARS_MAX$}{end}")));
     }
 
     fn join(mut self, other: &Self) -> Self {

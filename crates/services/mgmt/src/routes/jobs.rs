@@ -2,9 +2,9 @@
 //! A member of the multi-cluster sees no maintenance run.
 
 use crate::prelude::*;
-use cairn_admin::access::{Caller, Scope};
+use cairn_admin::access::{Caller, Role, Scope};
 use cairn_admin::jobs::{self, Job};
-use cairn_admin::{Error, Local, volumes};
+use cairn_admin::{Error, Local, backup_jobs, volumes};
 use cairn_types::VolumeId;
 use cairn_wire::mds::MdsError;
 use cairn_wire::mds::jobs::JobInfo;
@@ -48,11 +48,20 @@ fn visible(core: &Core, scope: &Scope, mut jobs: Vec<Job>) -> Vec<Job> {
     jobs
 }
 
+/// Only admins reach objects, so only they see their keys in errors.
+async fn reveal_keys(local: &Local, caller: &Caller, jobs: &mut [Job]) -> cairn_admin::Result<()> {
+    if caller.role < Role::Admin || caller.is_member {
+        return Ok(());
+    }
+    backup_jobs::reveal_keys(&local.cluster, jobs).await
+}
+
 async fn find(local: &Local, caller: &Caller, id: u64) -> cairn_admin::Result<Job> {
     let scope = &caller.scope;
     let hidden = || Error::from(MdsError::NotFound(format!("job {id}")));
     let found = async {
-        let job = jobs::get(&local.cluster, id).await?;
+        let mut job = jobs::get(&local.cluster, id).await?;
+        reveal_keys(local, caller, std::slice::from_mut(&mut job)).await?;
         match job.volume_id {
             _ if caller.is_member && job.is_maintenance() => Err(hidden()),
             _ if !scope.is_limited() => Ok(job),
@@ -74,7 +83,13 @@ async fn list_jobs(
     Query(query): Query<JobQuery>,
 ) -> ApiResult<Json<Page<Job>>> {
     app.cache.catch_up().await?;
-    let mut all = app.run(async move |local| jobs::list(&local.cluster, query.unfinished == Some(true)).await).await?;
+    let reader = caller.clone();
+    let list = async move |local: Local| -> cairn_admin::Result<Vec<Job>> {
+        let mut all = jobs::list(&local.cluster, query.unfinished == Some(true)).await?;
+        reveal_keys(&local, &reader, &mut all).await?;
+        Ok(all)
+    };
+    let mut all = app.run(list).await?;
     all.retain(|job| !(caller.is_member && job.is_maintenance()));
     page.of(visible(&app, &caller.scope, all), |job| std::cmp::Reverse(job.id)).map(Json)
 }

@@ -9,6 +9,9 @@ fn restore_parts(cluster: &Cluster, s3: &S3) {
     refused(cluster, "backup restore bucket/docs", 1, "bucket docs exists");
     refused(cluster, "backup restore bucket/docs --key twice", 1, "stay without --overwrite");
     assert_eq!(current("/docs/twice"), b"third");
+    let (admin, names_key) = (Api::of(cluster), |api: &Api| api.get("/jobs").expect(200).to_string().contains("twice"));
+    assert!(names_key(&admin) && json(cluster, "job list").to_string().contains("twice"));
+    assert!(!names_key(&admin.with_role("operator")));
     done(cluster, "backup restore bucket/docs --key twice --overwrite");
     assert_eq!(current("/docs/twice"), b"second");
 

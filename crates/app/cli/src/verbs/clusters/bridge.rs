@@ -3,12 +3,13 @@
 use crate::context::{Context, block_on_config};
 use crate::exit::usage;
 use crate::invocation::Invocation;
+use crate::verbs::job::JobVerb;
 use crate::{Cli, Verb};
 use anyhow::{Context as _, Result};
 use cairn_admin::access::Role;
 use cairn_admin::audit::{Audit, AuditRequest, Outcome};
 use cairn_admin::volumes::check_not_internal;
-use cairn_admin::{Error, Local};
+use cairn_admin::{Error, Local, backup_jobs};
 use cairn_bridge::daemon::{HostOptions, Options, Router, Runner};
 use cairn_bridge::{CommandOutput, PORT_DEFAULT, RouteRequest, RouteResponse};
 use cairn_client::{LocalClient, PATIENCE_MAX};
@@ -138,6 +139,15 @@ async fn check_operator(local: &Local, verb: &Verb) -> Result<(), Error> {
     }
 }
 
+/// A bridge does not run `backup restore`, so it does not repeat one that writes files or objects either.
+async fn check_retry(local: &Local, id: u64) -> Result<(), Error> {
+    let job = cairn_service::queue::get::<backup_jobs::BackupJob>(&local.cluster, id).await?;
+    if job.is_some_and(|job| job.restores_files_or_objects()) {
+        return Err(Error::Forbidden(format!("job {id} restores files or objects; retry it in its own cluster")));
+    }
+    Ok(())
+}
+
 fn router(api: &Rc<MemberApi>) -> Router {
     let api = Rc::clone(api);
     Rc::new(move |member: String, request: RouteRequest| -> LocalBoxFuture<'static, Result<RouteResponse, Error>> {
@@ -155,6 +165,7 @@ fn runner(cluster: String, local: Local) -> Runner {
         let local = local.clone();
         Box::pin(async move {
             let allowed = match check(&words) {
+                Ok(Cli { verb: Verb::Job(JobVerb::Retry { id }), .. }) => check_retry(&local, id).await,
                 Ok(cli) if cli.as_operator => check_operator(&local, &cli.verb).await,
                 other => other.map(drop),
             };
