@@ -211,6 +211,19 @@ fn a_backup_and_a_restore_go_on_from_their_last_checkpoint_within_a_large_file()
 }
 
 #[test]
+fn what_an_attempt_sent_after_its_last_checkpoint_is_removed() {
+    with_target(async |target| {
+        let (input, draft, notes) = (many_files(10), draft(SourceKind::Directory, 1), Notes::failing_after(1));
+        assert!(target.build(draft.clone(), None, &input, &notes).await.is_err());
+        let backup = target.build(draft, None, &input, &notes).await.unwrap();
+        assert!(target.size() > 400_000);
+        prune::sweep_own(&target.repository, &target.objects(&backup).await, &backup).await.unwrap();
+        assert!(target.size() < 210_000, "{}", target.size());
+        check(&target, &backup).await.unwrap();
+    });
+}
+
+#[test]
 fn hostile_names_and_loops_stop_a_restore_and_a_salvage_leaves_them_out() {
     let hostile: [(u64, &[u8], u64, bool); 7] = [
         (ROOT, b"../escape", 100, false),

@@ -20,6 +20,8 @@ pub(super) struct Lineage<'a> {
     damaged_ns: u64,
     /// Its policy, while that has this target.
     policy: Option<policies::BackupPolicy>,
+    /// An earlier attempt has begun the backup.
+    is_resumed: bool,
 }
 
 /// The `increments` of a backup with this base.
@@ -40,7 +42,7 @@ impl<'a> Lineage<'a> {
             Some(name) => policies::find(store, name).await?.filter(|policy| policy.target == job.target),
             None => None,
         };
-        Ok(Self { attempt, repository, series, key, damaged_ns, policy })
+        Ok(Self { attempt, repository, series, key, damaged_ns, policy, is_resumed: attempt.time_ns().is_some() })
     }
 
     /// The manifest of the backup of this time, if it can be read.
@@ -117,6 +119,21 @@ impl<'a> Lineage<'a> {
             }
         }
         Err(Error::Damaged("the backup that it builds on was deleted".to_owned()))
+    }
+
+    /// Call it once the backup is published. It deletes what earlier attempts sent after their last checkpoints.
+    pub async fn remove_leftovers(&self) {
+        let remove = async {
+            let Some(backup) = self.manifest(self.attempt.time_ns()).await? else { return Ok(()) };
+            let objects = keys::objects_of(&self.attempt.local, &self.repository.storage, &backup, 0).await?;
+            prune::sweep_own(&self.repository, &objects, &backup).await
+        };
+        if self.is_resumed
+            && let Err(error) = Box::pin(remove).await
+        {
+            let remark = format!("unused objects stay until a backup is deleted: {error}");
+            self.attempt.remarks.borrow_mut().push(remark);
+        }
     }
 
     /// Queues the verification that its policy asks for, and the deletion of the backups that it no longer keeps.

@@ -192,6 +192,13 @@ pub(crate) async fn sweep(repository: &Repository, id: &BackupId, marks: &Marks)
     Ok(())
 }
 
+/// Deletes what a complete backup has written and does not need. No other backup can need that either.
+pub(crate) async fn sweep_own(repository: &Repository, objects: &objects::Objects, backup: &Manifest) -> Result<()> {
+    let mut marks = Marks::default();
+    marks.add(objects, backup).await?;
+    sweep(repository, &backup.id, &marks).await
+}
+
 /// Deletes the objects of a backup that was given up, unless it has a manifest after all. If that cannot be done now,
 /// or a later backup may build on it, a job of its own does it.
 pub(crate) async fn abandon(attempt: &Attempt, id: &BackupId) -> Result<()> {

@@ -109,6 +109,7 @@ pub(super) async fn run(attempt: &Attempt, task: &Save) -> Result<()> {
             sent => sent?,
         }
     }
+    saving.lineage.remove_leftovers().await;
     saving.tidy().await
 }
 

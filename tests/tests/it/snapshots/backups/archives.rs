@@ -66,6 +66,8 @@ fn backups_and_restores_of_a_directory_and_a_bucket_resume_after_kills() {
         kill_twice(&mut cluster, &format!("backup create {subject}"), true, is_unlisted);
     }
     done(&cluster, "backup verify --all");
+    let sent: u64 = backups(&cluster, "").iter().map(|it| it["sent_bytes"].as_u64().expect("a size")).sum();
+    assert!(used(&dir) < sent as usize + 16 * KIB, "the target holds {} bytes for {sent}", used(&dir));
 
     let buckets = |cluster: &Cluster| done(cluster, "s3 bucket list");
     kill_twice(&mut cluster, "backup restore /data --suffix -copy", true, |cluster| {

@@ -103,6 +103,7 @@ pub(crate) async fn run(attempt: &Attempt, task: &Save) -> Result<()> {
             sent => sent?,
         }
     }
+    saving.lineage.remove_leftovers().await;
     saving.delete_earlier_snapshots().await?;
     saving.lineage.apply_policy().await
 }
