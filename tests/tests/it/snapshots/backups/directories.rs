@@ -125,12 +125,15 @@ fn a_directory_comes_back_whole_and_in_part_and_later_backups_send_only_changes(
     let (root, copy) = (cluster.mount().join("data"), cluster.mount().join("copy"));
     populate(&cluster, &root, cairn_testkit::size(150, 3000), 6 * MIB + 1);
     fs::write(root.join("removed"), noise(2 * MIB)).expect("write");
+    let held = File::create(root.join("held")).expect("create");
+    held.write_all_at(&noise(600 * KIB), 0).expect("write");
     let first = back_up(&cluster, "--directory /data");
     assert!(first.1 > 9 * MIB, "{first:?}");
 
     let large = change(&root);
     let (second, before) = (back_up(&cluster, "--directory /data"), used(&dir));
     assert!(second.1 < 256 * KIB, "{second:?}");
+    drop(held);
     done(&cluster, &format!("backup delete {}", first.0));
     assert!(used(&dir) <= before - 2 * MIB, "{} of {before} bytes are left", used(&dir));
 

@@ -6,10 +6,10 @@ use crate::access::{FileSession, OpenFile};
 use crate::archive::builder::{Builder, Stage};
 use crate::archive::catalogue::{RowChange, Scan};
 use crate::archive::malformed;
-use crate::archive::sending::{self, Opened, Pending};
+use crate::archive::sending::{self, Opened, Pending, Source as _};
 use crate::changes::extents_of;
 use crate::format::rows::{DirectoryHeader, INODES, UNLISTED, number_of, numbered};
-use crate::format::{Content, Entry, Node, Row, StorageAttributes, Value};
+use crate::format::{Bundle, Content, Entry, Node, Row, StorageAttributes, Value};
 use crate::{Error, Result};
 use cairn_env::block::Extent;
 use cairn_export::Cluster;
@@ -23,10 +23,12 @@ use cairn_wire::mds::directory_snapshots::{
     SnapshotNode, Source,
 };
 use cairn_wire::mds::layers::{ChainOf, LayerInfo};
+use cairn_wire::mds::small_files::PACKED_SIZE_MAX;
 use cairn_wire::mds::{InodeKind, MdsError, MdsReply};
 use futures::future::try_join_all;
 use futures::{StreamExt, TryStreamExt, stream};
 use std::ops::Range;
+use std::time::Duration;
 use tokio::sync::OnceCell;
 
 /// Calls to the metadata servers in flight, and directories of which a page is listed at once.
@@ -40,6 +42,8 @@ const COMPARED_SIZE_MAX: u64 = 1 << 46;
 const EXTENTS_MAX: usize = 1 << 20;
 /// How often a comparison starts over because the file has been preserved.
 const ATTEMPTS_MAX: usize = 4;
+/// A small file is sent again if it cannot be compared with its base in this time.
+const COMPARISON_TIME_MAX: Duration = Duration::from_secs(30);
 
 pub(super) struct DirectorySource {
     session: FileSession,
@@ -60,9 +64,16 @@ enum Finding {
 }
 
 pub(super) struct FileReader {
+    snapshot: SnapshotId,
     inode: InodeId,
     source: Source,
     file: OnceCell<OpenFile>,
+}
+
+impl FileReader {
+    fn new(snapshot: SnapshotId, inode: InodeId, source: Source) -> Self {
+        Self { snapshot, inode, source, file: OnceCell::new() }
+    }
 }
 
 fn unless_absent(found: Result<SnapshotNode, cairn_export::Error>) -> Result<Option<SnapshotNode>> {
@@ -217,13 +228,42 @@ impl DirectorySource {
     /// True if it is certain that a file has the content that it had in the base.
     async fn is_unchanged(&self, node: &SnapshotNode) -> Result<bool> {
         let Some(base) = self.base else { return Ok(false) };
-        let old = unless_absent(self.cluster().snapshot_node(base, node.attr.inode).await)?;
-        Ok(match (old.map(|old| old.source), node.source) {
+        let (inode, size) = (node.attr.inode, node.attr.size);
+        let Some(old) = unless_absent(self.cluster().snapshot_node(base, inode).await)? else { return Ok(false) };
+        match (old.source, node.source) {
             // The base still borrows it, so nobody has written to it since.
-            (Some(Source::Live { .. }), _) => true,
-            (Some(Source::Packed { pointer: old, .. }), Source::Packed { pointer, .. }) => old.has_content_of(&pointer),
-            _ => false,
-        })
+            (Source::Live { .. }, _) => return Ok(true),
+            (Source::Packed { pointer: old, .. }, Source::Packed { pointer, .. }) => {
+                // Encryption gives each record of the same content another checksum.
+                if old.has_content_of(&pointer) || (pointer.key.is_none() && old.checksum != pointer.checksum) {
+                    return Ok(old.has_content_of(&pointer));
+                }
+            }
+            // Its layers are compared when it is sent.
+            _ if size >= Bundle::SIZE => return Ok(false),
+            _ => {}
+        }
+        // A file that is open for writing leaves its pack, gets layers or is packed again, even without a write.
+        let (earlier, later) =
+            (FileReader::new(base, inode, old.source), FileReader::new(self.snapshot, inode, node.source));
+        let compared =
+            tokio::time::timeout(COMPARISON_TIME_MAX, Box::pin(self.are_equal(&earlier, &later, size))).await;
+        // The backup does not need the content of its base. Any other error comes again when the file is sent.
+        Ok(matches!(compared, Ok(Ok(true))))
+    }
+
+    /// Compares the layers of a small file in the two snapshots, or its bytes if they share no layer.
+    async fn are_equal(&self, earlier: &FileReader, later: &FileReader, size: u64) -> Result<bool> {
+        if let Some(extents) = self.changed(later).await? {
+            return Ok(extents.is_empty());
+        }
+        for start in (0..size).step_by(PACKED_SIZE_MAX as usize) {
+            let range = start..size.min(start + PACKED_SIZE_MAX);
+            if self.read(earlier, range.clone()).await? != self.read(later, range).await? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
     }
 
     async fn bytes(&self, request: Request) -> Result<Vec<u8>> {
@@ -278,7 +318,7 @@ impl DirectorySource {
     }
 
     async fn file<'r>(&self, reader: &'r FileReader) -> Result<&'r OpenFile> {
-        let place = Place { snapshot: self.snapshot, inode: reader.inode };
+        let place = Place { snapshot: reader.snapshot, inode: reader.inode };
         reader.file.get_or_try_init(|| self.session.open_in_snapshot(place)).await
     }
 
@@ -332,7 +372,7 @@ impl sending::Source for DirectorySource {
     async fn open(&self, pending: &Pending) -> Result<Option<Opened<FileReader>>> {
         let source = cairn_wire::decode::<Source>("the source of a file", &pending.hint).ok();
         let (inode, source) = number_of(&pending.key).zip(source).ok_or_else(|| malformed(&pending.key))?;
-        let reader = FileReader { inode: InodeId(inode), source, file: OnceCell::new() };
+        let reader = FileReader::new(self.snapshot, InodeId(inode), source);
         Ok(Some(Opened { key: pending.key.clone(), bytes: pending.bytes.clone(), size: pending.size, reader }))
     }
 
