@@ -199,7 +199,8 @@ pub async fn read(store: &Store) -> Result<Health> {
         let key = format!("{PROGRESS}{}", job.id);
         let error = progress.iter().find(|it| it.key == key).and_then(|it| it.value.error.as_deref());
         let late_ns = job.late_ns.or(error.map(|_| job.created_ns + WAIT_MAX_NS));
-        let text = format!("{} (job {}): {}", job.subject, job.id, error.unwrap_or("it has not finished"));
+        let why = job.public_error(error.unwrap_or("it has not finished"));
+        let text = format!("{} (job {}): {why}", job.subject, job.id);
         health.deadlines.extend(late_ns.map(|late_ns| (late_ns, text)));
     }
     Ok(health)

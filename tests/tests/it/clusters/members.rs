@@ -27,6 +27,20 @@ fn check_that_maintenance_is_hidden(a: &Site<'_>, b: &Site<'_>) {
     });
 }
 
+/// The member `a` neither sees the keys of objects in a job of `b`, nor repeats the restore of a bucket.
+fn check_that_objects_are_out_of_reach(a: &Site<'_>, b: &Site<'_>) {
+    const ID: u64 = 1_000_000_900;
+    let job = json!({
+        "id": ID, "kind": "restore", "subject": "bucket/b", "target": "t", "series": "bucket-0000000000000007",
+        "volume": "bucket/b", "state": {"failed": "the backup has no object \"payroll\""}, "created_ns": 5,
+        "bandwidth_limit": 0, "task": {"restore_bucket": {}},
+    });
+    b.put_record(&format!("backup-log/finished/{ID}"), job);
+    assert!(b.done(&format!("job show {ID}")).contains("payroll"));
+    assert!(!a.done(&format!("cluster cmd quickstart2 job show {ID}")).contains("payroll"));
+    a.refused(&format!("cluster cmd quickstart2 job retry {ID}"), "retry it in its own cluster");
+}
+
 #[test]
 fn the_api_finds_volumes_in_any_member_and_runs_routes_there() {
     let sites = Sites::start(2);
@@ -45,6 +59,7 @@ fn the_api_finds_volumes_in_any_member_and_runs_routes_there() {
     assert_eq!(viewer.get(&format!("/cluster?{there}")).expect(200)["name"], "quickstart2");
     assert!(b.done("get-event --code API-1001").contains("of member quickstart: POST /api/v1/volumes"));
     check_that_maintenance_is_hidden(&a, &b);
+    check_that_objects_are_out_of_reach(&a, &b);
 
     viewer.get("/volumes/vm").expect_problem(404, "not_found");
     let found = viewer.get("/volumes/vm?multi_cluster=true");

@@ -50,7 +50,7 @@ fn visible(core: &Core, scope: &Scope, mut jobs: Vec<Job>) -> Vec<Job> {
 
 /// Only admins reach objects, so only they see their keys in errors.
 async fn reveal_keys(local: &Local, caller: &Caller, jobs: &mut [Job]) -> cairn_admin::Result<()> {
-    if caller.role < Role::Admin || caller.is_member {
+    if caller.role < Role::Admin {
         return Ok(());
     }
     backup_jobs::reveal_keys(&local.cluster, jobs).await
