@@ -61,6 +61,14 @@ pub fn note(text: String) {
     state().note = Some(text);
 }
 
+/// Keeps a text out of the event, should the command fail with it.
+pub fn conceal(text: String) {
+    // It may contain one of the other secrets, so it is replaced first.
+    if let Some(open) = state().open.as_mut().filter(|open| !open.secrets.contains(&text)) {
+        open.secrets.insert(0, text);
+    }
+}
+
 /// True when a bridge runs this command, for a member or for a user of a manager.
 pub fn is_requested_remotely() -> bool {
     std::env::var_os(REQUESTER_VARIABLE).is_some_and(|value| !value.is_empty())

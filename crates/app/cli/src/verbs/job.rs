@@ -120,7 +120,12 @@ async fn reveal_keys(cluster: &Cluster, jobs: &mut [Job]) -> Result<()> {
 
 async fn get(cluster: &Cluster, id: u64) -> Result<Job> {
     let mut job = jobs::get(cluster, id).await?;
+    let public = job.error.clone();
     reveal_keys(cluster, std::slice::from_mut(&mut job)).await?;
+    // Every role reads the audit log.
+    if let Some(error) = job.error.clone().filter(|_| job.is_final() && job.error != public) {
+        cairn_command::audit::conceal(error);
+    }
     Ok(job)
 }
 

@@ -12,6 +12,8 @@ fn restore_parts(cluster: &Cluster, s3: &S3) {
     let (admin, names_key) = (Api::of(cluster), |api: &Api| api.get("/jobs").expect(200).to_string().contains("twice"));
     assert!(names_key(&admin) && json(cluster, "job list").to_string().contains("twice"));
     assert!(!names_key(&admin.with_role("operator")));
+    let events = done(cluster, "get-event");
+    assert!(events.contains("--key (hidden)") && !events.contains("twice"), "{events}");
     done(cluster, "backup restore bucket/docs --key twice --overwrite");
     assert_eq!(current("/docs/twice"), b"second");
 

@@ -8,6 +8,7 @@ use crate::verbs::job;
 use anyhow::{Result, anyhow};
 use cairn_backup::catalog::Filter;
 use cairn_backup::requests::{self, NewRestore};
+use cairn_command::facts::Mark;
 use cairn_command::lists;
 use clap::Args;
 use std::os::unix::ffi::OsStrExt;
@@ -71,13 +72,13 @@ pub struct RestoreArgs {
     #[arg(long, value_name = "PATH", conflicts_with_all = ["all", "name", "suffix"])]
     to: Option<String>,
     /// Restores only the object with this key. A bucket that exists gets only its current version, as a new one.
-    #[arg(long, conflicts_with_all = ["all", "prefix"])]
+    #[arg(long, conflicts_with_all = ["all", "prefix"], add = Mark::Secret)]
     key: Option<String>,
     /// Restores only this version of it.
     #[arg(long, value_name = "ID", requires = "key")]
     version_id: Option<String>,
     /// As --key, for all objects whose keys begin like this.
-    #[arg(long, conflicts_with = "all")]
+    #[arg(long, conflicts_with = "all", add = Mark::Secret)]
     prefix: Option<String>,
     /// The S3 user who owns the new buckets. Default: the one with the name of each former owner.
     #[arg(long, value_name = "USER")]

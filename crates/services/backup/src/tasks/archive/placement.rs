@@ -52,7 +52,7 @@ impl Placer<'_> {
             return require(encoding.shards());
         }
         layout.require_writable(root, &settings)?;
-        if let Err(why) = require(wanted.redundancy.replicas().into()) {
+        if let Err(MdsError::Refused(why)) = require(wanted.redundancy.replicas().into()) {
             self.remark(format!("it has less redundancy than it should: {why}"));
         }
         Ok(())
