@@ -1,13 +1,30 @@
 //! Tasks on the calling thread. tokio compiles its scheduler and task harness again for each type of future, so these
 //! functions erase the type.
 
+use std::future::poll_fn;
 use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll, Wake, Waker};
 use tokio::runtime::Runtime;
 use tokio::task::{JoinHandle, LocalSet};
 
 /// Runs `task` on `runtime`, with a `LocalSet` of its own.
-pub fn run_local(runtime: &Runtime, task: Pin<&mut dyn Future<Output = ()>>) {
-    LocalSet::new().block_on(runtime, task);
+///
+/// A `LocalSet` polls its main future whenever any of its tasks is woken, which is several times for each request.
+/// `task` mostly waits for signals, so it is polled only when it was woken itself.
+pub fn run_local(runtime: &Runtime, mut task: Pin<&mut dyn Future<Output = ()>>) {
+    LocalSet::new().block_on(runtime, async {
+        // `block_on` polls with the same waker every time.
+        let thread = poll_fn(|cx| Poll::Ready(cx.waker().clone())).await;
+        let main = Arc::new(MainWaker { is_woken: AtomicBool::new(true), thread });
+        let waker = Waker::from(Arc::clone(&main));
+        poll_fn(|_| match main.is_woken.swap(false, Ordering::AcqRel) {
+            true => task.as_mut().poll(&mut Context::from_waker(&waker)),
+            false => Poll::Pending,
+        })
+        .await;
+    });
 }
 
 /// As `tokio::task::spawn_local`, for a task without a result.
@@ -18,4 +35,37 @@ pub fn spawn_local(task: impl Future<Output = ()> + 'static) -> JoinHandle<()> {
 #[inline(never)]
 fn spawn_boxed(task: Pin<Box<dyn Future<Output = ()>>>) -> JoinHandle<()> {
     tokio::task::spawn_local(task)
+}
+
+struct MainWaker {
+    is_woken: AtomicBool,
+    thread: Waker,
+}
+
+impl Wake for MainWaker {
+    fn wake(self: Arc<Self>) {
+        self.is_woken.swap(true, Ordering::AcqRel);
+        self.thread.wake_by_ref();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_main_future_is_not_polled_for_the_work_of_other_tasks() {
+        let (mut other, mut polls) = (None, 0);
+        let busy = || async {
+            for _ in 0..100 {
+                tokio::task::yield_now().await;
+            }
+        };
+        let main = poll_fn(|cx| {
+            polls += 1;
+            Pin::new(other.get_or_insert_with(|| spawn_local(busy()))).poll(cx)
+        });
+        crate::block_on_local(main).unwrap().unwrap();
+        assert_eq!(polls, 2);
+    }
 }
