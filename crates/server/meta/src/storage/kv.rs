@@ -57,6 +57,7 @@ const _: () = assert!(size_of::<Key>() == 32);
 
 impl Key {
     /// The bytes.
+    #[inline]
     fn as_slice(&self) -> &[u8] {
         match self {
             Key::Inline(length, bytes) => &bytes[..usize::from(*length)],
@@ -66,6 +67,7 @@ impl Key {
 }
 
 impl From<&[u8]> for Key {
+    #[inline]
     fn from(bytes: &[u8]) -> Self {
         if bytes.len() > KEY_INLINE_MAX {
             return Key::Heap(bytes.into());
@@ -97,6 +99,7 @@ impl PartialOrd for Key {
 }
 
 impl Ord for Key {
+    #[inline]
     fn cmp(&self, other: &Self) -> std::cmp::Ordering {
         let (Key::Inline(length, bytes), Key::Inline(other_length, other_bytes)) = (self, other) else {
             return self.as_slice().cmp(other.as_slice());
@@ -185,11 +188,17 @@ pub type Memtable = BTreeMap<Vec<u8>, Option<Vec<u8>>>;
 /// A memtable over a base. Reads consult the active memtable, then the frozen one, then the base.
 #[derive(Debug)]
 pub struct Overlay<B> {
-    active: BTreeMap<Key, Option<Vec<u8>>>,
+    /// One tree for each [`table_of`]. Most lookups are in small or empty tables, and need not search the large ones.
+    active: Vec<BTreeMap<Key, Option<Vec<u8>>>>,
     active_bytes: usize,
     frozen: Option<Arc<Memtable>>,
     base: B,
     operations: Cell<u64>,
+}
+
+/// The first byte of a key. Keys of a lower table come first.
+fn table_of(key: &[u8]) -> usize {
+    key.first().copied().map_or(0, usize::from)
 }
 
 /// Smallest page asked of the base by a scan.
@@ -200,7 +209,8 @@ const BASE_PAGE_MAX: usize = 4096;
 impl<B: BaseKv> Overlay<B> {
     /// An empty memtable over `base`.
     pub fn new(base: B) -> Self {
-        Self { active: BTreeMap::new(), active_bytes: 0, frozen: None, base, operations: Cell::new(0) }
+        let active = vec![BTreeMap::new(); 1 << u8::BITS];
+        Self { active, active_bytes: 0, frozen: None, base, operations: Cell::new(0) }
     }
 
     /// Keys that were read or written so far: a measure of work that needs no clock.
@@ -236,7 +246,7 @@ impl<B: BaseKv> Overlay<B> {
     /// then calls [`Overlay::flushed`]. One at a time.
     pub fn freeze(&mut self) -> Arc<Memtable> {
         assert!(self.frozen.is_none(), "the memtable frozen before is still being flushed");
-        let changes = std::mem::take(&mut self.active).into_iter();
+        let changes = self.active.iter_mut().flat_map(std::mem::take);
         let frozen = Arc::new(changes.map(|(key, value)| (key.as_slice().to_vec(), value)).collect());
         self.active_bytes = 0;
         self.frozen = Some(Arc::clone(&frozen));
@@ -245,7 +255,7 @@ impl<B: BaseKv> Overlay<B> {
 
     /// Drops both memtables: the base was replaced as a whole.
     pub fn discard(&mut self) {
-        self.active.clear();
+        self.active.iter_mut().for_each(BTreeMap::clear);
         self.active_bytes = 0;
         self.frozen = None;
     }
@@ -258,14 +268,14 @@ impl<B: BaseKv> Overlay<B> {
     /// What the memtables say of a key: nothing, a deletion, or a value.
     fn cached(&self, key: &[u8]) -> Option<Option<&[u8]>> {
         self.count_operation();
-        let found = self.active.get(&Key::from(key)).or_else(|| self.frozen.as_ref()?.get(key));
+        let found = self.active[table_of(key)].get(&Key::from(key)).or_else(|| self.frozen.as_ref()?.get(key));
         found.map(Option::as_deref)
     }
 
     fn record(&mut self, key: &[u8], value: Option<Vec<u8>>) {
         self.count_operation();
         self.active_bytes += key.len() + value.as_ref().map_or(0, Vec::len);
-        self.active.insert(Key::from(key), value);
+        self.active[table_of(key)].insert(Key::from(key), value);
     }
 }
 
@@ -315,7 +325,8 @@ impl<B: BaseKv> BaseKv for Overlay<B> {
             return result;
         }
         let range = (Bound::Included(from), Bound::Excluded(to));
-        let mut active = self.active.range(Key::from(from)..Key::from(to)).peekable();
+        let (tables, first, end) = (&self.active[table_of(from)..=table_of(to)], Key::from(from), Key::from(to));
+        let mut active = tables.iter().flat_map(|table| table.range::<Key, _>(&first..&end)).peekable();
         let empty = Memtable::new();
         let mut frozen = self.frozen.as_deref().unwrap_or(&empty).range::<[u8], _>(range).peekable();
         let size = limit.clamp(BASE_PAGE_MIN, BASE_PAGE_MAX);
@@ -367,6 +378,12 @@ mod tests {
         }
     }
 
+    /// Keys of the first table, the last and two neighbors, and now and then a shorter one.
+    fn draw_key(rng: &mut Rng) -> Vec<u8> {
+        let key = [[0, b'k', b'l', u8::MAX][rng.below(4) as usize], rng.below(20) as u8];
+        key[..rng.below(20).min(2) as usize].to_vec()
+    }
+
     /// Random writes, freezes and flushes: an overlay reads as a plain map does.
     #[test]
     fn an_overlay_reads_as_a_plain_map_through_freezes_and_flushes() {
@@ -376,7 +393,7 @@ mod tests {
             let mut overlay = Overlay::new(MemKv::new());
             let mut pending: Option<Arc<Memtable>> = None;
             for _ in 0..600 {
-                let key = [b'k', rng.below(60) as u8];
+                let key = draw_key(&mut rng);
                 match rng.below(10) {
                     0..4 => {
                         let value = rng.next_u64().to_le_bytes().to_vec();
@@ -401,7 +418,7 @@ mod tests {
                     }
                     8 => assert_eq!(model.get(&key), overlay.get(&key)),
                     _ => {
-                        let (from, to) = ([b'k', rng.below(60) as u8], [b'k', rng.below(70) as u8]);
+                        let (from, to) = (draw_key(&mut rng), draw_key(&mut rng));
                         let limit = rng.below(40) as usize;
                         assert_eq!(model.scan(&from, &to, limit), overlay.scan(&from, &to, limit));
                     }
