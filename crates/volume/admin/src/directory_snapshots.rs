@@ -256,6 +256,12 @@ async fn count_kept(local: &Local, snapshot: DirectorySnapshot) -> Result<Option
 
 /// The names of a path within a snapshot. The path of its directory itself is empty.
 pub fn names_within(file: &[u8]) -> Result<Vec<&[u8]>> {
+    if file.split(|byte| *byte == b'/').any(|name| name == b"..") {
+        return Err(Error::Invalid(format!(
+            "{:?} contains `..`; give the path without it",
+            String::from_utf8_lossy(file)
+        )));
+    }
     check_path(file)?;
     Ok(file.split(|byte| *byte == b'/').filter(|name| !name.is_empty() && *name != b".").collect())
 }
@@ -326,6 +332,7 @@ mod tests {
     fn a_path_within_a_snapshot_may_have_any_bytes_but_cannot_leave_it() {
         assert_eq!(names_within(b"/a//./\xff b/").unwrap(), [&b"a"[..], &b"\xff b"[..]]);
         assert!(names_within(b"").unwrap().is_empty() && names_within(b".").unwrap().is_empty());
+        assert!(!names_within(b"../a").unwrap_err().to_string().contains("root of the cluster"));
         for bad in [&b"../a"[..], &b"a/.."[..], &b"a\0"[..], &[b'n'; 256][..]] {
             assert!(matches!(names_within(bad), Err(Error::Invalid(_))), "{bad:?}");
         }
