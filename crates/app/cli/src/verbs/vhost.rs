@@ -16,11 +16,17 @@ use cairn_wire::mds::layers::ChainOf;
 use cairn_wire::mds::{MdsError, SessionKind};
 use clap::{ArgGroup, Args, Subcommand};
 use std::collections::BTreeSet;
+use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
+use std::time::Duration;
 use tokio::net::UnixListener;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
+
+/// How long a server waits for the socket of one that still holds its volume.
+const SOCKET_WAIT_MAX: Duration = Duration::from_secs(60);
+const SOCKET_POLL: Duration = Duration::from_millis(20);
 
 /// Commands for vhost-user-blk.
 #[derive(Subcommand, Debug)]
@@ -156,6 +162,25 @@ async fn serve(
     }
 }
 
+/// True if a server has this socket, even a frozen one. A probe of another socket type never reaches its accept queue.
+fn is_bound(path: &Path) -> bool {
+    let probe = UnixDatagram::unbound().and_then(|probe| probe.connect(path));
+    probe.is_err_and(|error| error.raw_os_error() == Some(libc::EPROTOTYPE))
+}
+
+async fn wait_for_socket(path: &Path, wait_max: Duration) -> Result<()> {
+    if is_bound(path) && !wait_max.is_zero() {
+        tracing::info!("{} is in use by another server; waiting for it to stop", path.display());
+    }
+    let freed = async {
+        while is_bound(path) {
+            tokio::time::sleep(SOCKET_POLL).await;
+        }
+    };
+    let freed = tokio::time::timeout(wait_max, freed).await.ok();
+    freed.with_context(|| format!("{} is in use by another server; stop that one first", path.display()))
+}
+
 fn listen(args: &ServeArgs, name: &str, path: &Path, served: &mut Served) -> Result<UnixListener> {
     let listener = bind_unix(path, SocketAccess { mode: args.unix_mode, group: args.unix_group })?;
     served.sockets.push(path.to_owned());
@@ -190,6 +215,9 @@ async fn start(site: &Site, args: &ServeArgs, (name, path): &Export<'_>, served:
         });
         return Ok(());
     }
+    // Taking the volume from a frozen server whose socket cannot be taken too would leave its guest without a disk.
+    let is_held = matches!(&target, Target::Volume(info) if info.holder.is_some());
+    wait_for_socket(path, if is_held { SOCKET_WAIT_MAX } else { Duration::ZERO }).await?;
     let options =
         Options { name: name.to_string(), read_only: args.read_only, on_loss: OnLoss::Resume, ..Options::default() };
     let device = cairn_access::open_target(site, &target, options).await.with_context(opening)?;
@@ -212,4 +240,28 @@ async fn start(site: &Site, args: &ServeArgs, (name, path): &Export<'_>, served:
         }
     });
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_socket_of_a_frozen_server_is_waited_for_and_that_of_a_dead_one_is_not() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("disk.sock");
+        let test = async {
+            wait_for_socket(&path, Duration::ZERO).await.unwrap();
+            let frozen = std::os::unix::net::UnixListener::bind(&path).unwrap();
+            let refusal = wait_for_socket(&path, Duration::ZERO).await.unwrap_err();
+            assert!(refusal.to_string().contains("in use by another server"), "{refusal}");
+            let mut waiting = std::pin::pin!(wait_for_socket(&path, SOCKET_WAIT_MAX));
+            assert!(futures::poll!(&mut waiting).is_pending());
+            frozen.set_nonblocking(true).unwrap();
+            assert!(frozen.accept().is_err(), "a probe looks like a front end");
+            drop(frozen);
+            waiting.await.unwrap();
+        };
+        cairn_env_real::block_on_local(test).unwrap();
+    }
 }
