@@ -67,6 +67,7 @@ impl Objects {
         let context = name.clone();
         let (bytes, checksum) = blocking::unblock(move || {
             let packed = compress(&plain).map_err(|error| Error::refused(format!("compress an object: {error}")))?;
+            drop(plain);
             let sealed = key.map(|key| key.seal(context.as_bytes(), &packed, cairn_env_real::random_bytes()));
             let bytes = sealed.unwrap_or(packed);
             let checksum = crc64(&bytes);
@@ -99,7 +100,7 @@ impl Objects {
                 Some(key) => key.unseal(name.as_bytes(), &bytes).ok_or_else(|| damaged("it does not decrypt"))?,
                 None => bytes,
             };
-            let plain = zstd::bulk::decompress(&packed, size_max).map_err(|error| damaged(&error.to_string()))?;
+            let plain = decompress(&packed, size_max).map_err(|error| damaged(&error.to_string()))?;
             decode(plain).ok_or_else(|| damaged("its content is not what the index says"))
         })
         .await
@@ -146,6 +147,12 @@ impl Objects {
             other => other,
         })
     }
+}
+
+/// It allocates only the size that the frame declares.
+fn decompress(packed: &[u8], size_max: usize) -> std::io::Result<Vec<u8>> {
+    let declared = zstd::zstd_safe::get_frame_content_size(packed).ok().flatten();
+    zstd::bulk::decompress(packed, declared.map_or(size_max, |size| size.min(size_max as u64) as usize))
 }
 
 fn compress(plain: &[u8]) -> std::io::Result<Vec<u8>> {

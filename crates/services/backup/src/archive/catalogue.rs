@@ -15,9 +15,9 @@ use std::rc::Rc;
 
 /// Bytes of a page after a split. It is split when it has half as many more.
 const PAGE_SIZE: usize = 64 << 10;
-const CACHE_SIZE_MAX: usize = 64 << 20;
+const CACHE_SIZE_MAX: usize = 24 << 20;
 /// The memory of changes at which they should be flushed, and what each takes beside its key and its value.
-const CHANGES_SIZE_MAX: usize = 32 << 20;
+const CHANGES_SIZE_MAX: usize = 16 << 20;
 const CHANGE_OVERHEAD: usize = 200;
 /// Changes that one step of a scan examines.
 const SCANNED_CHANGES_MAX: usize = 16_384;

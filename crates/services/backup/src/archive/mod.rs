@@ -31,6 +31,8 @@ const ALONE_SIZE: u64 = 16 << 20;
 const SHARED_WIDTH: usize = 2;
 /// Small files or objects that are moved as one group.
 const GROUP_ITEMS_MAX: usize = 2048;
+/// Groups in flight. Each takes several MiB of memory.
+const GROUPS_MAX: usize = 8;
 /// Groups are begun for so long. Then they are awaited, and a checkpoint can follow.
 const ROUND_TIME: Duration = Duration::from_secs(1);
 

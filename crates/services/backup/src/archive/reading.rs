@@ -3,7 +3,7 @@
 //! Rows come in large batches, and each batch is worked off in the order of its bundles, so that those are read once.
 //! A backup never changes, so a later attempt gets the same batches, and passes over what is done.
 
-use super::{ALONE_SIZE, GROUP_ITEMS_MAX, Journal, SHARED_WIDTH, round};
+use super::{ALONE_SIZE, GROUP_ITEMS_MAX, GROUPS_MAX, Journal, SHARED_WIDTH, round};
 use crate::contents::{self, Holes};
 use crate::format::{Content, Reference, Root, Value};
 use crate::objects::Objects;
@@ -17,7 +17,7 @@ use std::cell::RefCell;
 use std::collections::BTreeSet;
 
 /// The memory of one batch, and what each item takes beside its key, its value and its names.
-pub(super) const BATCH_SIZE_MAX: usize = 40 << 20;
+pub(super) const BATCH_SIZE_MAX: usize = 24 << 20;
 pub(super) const ITEM_OVERHEAD: usize = 300;
 /// Entries that a list names, and the characters of each. The agent's log has all.
 const NAMED_MAX: usize = 10;
@@ -236,7 +236,7 @@ impl<'a> Reading<'a> {
                 None => {
                     let copies =
                         round(&mut groups, is_alone).map(|it| self.copy_group(it, false, batches, destination));
-                    stream::iter(copies).buffer_unordered(REQUESTS_MAX).try_collect().await?
+                    stream::iter(copies).buffer_unordered(GROUPS_MAX).try_collect().await?
                 }
             };
             let (at, sizes) = (self.position(), done.iter().copied().flatten().map(|item| item.value.content.size()));

@@ -2,7 +2,7 @@
 
 use super::builder::{Builder, Partial, Stage};
 use super::catalogue::Scan;
-use super::{ALONE_SIZE, GROUP_ITEMS_MAX, SHARED_WIDTH, malformed, round};
+use super::{ALONE_SIZE, GROUP_ITEMS_MAX, GROUPS_MAX, SHARED_WIDTH, malformed, round};
 use crate::changes::Changes;
 use crate::format::codec::{Reader, put_bytes, put_number};
 use crate::format::rows::{PENDING, SPARSE};
@@ -112,7 +112,7 @@ pub(crate) async fn finish(builder: &mut Builder<'_>, source: &impl Source) -> R
     }
     scan = Scan::prefix(vec![SPARSE]);
     while let Some(rows) = scan.rows(&builder.catalogue).await? {
-        for some in rows.chunks(REQUESTS_MAX) {
+        for some in rows.chunks(GROUPS_MAX) {
             repack(builder, some).await?;
             builder.checkpoint_if_due().await?;
         }
@@ -139,7 +139,7 @@ async fn send_queued(builder: &mut Builder<'_>, source: &impl Source, queued: &[
         } else {
             let sends = round(&mut groups, is_alone)
                 .map(|group| send_group(source, uploader, group).map_ok(move |rows| (group, rows)));
-            sent = stream::iter(sends).buffer_unordered(REQUESTS_MAX).try_collect().await?;
+            sent = stream::iter(sends).buffer_unordered(GROUPS_MAX).try_collect().await?;
         }
         let mut changes = Vec::new();
         for (group, rows) in sent {
@@ -158,7 +158,7 @@ async fn send_queued(builder: &mut Builder<'_>, source: &impl Source, queued: &[
 async fn send_group(source: &impl Source, uploader: &Uploader, group: &[Queued]) -> Result<Vec<Row>> {
     let fetches = stream::iter(group).map(|(_, pending)| fetch(source, uploader, pending));
     let members: Vec<Option<(Row, Vec<u8>)>> = fetches.buffered(READS_MAX).try_collect().await?;
-    send_bundle(uploader, &Vec::from_iter(members.into_iter().flatten())).await
+    send_bundle(uploader, Vec::from_iter(members.into_iter().flatten())).await
 }
 
 /// Returns a row, and the bytes that its bundle is to take.
@@ -181,12 +181,13 @@ async fn read_exactly<S: Source>(source: &S, reader: &S::Reader, range: Range<u6
 }
 
 /// Returns the rows. Those with bytes point to the new bundle.
-async fn send_bundle(uploader: &Uploader, members: &[(Row, Vec<u8>)]) -> Result<Vec<Row>> {
+async fn send_bundle(uploader: &Uploader, members: Vec<(Row, Vec<u8>)>) -> Result<Vec<Row>> {
     let (mut content, mut offsets) = (Bundle::default(), Vec::new());
     let mut rows = Vec::from_iter(members.iter().map(|(row, _)| row.clone()));
     for (index, ((key, _), bytes)) in members.iter().enumerate().filter(|(_, (_, bytes))| !bytes.is_empty()) {
         offsets.push((index, content.push(key, bytes), bytes.len() as u32));
     }
+    drop(members);
     assert!(content.0.len() <= Bundle::SIZE_MAX, "a bundle can be read back");
     if !offsets.is_empty() {
         let bundle = uploader.put(Class::Data, content.0).await?;
@@ -287,7 +288,7 @@ async fn repack(builder: &mut Builder<'_>, sparse: &[Row]) -> Result<()> {
         }
     }
     let groups = divide(&members, |((key, _), bytes)| (key.len() + bytes.len()) as u64);
-    let rows = try_join_all(groups.into_iter().map(|group| send_bundle(uploader, group))).await?;
+    let rows = try_join_all(groups.into_iter().map(|group| send_bundle(uploader, group.to_vec()))).await?;
     builder.apply(rows.into_iter().flatten().map(|(key, value)| (key, Some(value))).collect()).await?;
     sparse.iter().for_each(|(key, _)| builder.catalogue.set(key.clone(), None));
     Ok(())

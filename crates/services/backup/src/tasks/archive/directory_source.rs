@@ -35,7 +35,7 @@ use tokio::sync::OnceCell;
 const CALLS_MAX: usize = 128;
 const LISTINGS_MAX: usize = 16;
 /// Records are read in the order of their packs, so few pieces are needed again.
-const PACK_CACHE_SIZE_MAX: usize = 32 << 20;
+const PACK_CACHE_SIZE_MAX: usize = 8 << 20;
 /// A comparison of layers takes time for holes too. A larger file is read whole when it has changed.
 const COMPARED_SIZE_MAX: u64 = 1 << 46;
 /// Changed extents of one file that are kept apart.
