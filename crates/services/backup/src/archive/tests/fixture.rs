@@ -5,7 +5,6 @@ use super::check;
 use super::model::{File, Input, MIB, Notes, ROOT, Target, draft, file, secret};
 use crate::browse::{Member, OpenArchive};
 use crate::catalog::Filter;
-use crate::format::attributes::tests::encoded;
 use crate::format::rows::tests::node;
 use crate::format::{Manifest, Node, SourceKind, version_key};
 use crate::keys::KeyMaterial;
@@ -47,10 +46,9 @@ fn versions() -> [(&'static str, Version, &'static str); 3] {
 }
 
 #[test]
-#[ignore = "writes the fixture, in its place or to CAIRN_FIXTURE_DIR; it never changes once it is released"]
+#[ignore = "writes the fixture, which never changes once it is released"]
 fn the_fixture_of_version_2_is_written() {
-    let directory = std::env::var_os("CAIRN_FIXTURE_DIR").map_or_else(|| fixture("backup-target-2"), PathBuf::from);
-    let first = draft(SourceKind::Directory, 1);
+    let (directory, first) = (fixture("backup-target-2"), draft(SourceKind::Directory, 1));
     std::fs::create_dir(&directory).unwrap();
     let key = std::fs::read(fixture(&format!("backup-target-1/keys/6b059508d85977444e715ecfee54ac36/{KEY}.json")));
     let write = async {
@@ -59,7 +57,7 @@ fn the_fixture_of_version_2_is_written() {
         let name = format!("keys/{}/{KEY}.json", first.id.series.cluster);
         target.repository.storage.put(name, key.unwrap()).await.unwrap();
         input.add(ROOT, b"a", 100, File { row: linked().encode(), ..file(b"first".to_vec()) });
-        input.add_empty(ROOT, b"sub", 101, &Node { storage: Some(encoded()), ..node(InodeKind::Directory) });
+        input.add_empty(ROOT, b"sub", 101, &node(InodeKind::Directory));
         input.link(101, b"b", 100, false);
         input.add_empty(101, b"link", 102, &node(InodeKind::Symlink));
         input.add(101, b"sparse", 103, sparse());
@@ -128,6 +126,24 @@ fn the_directory_in_the_fixture_of_version_2_is_listed_extracted_and_restored() 
         let objects = target.objects(&manifest).await;
         let catalogue = crate::archive::catalogue::Catalogue::new(&objects, Some(manifest.root));
         assert_eq!(crate::archive::files::find(&catalogue, &[&b"a"[..]]).await.unwrap().node, linked());
+    };
+    cairn_env_real::block_on_local(read).unwrap();
+}
+
+#[test]
+fn a_stored_directory_and_its_file_have_their_own_storage_attributes() {
+    let read = async {
+        let target = Target::at(&fixture("backup-target-2-attributes"));
+        let ids = target.repository.ids(None).await.unwrap();
+        let manifest = target.repository.manifest(&ids[0]).await.unwrap();
+        let objects = target.objects(&manifest).await;
+        let catalogue = crate::archive::catalogue::Catalogue::new(&objects, Some(manifest.root));
+        for (path, expected) in
+            [(Vec::new(), ["2+2", "host", "1", "8388608"]), (vec![&b"file"[..]], ["4:3", "disk", "1", "8388608"])]
+        {
+            let storage = crate::archive::files::find(&catalogue, &path).await.unwrap().node.storage.unwrap();
+            assert_eq!(Vec::from_iter(storage.pairs().into_iter().map(|(_, value)| value)), expected);
+        }
     };
     cairn_env_real::block_on_local(read).unwrap();
 }
