@@ -157,7 +157,7 @@ fn attributes(mut inode: Inode) -> Inode {
 }
 
 /// Saves an inode in each root that still reads the live one.
-pub(super) fn save_inode<K: Kv>(tx: &mut Tx<K>, id: InodeId) {
+pub(crate) fn save_inode<K: Kv>(tx: &mut Tx<K>, id: InodeId) {
     unsaved_roots(tx, id).into_iter().for_each(|(root, newest)| save_in(tx, root, newest, id));
 }
 

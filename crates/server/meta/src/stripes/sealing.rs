@@ -3,6 +3,7 @@
 use super::{own_family, reply};
 use crate::command::Answer;
 use crate::config;
+use crate::directory_snapshots;
 use crate::handlers::StripeHandler;
 use crate::jobs;
 use crate::layers::{self, files};
@@ -43,6 +44,10 @@ impl<K: Kv> StripeHandler<'_, K> {
             check_form(self.tx, &self.fleet, after, inode.size)?;
         }
         self.volumes().set_policy(InodeId(volume.0), inode, policy, now_ns)?;
+        if before != after {
+            // The encoding is not in the inode, so a change of it alone would save no row, and reach no backup.
+            directory_snapshots::save_inode(self.tx, InodeId(volume.0));
+        }
         self.layers().change_extras(volume, |old| *old = extras);
         self.packs().follow_class(InodeId(volume.0));
         if before != after && has_data {

@@ -157,3 +157,19 @@ pub fn every_snapshot_stays_as_the_tree_was_while_others_come_and_go() {
         assert_eq!(rows.iter().find(|(key, _)| b":/];<=_?[()".contains(&key[0])), None, "seed {seed}");
     }
 }
+
+#[test]
+fn a_change_of_the_encoding_alone_is_listed() {
+    let mut site = Site::new();
+    site.world.server(4, 1 << 40);
+    let inode = site.world.make(site.admin, site.top, "a", InodeKind::Directory).unwrap().inode;
+    let [from, to] = [("one", "1+2"), ("two", "2+2")].map(|(name, encoding)| {
+        let pairs = vec![("encoding".to_owned(), encoding.to_owned())];
+        site.call(site.admin, MdsRequest::AttributesSet { inode, pairs }).unwrap();
+        site.snapshot(name)
+    });
+    let Ok(Reply::Changes { changes, .. }) = site.ask(Request::Changes { from, to, after: Vec::new() }) else {
+        panic!("no changes")
+    };
+    assert_eq!(changes, [Changed::Inode(inode)]);
+}
