@@ -233,11 +233,11 @@ impl DirectorySource {
         match (old.source, node.source) {
             // The base still borrows it, so nobody has written to it since.
             (Source::Live { .. }, _) => return Ok(true),
-            (Source::Packed { pointer: old, .. }, Source::Packed { pointer, .. }) => {
-                // Encryption gives each record of the same content another checksum.
-                if old.has_content_of(&pointer) || (pointer.key.is_none() && old.checksum != pointer.checksum) {
-                    return Ok(old.has_content_of(&pointer));
-                }
+            // Encryption gives each record of the same content another checksum.
+            (Source::Packed { pointer: old, .. }, Source::Packed { pointer, .. })
+                if old.has_content_of(&pointer) || (pointer.key.is_none() && old.checksum != pointer.checksum) =>
+            {
+                return Ok(old.has_content_of(&pointer));
             }
             // Its layers are compared when it is sent.
             _ if size >= Bundle::SIZE => return Ok(false),
