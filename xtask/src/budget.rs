@@ -122,6 +122,12 @@ pub fn judge(root: &Path, run: &Figures) -> Outcome {
     Err(format!("{}\nThe limits are not raised; see \"The budget\" in docs/testing.md.", breaches.join("\n")))
 }
 
+/// How many times as long this machine takes as that of the budget.
+pub fn machine_slowness(root: &Path) -> Result<f64, String> {
+    let machine = Figures([(CALIBRATION.to_owned(), calibrate_ms())].into());
+    Ok(Figures::read(&root.join(FILE))?.slowness(&machine))
+}
+
 /// Keeps the times of a run in which every test passed, for [`update`].
 pub fn keep(run: &Figures) -> Outcome {
     let path = crate::target::dir().join(LAST_RUN);

@@ -6,6 +6,7 @@ mod check;
 mod ci;
 mod failures;
 mod fuzz;
+mod hangs;
 mod image;
 mod integrations;
 mod layers;

@@ -1,5 +1,6 @@
 //! The order of the tests: those that failed when they last ran start first.
 
+use crate::hangs::HangLimits;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
@@ -8,12 +9,12 @@ const FAILED: &str = "failed-tests";
 /// For each setting the first override that matches applies, so ours goes before this line.
 const OVERRIDES: &str = "[[profile.default.overrides]]\n";
 
-/// Writes `.config/nextest.toml` with the failed tests at the highest priority, and returns the path of the copy.
-pub fn config(root: &Path) -> Result<PathBuf, String> {
+/// Writes `.config/nextest.toml` with these limits and the failed tests first, and returns the path of the copy.
+pub fn config(root: &Path, limits: HangLimits) -> Result<PathBuf, String> {
     let source = root.join(".config/nextest.toml");
     let text = std::fs::read_to_string(&source).map_err(|error| format!("read {}: {error}", source.display()))?;
     let copy = crate::target::dir().join("nextest.toml");
-    std::fs::write(&copy, with_first(&text, &failed()))
+    std::fs::write(&copy, with_first(&limits.apply(&text), &failed()))
         .map_err(|error| format!("write {}: {error}", copy.display()))?;
     Ok(copy)
 }

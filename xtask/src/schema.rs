@@ -1,5 +1,6 @@
 //! `cargo xtask schema`: adds new types and variants to the schema lock. It refuses every other change.
 
+use crate::hangs::HangLimits;
 use crate::steps;
 use std::path::Path;
 use std::process::ExitCode;
@@ -8,7 +9,7 @@ use std::process::ExitCode;
 pub fn update(root: &Path) -> ExitCode {
     steps::task(root, "the update of the schema lock", || {
         crate::build::compile(root)?;
-        let mut nextest = steps::nextest(root, "default")?;
+        let mut nextest = steps::nextest(root, "default", HangLimits::UNSCALED)?;
         // The tests write the same file.
         nextest.args(["--no-capture", "-E", &crate::system_tests_filter(["compat::schema"])]);
         steps::run(nextest.env("CAIRN_UPDATE_SCHEMA", "1"))

@@ -1,5 +1,6 @@
 //! The steps that the gate, the quick check and the soak have in common.
 
+use crate::hangs::HangLimits;
 use crate::shared_cluster::SharedCluster;
 use crate::target::{self, Target};
 use std::collections::BTreeSet;
@@ -17,8 +18,6 @@ pub const PROFILE: &str = "tested";
 pub const FEATURES: &str = "cairn-sim/planted,cairn-nbd/planted";
 /// Tests that run in addition to one per core. Most system tests spend their time waiting for timeouts and leases.
 const WAITING_TESTS: usize = 7;
-/// A wait of a system test fails after this time, so that it can say what it waited for before nextest ends the test.
-const WAIT_SECONDS: &str = "150";
 
 /// The steps that have ended, with their seconds.
 static TIMES: Mutex<Vec<(String, f64)>> = Mutex::new(Vec::new());
@@ -150,11 +149,11 @@ fn require_nextest() -> Outcome {
 }
 
 /// `cargo nextest run` on what has been built, with a profile of `.config/nextest.toml`.
-pub fn nextest(root: &Path, profile: &str) -> Result<Command, String> {
+pub fn nextest(root: &Path, profile: &str, limits: HangLimits) -> Result<Command, String> {
     let threads = std::thread::available_parallelism().map_or(1, usize::from) + WAITING_TESTS;
     let mut command = plain_cargo();
     command.args(["nextest", "run", "--cargo-profile", PROFILE, "--workspace", "--tests", "--features", FEATURES]);
-    command.arg("--config-file").arg(crate::order::config(root)?);
+    command.arg("--config-file").arg(crate::order::config(root, limits)?);
     command.args(["--profile", profile]).current_dir(root);
     if std::env::var_os("NEXTEST_TEST_THREADS").is_none() {
         command.arg(format!("--test-threads={threads}"));
@@ -185,10 +184,11 @@ pub fn gate_tests(root: &Path, arguments: &[String]) -> Result<Run, String> {
     // Soak-only tests need the soak's time limits.
     let is_long = arguments.iter().any(|word| word.starts_with("--run-ignored"));
     let profile = if is_long { "soak" } else { "default" };
-    let mut nextest = nextest(root, profile)?;
+    let limits = HangLimits::scaled(crate::budget::machine_slowness(root)?);
+    let mut nextest = nextest(root, profile, limits)?;
     let cluster = SharedCluster::start(&built("cairn"))?;
     nextest.args(arguments).env_remove(cairn_testkit::SOAK_SEED).env(cairn_testkit::SHARED_CLUSTER, cluster.dir());
-    nextest.envs((!is_long).then_some((cairn_testkit::WAIT_SECONDS, WAIT_SECONDS)));
+    nextest.envs((!is_long).then_some((cairn_testkit::WAIT_SECONDS, limits.wait_seconds().to_string())));
     // A test's own cluster would write gigabytes of zeros. The shared cluster and those of the soak still do.
     nextest.env("CAIRN_ZERO_FILL", "off");
     let mut run = None;

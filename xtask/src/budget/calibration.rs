@@ -2,14 +2,20 @@
 
 use std::collections::BTreeMap;
 use std::hint::black_box;
+use std::sync::OnceLock;
 
 /// The budget is that of a machine with two cores.
 const THREAD_COUNT: usize = 2;
 const ROUND_COUNT: usize = 5;
 const STEP_COUNT: u64 = 500_000;
 
-/// The median of some rounds on two threads, which takes a few seconds.
+/// The median of some rounds on two threads. The first call takes a few seconds.
 pub fn calibrate_ms() -> u64 {
+    static MEASURED: OnceLock<u64> = OnceLock::new();
+    *MEASURED.get_or_init(measure_ms)
+}
+
+fn measure_ms() -> u64 {
     let mut rounds = [(); ROUND_COUNT].map(|()| {
         let started = crate::steps::now();
         std::thread::scope(|scope| (0..THREAD_COUNT).for_each(|_| drop(scope.spawn(work))));

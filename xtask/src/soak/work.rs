@@ -1,6 +1,7 @@
 //! What a shard does: tests at full size, or a search for a given time.
 
 use super::shards::{self, Shard, Work};
+use crate::hangs::HangLimits;
 use crate::steps::{self, Outcome, Run};
 use std::path::Path;
 use std::process::Command;
@@ -43,7 +44,7 @@ impl Soak<'_> {
             let source = std::fs::read_to_string(self.root.join(path)).unwrap_or_default();
             manual_tests(&source).iter().for_each(|name| filter += &format!(" - test(/(^|::){name}$/)"));
         }
-        let mut command = steps::nextest(self.root, "soak")?;
+        let mut command = steps::nextest(self.root, "soak", HangLimits::UNSCALED)?;
         command.args(["--run-ignored", "all", "-E", &filter]);
         command.env(cairn_testkit::SOAK_SEED, self.seed.to_string()).env("PROPTEST_RNG_SEED", self.seed.to_string());
         Ok(command)
