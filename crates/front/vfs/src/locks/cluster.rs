@@ -12,7 +12,9 @@ use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
 /// Files share so many guards. A guard is never deleted, so its revision never repeats.
-const GUARD_COUNT: u64 = 256;
+pub const GUARD_COUNT: u64 = 256;
+/// The keys of all lock records begin with this.
+pub const PREFIX: &str = "files/locks/";
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
 #[derive(Serialize, Deserialize)]
@@ -20,8 +22,9 @@ struct Guard {}
 
 impl Record for Guard {}
 
-fn prefix(inode: InodeId) -> String {
-    format!("files/locks/{}/", inode.0)
+/// The keys of the lock records of a file begin with this.
+pub fn prefix(inode: InodeId) -> String {
+    format!("{PREFIX}{}/", inode.0)
 }
 
 fn is_old_cluster(error: &Error) -> bool {
@@ -103,8 +106,17 @@ impl Core {
     }
 }
 
-async fn commit_guarded(store: &Store, batch: Batch, guard: u64, revision: u64) -> Result<u64, Error> {
-    let key = format!("files/lock-guards/{guard}");
+/// The key of a guard.
+pub fn guard_key(guard: u64) -> String {
+    format!("files/lock-guards/{guard}")
+}
+
+/// Commits a batch if the guard still has this revision, and returns its new one.
+///
+/// # Errors
+/// As [`Store::commit`].
+pub async fn commit_guarded(store: &Store, batch: Batch, guard: u64, revision: u64) -> Result<u64, Error> {
+    let key = guard_key(guard);
     let batch = if cairn_stdx::planted!("lock_ignores_its_guard") { batch } else { batch.expect(&key, revision) };
     store.commit(batch.put(key, &Guard {})).await
 }

@@ -6,7 +6,8 @@
 mod cluster;
 mod table;
 
-pub use table::{Lock, Span};
+pub use cluster::{GUARD_COUNT, PREFIX, commit_guarded, guard_key, prefix};
+pub use table::{Lock, LockRecord, Span, Table};
 
 use crate::core::{Core, Done};
 use crate::kernel::interrupts::Signals;
@@ -17,11 +18,10 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
-use table::Table;
 use tokio::sync::{Mutex, Notify};
 
 /// Locks of one mount on one file. Their record must fit in a transaction.
-const LOCKS_MAX: usize = 8192;
+pub const LOCKS_MAX: usize = 8192;
 /// A waiter looks for signals, and at the locks of other mounts, at intervals that double between these.
 const PAUSE_MIN: Duration = Duration::from_millis(10);
 const PAUSE_MAX: Duration = Duration::from_millis(160);

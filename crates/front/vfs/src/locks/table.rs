@@ -21,7 +21,8 @@ impl Span {
         self.flock == other.flock && self.start <= other.end && other.start <= self.end
     }
 
-    pub(super) fn conflicts(&self, other: &Self) -> bool {
+    /// True when two owners cannot have both.
+    pub fn conflicts(&self, other: &Self) -> bool {
         self.overlaps(other) && (self.exclusive || other.exclusive)
     }
 }
@@ -41,16 +42,19 @@ pub struct Lock {
 
 /// Stored as an ephemeral record at `files/locks/INODE/MOUNT`.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct LockRecord {
+pub struct LockRecord {
+    /// The union of the locks of all its owners.
     pub locks: Vec<Span>,
 }
 
 impl Record for LockRecord {}
 
+/// The locks of several owners on one file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Table(pub Vec<Lock>);
+pub struct Table(pub Vec<Lock>);
 
 impl Table {
+    /// A lock of another owner that excludes `wanted`.
     pub fn conflict(&self, wanted: &Lock) -> Option<Lock> {
         self.0.iter().find(|held| held.owner != wanted.owner && held.span.conflicts(&wanted.span)).copied()
     }
@@ -82,7 +86,7 @@ impl Table {
         self.0.push(new);
     }
 
-    pub fn record(&self) -> LockRecord {
+    pub(super) fn record(&self) -> LockRecord {
         let mut locks: Vec<Span> = self.0.iter().map(|lock| lock.span).collect();
         locks.sort_unstable();
         locks.dedup();
