@@ -5,6 +5,8 @@
 //! Invariants: a server keeps nothing that a client needs after a restart; every call checks the client's address and
 //! the caller's permissions; the write verifier changes whenever an unstable write may have been lost.
 
+#[doc(hidden)]
+pub mod client;
 pub mod config;
 mod connection;
 mod export;
