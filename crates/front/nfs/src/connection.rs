@@ -1,5 +1,6 @@
 //! One TCP connection: records in, replies out, and the calls in between running concurrently.
 
+use crate::link::Peer;
 use crate::procedures::IO_SIZE_MAX;
 use crate::rpc::{self, LAST_FRAGMENT};
 use crate::server::State;
@@ -15,7 +16,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 /// Calls of one connection whose replies have not been sent.
 const CALLS_MAX: usize = 64;
 /// The largest call without data to write.
-const SMALL_RECORD_MAX: usize = 8192;
+pub(crate) const SMALL_RECORD_MAX: usize = 8192;
 /// How long a client that no export admits may stay connected.
 const STRANGER_TIME_MAX: Duration = Duration::from_secs(30);
 const KEEPALIVE: Duration = Duration::from_secs(60);
@@ -46,6 +47,7 @@ pub(crate) async fn serve(state: Rc<State>, mut stream: TcpStream, client: Socke
     let (input, mut output) = stream.split();
     let (replies, mut ready) = mpsc::unbounded_channel::<(Vec<u8>, OwnedSemaphorePermit)>();
     let (mut input, permits) = (BufReader::new(input), Arc::new(Semaphore::new(CALLS_MAX)));
+    let (peer, mut callbacks) = Peer::new(client);
     // Once admitted, a client is told that its export has gone instead of being disconnected.
     let was_admitted = state.admits(client);
     let is_admitted = || was_admitted || state.admits(client);
@@ -53,19 +55,26 @@ pub(crate) async fn serve(state: Rc<State>, mut stream: TcpStream, client: Socke
         while let Ok(permit) = Arc::clone(&permits).acquire_owned().await {
             let size_max = || if is_admitted() { IO_SIZE_MAX as usize + SMALL_RECORD_MAX } else { 0 };
             let record = read_record(&mut input, size_max).await?;
-            let Some(xid) = rpc::xid(&record) else { continue };
-            let (state, replies) = (Rc::clone(&state), replies.clone());
+            let Some(xid) = rpc::xid(&record) else {
+                state.v4.callback_answered(&peer, &record);
+                continue;
+            };
+            let (state, replies, peer) = (Rc::clone(&state), replies.clone(), peer.clone());
             tokio::task::spawn_local(async move {
-                let _ = replies.send((state.answer(client, xid, record).await, permit));
+                let _ = replies.send((state.answer(&peer, xid, record).await, permit));
             });
         }
         io::Result::Ok(())
     };
     let send = async {
-        while let Some((reply, _permit)) = ready.recv().await {
-            output.write_all(&reply).await?;
+        loop {
+            tokio::select! {
+                biased;
+                Some(call) = callbacks.recv() => output.write_all(&call).await?,
+                Some((reply, _permit)) = ready.recv() => output.write_all(&reply).await?,
+                else => return io::Result::Ok(()),
+            }
         }
-        io::Result::Ok(())
     };
     let expel = async {
         tokio::time::sleep(STRANGER_TIME_MAX).await;

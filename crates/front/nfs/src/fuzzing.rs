@@ -22,9 +22,10 @@ pub fn handle(inode: InodeId) -> Vec<u8> {
 pub async fn serve(files: Rc<Core>, mut input: &[u8], mut reply: impl FnMut(u32, &[u8])) {
     let state = Rc::new(State::new(files, None, crate::PORT_DEFAULT));
     state.exports.borrow_mut().insert(export().id, Rc::new(export()));
+    let (peer, _callbacks) = crate::link::Peer::new(([127, 0, 0, 1], 700).into());
     while let Ok(record) = connection::read_record(&mut input, || procedures::IO_SIZE_MAX as usize).await {
         if let Some(xid) = rpc::xid(&record) {
-            reply(xid, &Rc::clone(&state).answer(([127, 0, 0, 1], 700).into(), xid, record).await);
+            reply(xid, &Rc::clone(&state).answer(&peer, xid, record).await);
         }
     }
 }

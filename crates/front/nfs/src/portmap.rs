@@ -7,7 +7,9 @@ use tokio::net::UdpSocket;
 pub(crate) const PROGRAM: u32 = 100_000;
 /// The port at which clients look for the port mapper.
 pub const PORT: u16 = 111;
-const SERVED: [u32; 2] = [nfs3_types::nfs3::PROGRAM, nfs3_types::mount::PROGRAM];
+/// Programs and their versions.
+const SERVED: [(u32, u32); 3] =
+    [(nfs3_types::nfs3::PROGRAM, 3), (nfs3_types::mount::PROGRAM, 3), (nfs3_types::nfs3::PROGRAM, 4)];
 const TCP: u32 = 6;
 const NULL: u32 = 0;
 const GETPORT: u32 = 3;
@@ -22,15 +24,15 @@ pub(crate) fn run(mut call: Call<'_>, port: u16) -> Outcome {
             let arguments = &mut call.arguments;
             let (program, version, protocol): (u32, u32, u32) =
                 (arguments.fixed()?, arguments.fixed()?, arguments.fixed()?);
-            let is_served = SERVED.contains(&program) && (version, protocol) == (3, TCP);
+            let is_served = SERVED.contains(&(program, version)) && protocol == TCP;
             Ok(rpc::pack(&if is_served { u32::from(port) } else { 0 }))
         }
         (2, DUMP) => {
-            let entries = SERVED.into_iter().flat_map(|program| [1, program, 3, TCP, port.into()]);
+            let entries = SERVED.into_iter().flat_map(|(program, version)| [1, program, version, TCP, port.into()]);
             Ok(entries.chain([0]).flat_map(u32::to_be_bytes).collect())
         }
         (2, _) => Err(Failure::Procedure),
-        _ => Err(Failure::Version(2)),
+        _ => Err(Failure::Version(2, 2)),
     }
 }
 

@@ -8,7 +8,7 @@ use nfs3_types::xdr_codec::{Pack, Unpack};
 
 /// The user and group of anonymous and squashed callers.
 const NOBODY: u32 = 65_534;
-const AUTH_NONE: u32 = 0;
+pub(crate) const AUTH_NONE: u32 = 0;
 pub(crate) const AUTH_SYS: u32 = 1;
 const GROUPS_MAX: u32 = 16;
 /// Marks the last fragment of a record.
@@ -22,8 +22,8 @@ pub(crate) enum Failure {
     RpcVersion,
     Credentials,
     Program,
-    /// The program has only this version.
-    Version(u32),
+    /// The lowest and the highest version that the program has.
+    Version(u32, u32),
     Procedure,
 }
 
@@ -42,6 +42,7 @@ impl From<Errno> for Failure {
             Errno::ENOENT => nfsstat3::NFS3ERR_NOENT,
             Errno::EACCES | Errno::ENOKEY => nfsstat3::NFS3ERR_ACCES,
             Errno::EEXIST => nfsstat3::NFS3ERR_EXIST,
+            Errno::ENXIO => nfsstat3::NFS3ERR_NXIO,
             Errno::EXDEV => nfsstat3::NFS3ERR_XDEV,
             Errno::ENOTDIR => nfsstat3::NFS3ERR_NOTDIR,
             Errno::EISDIR => nfsstat3::NFS3ERR_ISDIR,
@@ -152,7 +153,7 @@ pub(crate) fn reply(xid: u32, outcome: Outcome) -> Vec<u8> {
     let (words, result) = match outcome {
         Ok(result) => (accepted(&[0]), result),
         Err(Failure::Program) => (accepted(&[1]), Vec::new()),
-        Err(Failure::Version(version)) => (accepted(&[2, version, version]), Vec::new()),
+        Err(Failure::Version(low, high)) => (accepted(&[2, low, high]), Vec::new()),
         Err(Failure::Procedure) => (accepted(&[3]), Vec::new()),
         Err(Failure::Garbage) => (accepted(&[4]), Vec::new()),
         Err(Failure::Status(_)) => (accepted(&[5]), Vec::new()),

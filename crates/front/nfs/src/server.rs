@@ -2,14 +2,19 @@
 
 use crate::config::PREFIX;
 use crate::export::ExportRecord;
+use crate::fence::Fence;
+use crate::link::{Endpoint, Peer};
 use crate::replay::Replies;
 use crate::rpc::{self, Call, Failure, Outcome};
-use crate::{connection, mount, portmap, procedures};
+use crate::{connection, mount, portmap, procedures, v4};
+use cairn_env_real::runtime;
 use cairn_service::{Backoff, Duty, Error, Handle, Store, Subscription};
 use cairn_stdx::checksum::crc32c;
+use cairn_types::NameRule;
 use cairn_vfs::backend::Backend;
 use cairn_vfs::core::{Core, Settings};
 use cairn_vfs::log::Log;
+use cairn_wire::mds::MdsError;
 use futures::future::LocalBoxFuture;
 use nfs3_types::nfs3::{self, nfsstat3, writeverf3};
 use std::cell::RefCell;
@@ -21,6 +26,7 @@ use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::sync::{Mutex, Semaphore, oneshot};
 
+const NAME_RULE: NameRule = NameRule::new(200, "._-:@").with_any_start();
 const CONNECTIONS_MAX: usize = 4096;
 /// After this wait for another client's lease, the caller is told to try again later.
 const LEASE_WAIT_SECONDS: u64 = 5;
@@ -29,6 +35,8 @@ const STOP_MAX: Duration = Duration::from_secs(3);
 
 pub(crate) struct State {
     pub files: Rc<Core>,
+    pub fence: Rc<Fence>,
+    pub v4: v4::Service,
     pub exports: RefCell<BTreeMap<u64, Rc<ExportRecord>>>,
     /// Without it the exports never change.
     store: Option<Store>,
@@ -44,7 +52,19 @@ pub(crate) struct State {
 impl State {
     pub fn new(files: Rc<Core>, store: Option<Store>, port: u16) -> Self {
         let (reloading, boot) = (Mutex::new(()), u64::from_le_bytes(cairn_env_real::random_bytes()));
-        Self { files, exports: RefCell::default(), store, reloading, replies: Replies::default(), boot, port }
+        let fence = Fence::new(&files);
+        let v4 = v4::Service::new(&files, &fence, store.clone());
+        Self {
+            files,
+            fence,
+            v4,
+            exports: RefCell::default(),
+            store,
+            reloading,
+            replies: Replies::default(),
+            boot,
+            port,
+        }
     }
 
     pub async fn reload(&self) -> Result<(), Error> {
@@ -74,7 +94,12 @@ impl State {
     }
 
     /// The reply to a call.
-    pub async fn answer(self: Rc<Self>, client: SocketAddr, xid: u32, record: Vec<u8>) -> Vec<u8> {
+    pub async fn answer(self: Rc<Self>, peer: &Peer, xid: u32, record: Vec<u8>) -> Vec<u8> {
+        let is_compound = |call: &Call<'_>| (call.program, call.version, call.procedure) == (nfs3::PROGRAM, 4, 1);
+        if let Some(call) = Call::read(&record).ok().filter(|call| is_compound(call) && self.v4.is_offered()) {
+            return v4::answer(&self, peer, xid, record.len(), call).await;
+        }
+        let client = peer.address;
         let runs_once = |call: Call<'_>| call.program == nfs3::PROGRAM && procedures::runs_once(call.procedure);
         if !Call::read(&record).is_ok_and(runs_once) {
             return rpc::reply(xid, self.route(client, &record).await);
@@ -97,7 +122,10 @@ impl State {
             (nfs3::PROGRAM | nfs3_types::mount::PROGRAM, 3, 0) => Ok(Vec::new()),
             (nfs3::PROGRAM, 3, _) => procedures::run(self, client, call).await,
             (nfs3_types::mount::PROGRAM, 3, _) => mount::run(self, client, call).await,
-            (nfs3::PROGRAM | nfs3_types::mount::PROGRAM, ..) => Err(Failure::Version(3)),
+            (nfs3::PROGRAM, 4, 0) if self.v4.is_offered() => Ok(Vec::new()),
+            (nfs3::PROGRAM, 4, _) if self.v4.is_offered() => Err(Failure::Procedure),
+            (nfs3::PROGRAM, ..) if self.v4.is_offered() => Err(Failure::Version(3, 4)),
+            (nfs3::PROGRAM | nfs3_types::mount::PROGRAM, ..) => Err(Failure::Version(3, 3)),
             (portmap::PROGRAM, ..) => portmap::run(call, self.port),
             _ => Err(Failure::Program),
         }
@@ -108,20 +136,34 @@ impl State {
 pub struct Server {
     state: Rc<State>,
     changes: Subscription,
+    upkeep: v4::Upkeep,
 }
 
 impl Server {
-    /// Reads the exports. The port mapper directs clients to `port`.
+    /// As [`Server::start_named`], with a name made of the host and the port.
     ///
     /// # Errors
     /// When the cluster cannot be reached or is not upgraded.
     pub async fn start(handle: &Handle, backend: Rc<dyn Backend>, port: u16) -> Result<Self, Error> {
+        let host = cairn_client::cluster::host_name().replace(|it: char| !it.is_ascii_alphanumeric(), "-");
+        Self::start_named(handle, backend, port, &format!("{host}:{port}")).await
+    }
+
+    /// Reads the exports. The port mapper directs clients to `port`. Servers of one name succeed each other: each takes
+    /// over the clients and locks of the last.
+    ///
+    /// # Errors
+    /// When the name is invalid, or the cluster cannot be reached or is not upgraded.
+    pub async fn start_named(handle: &Handle, backend: Rc<dyn Backend>, port: u16, name: &str) -> Result<Self, Error> {
+        NAME_RULE.check("server", name).map_err(MdsError::Invalid)?;
         let changes = handle.subscribe().await?;
         let settings = Settings {
             fail_on_no_space: true,
             lease_wait_seconds: LEASE_WAIT_SECONDS,
             checks_permissions: true,
             counts_blocks: true,
+            // A write under a lock must not wait for a mount that merely has the file open.
+            shared: true,
             ..Settings::default()
         };
         let small = cairn_vfs::small::Options { is_stateless: true, fail_on_no_space: true, ..Default::default() };
@@ -130,7 +172,13 @@ impl Server {
         files.start_clock();
         let state = State::new(files, Some(handle.store()), port);
         state.reload().await?;
-        Ok(Self { state: Rc::new(state), changes })
+        let upkeep = v4::Upkeep::start(handle, name, &state.v4).await?;
+        Ok(Self { state: Rc::new(state), changes, upkeep })
+    }
+
+    /// Reaches this server without a socket.
+    pub fn endpoint(&self) -> Endpoint {
+        Endpoint(Rc::clone(&self.state))
     }
 
     /// Serves until the future is dropped, which closes all connections, or until the client is revoked.
@@ -144,19 +192,29 @@ impl Server {
                 tasks.spawn_local(accept(Rc::clone(&self.state), listener, Arc::clone(&permits)));
             }
             let duty = Duty::new("nfs-exports", "cannot read the NFS exports", Backoff::fixed(4 * RETRY_PAUSE));
-            while self.changes.key_changed(PREFIX).await.is_ok() {
-                while let Err(error) = duty.step(self.state.reload()).await {
-                    tokio::time::sleep(duty.note_failure("", &error)).await;
+            let exports = async {
+                while self.changes.key_changed(PREFIX).await.is_ok() {
+                    while let Err(error) = duty.step(self.state.reload()).await {
+                        runtime::sleep(duty.note_failure("", &error)).await;
+                    }
                 }
+            };
+            tokio::select! {
+                biased;
+                () = exports => {}
+                () = self.upkeep.run(&self.state.v4) => {}
             }
         })
     }
 
     /// Reports the sizes of all files and releases their leases, as far as the cluster answers in time.
     pub async fn stop(self) {
+        self.state.fence.raise();
         let (done, closed) = oneshot::channel();
         self.state.files.close_all(Box::new(move |_| _ = done.send(())));
-        let _ = tokio::time::timeout(STOP_MAX, closed).await;
+        if runtime::timeout(STOP_MAX, closed).await.is_ok() {
+            self.state.v4.resign();
+        }
     }
 }
 

@@ -15,7 +15,45 @@ use nfs3_types::nfs3::{
 };
 use nfs3_types::xdr_codec::{Pack, Unpack};
 
-pub(super) const NS_PER_SECOND: u64 = 1_000_000_000;
+pub(crate) const NS_PER_SECOND: u64 = 1_000_000_000;
+pub(crate) const LINKS_MAX: u32 = 1 << 30;
+
+/// A time that a caller sets.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Time {
+    Now,
+    At(u64),
+}
+
+/// The attributes that a caller sets.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Wanted {
+    pub mode: Option<u32>,
+    /// Applies to a new inode, unless its directory has a default ACL.
+    pub umask: u32,
+    pub uid: Option<u32>,
+    pub gid: Option<u32>,
+    pub size: Option<u64>,
+    pub atime: Option<Time>,
+    pub mtime: Option<Time>,
+}
+
+impl From<sattr3> for Wanted {
+    fn from(set: sattr3) -> Self {
+        let atime = match set.atime {
+            set_atime::DONT_CHANGE => None,
+            set_atime::SET_TO_SERVER_TIME => Some(Time::Now),
+            set_atime::SET_TO_CLIENT_TIME(time) => Some(Time::At(time_ns(time))),
+        };
+        let mtime = match set.mtime {
+            set_mtime::DONT_CHANGE => None,
+            set_mtime::SET_TO_SERVER_TIME => Some(Time::Now),
+            set_mtime::SET_TO_CLIENT_TIME(time) => Some(Time::At(time_ns(time))),
+        };
+        let (mode, uid, gid, size) = (option(set.mode), option(set.uid), option(set.gid), option(set.size));
+        Self { mode, umask: 0, uid, gid, size, atime, mtime }
+    }
+}
 
 /// NFSv3 has no times before 1970 or after 2106.
 fn time(ns: u64) -> nfstime3 {
@@ -27,35 +65,43 @@ fn time_ns(time: nfstime3) -> u64 {
     u64::from(time.seconds) * NS_PER_SECOND + u64::from(time.nseconds)
 }
 
-pub(super) fn option<T: Pack + Unpack>(value: Nfs3Option<T>) -> Option<T> {
+fn option<T: Pack + Unpack>(value: Nfs3Option<T>) -> Option<T> {
     if let Nfs3Option::Some(value) = value { Some(value) } else { None }
 }
 
 /// A device number as Linux encodes it in 32 bits.
-pub(super) fn device_number(&specdata3 { specdata1: major, specdata2: minor }: &specdata3) -> Option<u32> {
+pub(crate) fn device_number(&specdata3 { specdata1: major, specdata2: minor }: &specdata3) -> Option<u32> {
     (major < 1 << 12 && minor < 1 << 20).then_some((minor & 0xff) | (major << 8) | ((minor & !0xff) << 12))
+}
+
+pub(crate) fn device_parts(rdev: u32) -> specdata3 {
+    specdata3 { specdata1: (rdev >> 8) & 0xfff, specdata2: (rdev & 0xff) | ((rdev >> 12) & 0xfff00) }
+}
+
+/// Version 4 has the same numbers.
+pub(crate) fn file_type(kind: InodeKind) -> ftype3 {
+    match kind {
+        InodeKind::File | InodeKind::Volume => ftype3::NF3REG,
+        InodeKind::Directory => ftype3::NF3DIR,
+        InodeKind::Symlink => ftype3::NF3LNK,
+        InodeKind::Fifo => ftype3::NF3FIFO,
+        InodeKind::Socket => ftype3::NF3SOCK,
+        InodeKind::CharDevice => ftype3::NF3CHR,
+        InodeKind::BlockDevice => ftype3::NF3BLK,
+    }
 }
 
 impl Session<'_> {
     pub(super) fn fattr(&self, attr: &Attr) -> fattr3 {
-        let rdev = attr.rdev;
         fattr3 {
-            type_: match attr.kind {
-                InodeKind::File | InodeKind::Volume => ftype3::NF3REG,
-                InodeKind::Directory => ftype3::NF3DIR,
-                InodeKind::Symlink => ftype3::NF3LNK,
-                InodeKind::Fifo => ftype3::NF3FIFO,
-                InodeKind::Socket => ftype3::NF3SOCK,
-                InodeKind::CharDevice => ftype3::NF3CHR,
-                InodeKind::BlockDevice => ftype3::NF3BLK,
-            },
+            type_: file_type(attr.kind),
             mode: attr.mode & 0o7777,
             nlink: attr.nlink,
             uid: attr.uid,
             gid: attr.gid,
             size: attr.size,
             used: attr.allocated,
-            rdev: specdata3 { specdata1: (rdev >> 8) & 0xfff, specdata2: (rdev & 0xff) | ((rdev >> 12) & 0xfff00) },
+            rdev: device_parts(attr.rdev),
             fsid: self.export.id,
             fileid: attr.inode.0,
             atime: time(attr.atime_ns),
@@ -79,28 +125,21 @@ impl Session<'_> {
         if option(guard).is_some_and(|ctime| ctime != time(object.ctime_ns)) {
             return Err(nfsstat3::NFS3ERR_NOT_SYNC.into());
         }
-        let attr = self.change(object, wanted).await?;
+        let attr = self.change(object, wanted.into()).await?;
         succeeded(wcc_data { before: Nfs3Option::None, after: self.known(&attr) })
     }
 
     /// Changes attributes, if the caller may.
-    pub(super) async fn change(&self, object: &Attr, wanted: sattr3) -> Outcome<Attr> {
-        let (uid, gid, size) = (option(wanted.uid), option(wanted.gid), option(wanted.size));
-        let mode = option(wanted.mode).filter(|_| object.kind != InodeKind::Symlink);
+    pub async fn change(&self, object: &Attr, wanted: Wanted) -> Outcome<Attr> {
+        let Wanted { uid, gid, size, .. } = wanted;
+        let mode = wanted.mode.filter(|_| object.kind != InodeKind::Symlink);
         let mode = mode.map(|mode| self.permitted_mode(mode, gid.unwrap_or(object.gid)));
-        let (atime_ns, is_atime_given) = match wanted.atime {
-            set_atime::DONT_CHANGE => (None, false),
-            set_atime::SET_TO_SERVER_TIME => (Some(wall_ns()), false),
-            set_atime::SET_TO_CLIENT_TIME(time) => (Some(time_ns(time)), true),
-        };
-        let (mtime_ns, is_mtime_given) = match wanted.mtime {
-            set_mtime::DONT_CHANGE => (None, false),
-            set_mtime::SET_TO_SERVER_TIME => (Some(wall_ns()), false),
-            set_mtime::SET_TO_CLIENT_TIME(time) => (Some(time_ns(time)), true),
-        };
+        let (times, now) = ([wanted.atime, wanted.mtime], wall_ns());
+        let [atime_ns, mtime_ns] = times.map(|time| time.map(|time| if let Time::At(ns) = time { ns } else { now }));
+        let is_time_given = times.iter().any(|time| matches!(time, Some(Time::At(_))));
         let needs_root = uid.is_some_and(|uid| uid != object.uid)
             || gid.is_some_and(|gid| gid != object.gid && !self.user.is_in(gid));
-        let needs_owner = mode.or(uid).or(gid).is_some() || is_atime_given || is_mtime_given;
+        let needs_owner = mode.or(uid).or(gid).is_some() || is_time_given;
         if (needs_root && !self.is_root()) || (needs_owner && !self.owns(object)) {
             return Err(Errno::EPERM.into());
         }
@@ -113,9 +152,14 @@ impl Session<'_> {
         self.set(object.inode, set).await
     }
 
-    pub(super) async fn set(&self, inode: InodeId, set: SetAttr) -> Outcome<Attr> {
-        let by = ChangedBy { handle: None, credentials: Credentials { uid: self.user.uid, thread: 0 } };
-        Ok(completion(|done| self.files.setattr_unless_protected(inode, set, by, done)).await.map_err(of_inode)?.attr)
+    pub async fn set(&self, inode: InodeId, set: SetAttr) -> Outcome<Attr> {
+        let file = match set.size {
+            Some(_) => Some(self.open(inode, libc::O_WRONLY).await?),
+            None => None,
+        };
+        let handle = file.as_ref().map(|file| file.handle);
+        let by = ChangedBy { handle, credentials: Credentials { uid: self.user.uid, thread: 0 } };
+        Ok(completion(|done| self.files.setattr(inode, set, by, done)).await.map_err(of_inode)?.attr)
     }
 
     pub(super) async fn fsstat(&self, object: &Attr) -> Outcome {
@@ -151,7 +195,7 @@ impl Session<'_> {
     pub(super) fn pathconf(&self, object: &Attr) -> Outcome {
         succeeded(PATHCONF3resok {
             obj_attributes: self.known(object),
-            linkmax: 1 << 30,
+            linkmax: LINKS_MAX,
             name_max: NAME_MAX as u32,
             no_trunc: true,
             chown_restricted: true,

@@ -15,16 +15,15 @@ use nfs3_types::xdr_codec::{BoundedList, List, Pack};
 const OVERHEAD_SIZE: u32 = 104;
 
 impl Session<'_> {
-    /// The entries after `cookie` that fit in a result of `size` bytes, and whether they are the last.
-    async fn list<T: Pack>(
+    /// Offers `take` the entries after `cookie` until it refuses one. True when it took them all.
+    pub async fn each_entry(
         &self,
         directory: &Attr,
-        (mut cookie, size): (u64, u32),
+        mut cookie: u64,
         attributes: bool,
-        entry: impl Fn(Line) -> T,
-    ) -> Outcome<(List<T>, bool)> {
+        take: &mut dyn FnMut(Line) -> bool,
+    ) -> Outcome<bool> {
         self.require_in_directory(directory, READ).await?;
-        let mut list = BoundedList::new(size.min(IO_SIZE_MAX).saturating_sub(OVERHEAD_SIZE) as usize);
         let handle = self.files.new_handle();
         let is_end = 'filling: loop {
             let read = completion(|done| self.files.read_directory(directory.inode, handle, cookie, attributes, done));
@@ -35,14 +34,28 @@ impl Session<'_> {
             };
             for line in lines {
                 cookie = line.position;
-                if list.try_push(entry(line)).is_err() {
+                if !take(line) {
                     break 'filling Ok(false);
                 }
             }
             self.files.taken(handle, cookie);
         };
         self.files.release_directory(handle);
-        let (list, is_end) = (list.into_inner(), is_end?);
+        Ok(is_end?)
+    }
+
+    /// The entries after `cookie` that fit in a result of `size` bytes, and whether they are the last.
+    async fn list<T: Pack>(
+        &self,
+        directory: &Attr,
+        (cookie, size): (u64, u32),
+        attributes: bool,
+        entry: impl Fn(Line) -> T,
+    ) -> Outcome<(List<T>, bool)> {
+        let mut list = BoundedList::new(size.min(IO_SIZE_MAX).saturating_sub(OVERHEAD_SIZE) as usize);
+        let mut take = |line| list.try_push(entry(line)).is_ok();
+        let is_end = self.each_entry(directory, cookie, attributes, &mut take).await?;
+        let list = list.into_inner();
         if list.is_empty() && !is_end { Err(nfsstat3::NFS3ERR_TOOSMALL.into()) } else { Ok((list, is_end)) }
     }
 

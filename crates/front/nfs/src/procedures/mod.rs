@@ -1,12 +1,17 @@
 //! The procedures of NFSv3 (RFC 1813, section 3.3). Each begins with a file handle, which selects the export.
 //!
 //! Replies carry no attributes from before a change, because other servers and mounts may change a file in between.
+//!
+//! Version 4 uses the public methods of [`Session`], so both have the same permissions.
 
 mod attributes;
 mod data;
 mod listing;
 mod names;
 mod permissions;
+
+pub(crate) use attributes::{LINKS_MAX, NS_PER_SECOND, Time, Wanted, device_number, device_parts, file_type};
+pub(crate) use permissions::{EXECUTE, READ, WRITE};
 
 use crate::export::{ExportRecord, Object, export_of};
 use crate::rpc::{Call, Failure, Outcome, Reader, User, pack};
@@ -29,7 +34,11 @@ pub(crate) struct Session<'a> {
     state: &'a State,
     files: &'a Rc<Core>,
     pub export: Rc<ExportRecord>,
-    user: User,
+    pub user: User,
+    /// The caller has opened the file for this use, so its present mode does not matter.
+    pub has_opened: bool,
+    /// [`crate::fence::Fence::count`] when the call began.
+    pub fences: u64,
 }
 
 /// True for the procedures whose repetition would fail or undo a later change.
@@ -118,7 +127,7 @@ async fn dispatch(state: &State, client: SocketAddr, procedure: NFS_PROGRAM, cal
 impl<'a> Session<'a> {
     pub fn new(state: &'a State, export: Rc<ExportRecord>, user: &User) -> Self {
         let user = if export.root_squash { user.squashed() } else { user.clone() };
-        Self { state, files: &state.files, export, user }
+        Self { state, files: &state.files, export, user, has_opened: false, fences: state.fence.count() }
     }
 
     /// The attributes of an inode that still has a name.
@@ -127,12 +136,15 @@ impl<'a> Session<'a> {
         if attr.nlink == 0 { Err(nfsstat3::NFS3ERR_STALE.into()) } else { Ok(attr) }
     }
 
-    async fn object(&self, handle: &[u8]) -> Outcome<Attr> {
-        let inode = match self.export.object(handle).ok_or(nfsstat3::NFS3ERR_BADHANDLE)? {
+    pub fn inode(&self, handle: &[u8]) -> Outcome<InodeId> {
+        Ok(match self.export.object(handle).ok_or(nfsstat3::NFS3ERR_BADHANDLE)? {
             Object::Live(inode) => inode,
             Object::InSnapshot(place) => number_of(self.files, place).ok_or(nfsstat3::NFS3ERR_STALE)?,
-        };
-        self.attr(inode).await
+        })
+    }
+
+    async fn object(&self, handle: &[u8]) -> Outcome<Attr> {
+        self.attr(self.inode(handle)?).await
     }
 
     /// The second file handle of a call, which must belong to the same export.

@@ -1,6 +1,6 @@
 //! The procedures that look up, create, link, rename and remove names.
 
-use super::attributes::{NS_PER_SECOND, device_number, option};
+use super::attributes::{NS_PER_SECOND, Wanted, device_number};
 use super::permissions::{EXECUTE, WRITE};
 use super::{Session, succeeded};
 use crate::rpc::{Failure, Outcome, Reader};
@@ -17,7 +17,7 @@ use nfs3_types::nfs3::{
 const EXISTS: Failure = Failure::Status(nfsstat3::NFS3ERR_EXIST);
 
 impl Session<'_> {
-    async fn entry(&self, directory: InodeId, name: &[u8]) -> Outcome<Option<Attr>> {
+    pub async fn entry(&self, directory: InodeId, name: &[u8]) -> Outcome<Option<Attr>> {
         let found = completion(|done| self.files.lookup(directory, name.to_vec(), Caller::Thread(0), done)).await?;
         Ok(found.map(|stat| stat.attr))
     }
@@ -52,40 +52,44 @@ impl Session<'_> {
     }
 
     /// Creates an inode other than a symbolic link, with the mode of `wanted`.
-    async fn make(
+    pub async fn make(
         &self,
         directory: &Attr,
         name: &[u8],
         (kind, rdev): (InodeKind, u32),
-        wanted: &sattr3,
+        wanted: &Wanted,
     ) -> Outcome<Attr> {
         self.require_in_directory(directory, WRITE | EXECUTE).await?;
         let group = if directory.mode & libc::S_ISGID != 0 { directory.gid } else { self.user.gid };
-        let mode = option(wanted.mode).unwrap_or(if kind == InodeKind::Directory { 0o700 } else { 0o600 });
+        let mode = wanted.mode.unwrap_or(if kind == InodeKind::Directory { 0o700 } else { 0o600 });
         let node =
             NewNode { kind, mode: self.permitted_mode(mode, group), uid: self.user.uid, gid: self.user.gid, rdev };
-        let (parent, name) = (directory.inode, name.to_vec());
+        let (parent, name, node) = (directory.inode, name.to_vec(), (node, wanted.umask));
         if kind != InodeKind::File {
-            return Ok(completion(|done| self.files.make_node_inheriting((parent, name), (node, 0), done)).await?.attr);
+            return Ok(completion(|done| self.files.make_node_inheriting((parent, name), node, done)).await?.attr);
         }
         // The lease comes with the new file, and stays for the writes that follow.
         let flags = libc::O_RDWR | libc::O_EXCL;
-        let (stat, opened) =
-            completion(|done| self.files.create_inheriting((parent, name), (node, 0), flags, done)).await?;
+        let (stat, opened) = completion(|done| self.files.create_inheriting((parent, name), node, flags, done)).await?;
         self.files.release(opened.handle);
         Ok(stat.attr)
     }
 
-    /// Applies what is left of `wanted` to a new inode. CREATE, MKDIR, SYMLINK and MKNOD have the same result.
-    async fn created(&self, directory: &Attr, new: Attr, mut wanted: sattr3) -> Outcome {
-        wanted.mode = Nfs3Option::None;
-        if option(wanted.size) == Some(new.size) || new.kind != InodeKind::File {
-            wanted.size = Nfs3Option::None;
+    /// Applies what is left of `wanted` to a new inode.
+    pub async fn initialize(&self, new: Attr, mut wanted: Wanted) -> Outcome<Attr> {
+        (wanted.mode, wanted.umask) = (None, 0);
+        if wanted.size == Some(new.size) || new.kind != InodeKind::File {
+            wanted.size = None;
         }
         if !self.is_root() {
-            (wanted.uid, wanted.gid) = (Nfs3Option::None, Nfs3Option::None);
+            (wanted.uid, wanted.gid) = (None, None);
         }
-        let attr = self.change(&new, wanted).await?;
+        if wanted == Wanted::default() { Ok(new) } else { self.change(&new, wanted).await }
+    }
+
+    /// CREATE, MKDIR, SYMLINK and MKNOD have the same result.
+    async fn created(&self, directory: &Attr, new: Attr, wanted: Wanted) -> Outcome {
+        let attr = self.initialize(new, wanted).await?;
         let (obj, obj_attributes) = (Nfs3Option::Some(self.handle(attr.inode)), self.known(&attr));
         succeeded(CREATE3resok { obj, obj_attributes, dir_wcc: self.changed(directory.inode).await })
     }
@@ -94,54 +98,61 @@ impl Session<'_> {
         self.entry(directory.inode, name).await?.filter(|attr| attr.kind == InodeKind::File).ok_or(EXISTS)
     }
 
+    /// Creates a file, or finds the one that an earlier attempt with this verifier made. The verifier is kept in the
+    /// times, where any server finds it. The client then sets the real ones.
+    pub async fn make_once(&self, directory: &Attr, name: &[u8], verifier: u64, wanted: &Wanted) -> Outcome<Attr> {
+        let (atime, mtime) = ((verifier >> 32) * NS_PER_SECOND, (verifier & 0xffff_ffff) * NS_PER_SECOND);
+        let file = match self.make(directory, name, (InodeKind::File, 0), wanted).await {
+            Err(EXISTS) => self.existing_file(directory, name).await?,
+            made => {
+                let set = SetAttr { atime_ns: Some(atime), mtime_ns: Some(mtime), ..SetAttr::default() };
+                return self.set(self.initialize(made?, *wanted).await?.inode, set).await;
+            }
+        };
+        let is_same = (file.atime_ns, file.mtime_ns, file.size) == (atime, mtime, wanted.size.unwrap_or(0));
+        if is_same && self.owns(&file) { Ok(file) } else { Err(EXISTS) }
+    }
+
     pub(super) async fn create(&self, directory: &Attr, arguments: &mut Reader<'_>) -> Outcome {
         let (name, how): (_, createhow3) = (arguments.opaque()?, arguments.fixed()?);
-        let regular = (InodeKind::File, 0);
+        let (may_exist, nothing) = (matches!(how, createhow3::UNCHECKED(_)), Wanted::default());
         let (file, wanted) = match how {
-            createhow3::GUARDED(wanted) => (self.make(directory, name, regular, &wanted).await?, wanted),
-            createhow3::UNCHECKED(wanted) => match self.make(directory, name, regular, &wanted).await {
-                // As with open(2), an existing file is only truncated.
-                Err(EXISTS) => {
-                    (self.existing_file(directory, name).await?, sattr3 { size: wanted.size, ..sattr3::default() })
-                }
-                made => (made?, wanted),
-            },
-            // The verifier is kept in the times, where any server finds it. The client then sets the real ones.
-            createhow3::EXCLUSIVE(verifier) => {
-                let verifier = u64::from_be_bytes(verifier.0);
-                let (atime, mtime) = ((verifier >> 32) * NS_PER_SECOND, (verifier & 0xffff_ffff) * NS_PER_SECOND);
-                let file = match self.make(directory, name, regular, &sattr3::default()).await {
-                    Err(EXISTS) => self.existing_file(directory, name).await?,
-                    made => {
-                        let set = SetAttr { atime_ns: Some(atime), mtime_ns: Some(mtime), ..SetAttr::default() };
-                        self.set(made?.inode, set).await?
+            createhow3::GUARDED(wanted) | createhow3::UNCHECKED(wanted) => {
+                let wanted = Wanted::from(wanted);
+                match self.make(directory, name, (InodeKind::File, 0), &wanted).await {
+                    // As with open(2), an existing file is only truncated.
+                    Err(EXISTS) if may_exist => {
+                        (self.existing_file(directory, name).await?, Wanted { size: wanted.size, ..nothing })
                     }
-                };
-                if (file.atime_ns, file.mtime_ns, file.size) != (atime, mtime, 0) {
-                    return Err(EXISTS);
+                    made => (made?, wanted),
                 }
-                (file, sattr3::default())
+            }
+            createhow3::EXCLUSIVE(verifier) => {
+                (self.make_once(directory, name, u64::from_be_bytes(verifier.0), &nothing).await?, nothing)
             }
         };
         self.created(directory, file, wanted).await
     }
 
     pub(super) async fn mkdir(&self, directory: &Attr, arguments: &mut Reader<'_>) -> Outcome {
-        let (name, wanted): (_, sattr3) = (arguments.opaque()?, arguments.fixed()?);
+        let (name, wanted) = (arguments.opaque()?, arguments.fixed::<sattr3>()?.into());
         let new = self.make(directory, name, (InodeKind::Directory, 0), &wanted).await?;
         self.created(directory, new, wanted).await
     }
 
-    pub(super) async fn symlink(&self, directory: &Attr, arguments: &mut Reader<'_>) -> Outcome {
-        let (name, wanted): (_, sattr3) = (arguments.opaque()?.to_vec(), arguments.fixed()?);
-        let target = arguments.opaque()?.to_vec();
+    pub async fn make_symlink(&self, directory: &Attr, name: &[u8], target: &[u8]) -> Outcome<Attr> {
         if target.contains(&0) {
             return Err(Errno::EINVAL.into());
         }
         self.require_in_directory(directory, WRITE | EXECUTE).await?;
-        let (uid, gid) = (self.user.uid, self.user.gid);
-        let new = completion(|done| self.files.symlink(directory.inode, name, target, uid, gid, done)).await?;
-        self.created(directory, new.attr, wanted).await
+        let (name, target, uid, gid) = (name.to_vec(), target.to_vec(), self.user.uid, self.user.gid);
+        Ok(completion(|done| self.files.symlink(directory.inode, name, target, uid, gid, done)).await?.attr)
+    }
+
+    pub(super) async fn symlink(&self, directory: &Attr, arguments: &mut Reader<'_>) -> Outcome {
+        let (name, wanted): (_, sattr3) = (arguments.opaque()?, arguments.fixed()?);
+        let new = self.make_symlink(directory, name, arguments.opaque()?).await?;
+        self.created(directory, new, wanted.into()).await
     }
 
     pub(super) async fn mknod(&self, directory: &Attr, arguments: &mut Reader<'_>) -> Outcome {
@@ -154,12 +165,13 @@ impl Session<'_> {
             mknoddata3::NF3FIFO(wanted) => (InodeKind::Fifo, Some(0), wanted),
             mknoddata3::default => return Err(nfsstat3::NFS3ERR_BADTYPE.into()),
         };
+        let wanted = wanted.into();
         let new = self.make(directory, name, (kind, rdev.ok_or(Errno::EINVAL)?), &wanted).await?;
         self.created(directory, new, wanted).await
     }
 
     /// The entry with this name, if there is one. Fails unless the caller may remove or replace it.
-    async fn removable(&self, directory: &Attr, name: &[u8]) -> Outcome<Option<Attr>> {
+    pub async fn removable(&self, directory: &Attr, name: &[u8]) -> Outcome<Option<Attr>> {
         self.require_in_directory(directory, WRITE | EXECUTE).await?;
         let entry = self.entry(directory.inode, name).await?;
         entry.iter().try_for_each(|entry| self.require_removable(directory, entry))?;
@@ -183,15 +195,21 @@ impl Session<'_> {
 
     pub(super) async fn rename(&self, from: &Attr, arguments: &mut Reader<'_>) -> Outcome {
         let (name, to, new_name) = (arguments.opaque()?, self.other_object(arguments).await?, arguments.opaque()?);
+        self.move_entry((from, name), (&to, new_name)).await?;
+        let (fromdir_wcc, todir_wcc) = futures::join!(self.changed(from.inode), self.changed(to.inode));
+        succeeded(RENAME3resok { fromdir_wcc, todir_wcc })
+    }
+
+    /// Renames an entry, and returns its inode.
+    pub async fn move_entry(&self, (from, name): (&Attr, &[u8]), (to, new_name): (&Attr, &[u8])) -> Outcome<InodeId> {
         let moved = self.removable(from, name).await?.ok_or(Errno::ENOENT)?;
-        self.removable(&to, new_name).await?;
+        self.removable(to, new_name).await?;
         if moved.kind == InodeKind::Directory && from.inode != to.inode {
             self.require(&moved, WRITE).await?;
         }
         let (old, new) = ((from.inode, name.to_vec()), (to.inode, new_name.to_vec()));
         completion(|done| self.files.rename(old, new, RenameMode::Replace, done)).await?;
-        let (fromdir_wcc, todir_wcc) = futures::join!(self.changed(from.inode), self.changed(to.inode));
-        succeeded(RENAME3resok { fromdir_wcc, todir_wcc })
+        Ok(moved.inode)
     }
 
     pub(super) async fn link(&self, file: &Attr, arguments: &mut Reader<'_>) -> Outcome {

@@ -8,20 +8,20 @@ use cairn_vfs::snapshots::is_in_snapshot;
 use cairn_wire::mds::{Attr, InodeKind};
 use nfs3_types::nfs3::{self, ACCESS3resok};
 
-pub(super) const READ: u32 = 4;
-pub(super) const WRITE: u32 = 2;
-pub(super) const EXECUTE: u32 = 1;
+pub(crate) const READ: u32 = 4;
+pub(crate) const WRITE: u32 = 2;
+pub(crate) const EXECUTE: u32 = 1;
 
 impl Session<'_> {
-    pub(super) fn is_root(&self) -> bool {
+    pub fn is_root(&self) -> bool {
         self.user.uid == 0
     }
 
-    pub(super) fn owns(&self, object: &Attr) -> bool {
+    pub fn owns(&self, object: &Attr) -> bool {
         self.is_root() || self.user.uid == object.uid
     }
 
-    pub(super) async fn may(&self, object: &Attr, wanted: u32) -> Outcome<bool> {
+    pub async fn may(&self, object: &Attr, wanted: u32) -> Outcome<bool> {
         if self.is_root() {
             return Ok(wanted & EXECUTE == 0 || object.kind == InodeKind::Directory || object.mode & 0o111 != 0);
         }
@@ -38,11 +38,11 @@ impl Session<'_> {
         Ok(granted & wanted == wanted)
     }
 
-    pub(super) async fn require(&self, object: &Attr, wanted: u32) -> Outcome<()> {
+    pub async fn require(&self, object: &Attr, wanted: u32) -> Outcome<()> {
         if self.may(object, wanted).await? { Ok(()) } else { Err(Errno::EACCES.into()) }
     }
 
-    pub(super) async fn require_in_directory(&self, directory: &Attr, wanted: u32) -> Outcome<()> {
+    pub async fn require_in_directory(&self, directory: &Attr, wanted: u32) -> Outcome<()> {
         if directory.kind != InodeKind::Directory {
             return Err(Errno::ENOTDIR.into());
         }
@@ -51,8 +51,9 @@ impl Session<'_> {
 
     /// For the contents of a file. The owner always passes, because the client may have opened the file before its mode
     /// changed, and a program is run by reading it (RFC 1813, section 4.4).
-    pub(super) async fn require_for_contents(&self, file: &Attr, wanted: u32) -> Outcome<()> {
+    pub async fn require_for_contents(&self, file: &Attr, wanted: u32) -> Outcome<()> {
         match file.kind {
+            InodeKind::File if self.has_opened => Ok(()),
             InodeKind::File if self.owns(file) || (wanted == READ && self.may(file, EXECUTE).await?) => Ok(()),
             InodeKind::File => self.require(file, wanted).await,
             InodeKind::Directory => Err(Errno::EISDIR.into()),
@@ -72,7 +73,16 @@ impl Session<'_> {
     }
 
     pub(super) async fn access(&self, object: &Attr, arguments: &mut Reader<'_>) -> Outcome {
-        let asked: u32 = arguments.fixed()?;
+        let access = self.rights(object, arguments.fixed()?).await?;
+        succeeded(ACCESS3resok { obj_attributes: self.known(object), access })
+    }
+
+    pub fn is_read_only(&self, object: &Attr) -> bool {
+        self.export.read_only || is_in_snapshot(object.inode)
+    }
+
+    /// Those of the bits of ACCESS that the caller has.
+    pub async fn rights(&self, object: &Attr, asked: u32) -> Outcome<u32> {
         let change = nfs3::ACCESS3_MODIFY | nfs3::ACCESS3_EXTEND;
         let rights = match object.kind {
             InodeKind::Directory => [
@@ -83,14 +93,13 @@ impl Session<'_> {
             _ => [(nfs3::ACCESS3_READ, READ), (nfs3::ACCESS3_EXECUTE, EXECUTE), (change, WRITE)],
         };
         // Writing to a device or a pipe does not change the file system.
-        let is_read_only = (self.export.read_only || is_in_snapshot(object.inode))
-            && matches!(object.kind, InodeKind::File | InodeKind::Directory);
+        let is_read_only = self.is_read_only(object) && matches!(object.kind, InodeKind::File | InodeKind::Directory);
         let mut access = 0;
         for (bits, wanted) in rights {
             if !(is_read_only && wanted & WRITE != 0) && self.may(object, wanted).await? {
                 access |= bits & asked;
             }
         }
-        succeeded(ACCESS3resok { obj_attributes: self.known(object), access })
+        Ok(access)
     }
 }

@@ -1,0 +1,101 @@
+//! ACCESS, GETATTR, SETATTR, VERIFY and NVERIFY.
+
+use super::{data, xattrs};
+use crate::procedures::READ;
+use crate::rpc::Reader;
+use crate::v4::attributes::{
+    FILEHANDLE, MODE_UMASK, OF_SPACE, RDATTR_ERROR, Subject, read_wanted, readable, supported,
+};
+use crate::v4::compound::Compound;
+use crate::v4::namespace::Node;
+use crate::v4::state::SHARE_WRITE;
+use crate::v4::status::{Outcome, Status, require};
+use crate::v4::xdr::{Bitmap, Writer};
+use cairn_vfs::completion;
+use cairn_vfs::ops::space::{Space, statfs};
+use cairn_wire::mds::Attr;
+use nfs3_types::nfs3::{ACCESS3_LOOKUP, ACCESS3_READ};
+
+/// The bits of ACCESS that version 3 has too.
+const BASIC_RIGHTS: u32 = 0x3f;
+const XATTR_READ: u32 = 0x40;
+const XATTR_WRITE: u32 = 0x80;
+const XATTR_LIST: u32 = 0x100;
+
+pub(super) async fn access(call: &mut Compound<'_>) -> Outcome {
+    let known = BASIC_RIGHTS | if call.minor == 1 { 0 } else { XATTR_READ | XATTR_WRITE | XATTR_LIST };
+    let (asked, attr) = (call.arguments.u32()? & known, call.attr().await?);
+    let mut granted = ACCESS3_READ | ACCESS3_LOOKUP;
+    if let Some((session, _)) = call.enter(&call.current()?.node) {
+        granted = session.rights(&attr, asked).await?;
+        if asked & (XATTR_READ | XATTR_LIST) != 0 && session.may(&attr, READ).await? {
+            granted |= XATTR_READ | XATTR_LIST;
+        }
+        if asked & XATTR_WRITE != 0 && !session.is_read_only(&attr) && xattrs::may_change(&session, &attr).await? {
+            granted |= XATTR_WRITE;
+        }
+    }
+    call.out.u32(asked).u32(granted & asked);
+    Ok(())
+}
+
+/// The space of a node's file system, if `bitmap` asks for it.
+pub(super) async fn space(call: &Compound<'_>, node: &Node, bitmap: Bitmap) -> Outcome<Option<Space>> {
+    match node {
+        Node::Real(_, inode) if bitmap & OF_SPACE != 0 => {
+            Ok(Some(completion(|done| statfs(&call.server.files, *inode, done)).await?))
+        }
+        _ => Ok(None),
+    }
+}
+
+pub(super) fn describe(
+    call: &Compound<'_>,
+    (node, attr): (&Node, &Attr),
+    space: Option<&Space>,
+    bitmap: Bitmap,
+    out: &mut Writer,
+) {
+    let export = if let Node::Real(export, _) = node { Some(export.id) } else { None };
+    let handle = if bitmap & FILEHANDLE == 0 { Vec::new() } else { call.handle_of(node) };
+    Subject { attr, minor: call.minor, export, handle: &handle, space }.write(bitmap, out);
+}
+
+async fn write_current(call: &mut Compound<'_>, asked: Bitmap) -> Outcome {
+    let (attr, bitmap) = (call.attr().await?, readable(asked, call.minor)?);
+    let node = call.current()?.node.clone();
+    let space = space(call, &node, bitmap).await?;
+    let mut out = std::mem::take(&mut call.out);
+    describe(call, (&node, &attr), space.as_ref(), bitmap, &mut out);
+    call.out = out;
+    Ok(())
+}
+
+pub(super) async fn get(call: &mut Compound<'_>) -> Outcome {
+    let asked = call.arguments.bitmap()?;
+    write_current(call, asked).await
+}
+
+pub(super) async fn verify(call: &mut Compound<'_>, wants_same: bool) -> Outcome {
+    let (asked, values, start) = (call.arguments.bitmap()?, call.arguments.opaque()?, call.out.size());
+    require(asked & !supported(call.minor) == 0, Status::ATTRNOTSUPP)?;
+    require(asked & RDATTR_ERROR == 0, Status::INVAL)?;
+    write_current(call, asked).await?;
+    let written = call.out.0.split_off(start);
+    let mut actual = Reader(&written);
+    actual.bitmap()?;
+    require((actual.opaque()? == values) == wants_same, if wants_same { Status::NOT_SAME } else { Status::SAME })
+}
+
+pub(super) async fn set(call: &mut Compound<'_>) -> Outcome {
+    let (id, (wanted, bitmap)) = (call.state_id()?, read_wanted(&mut call.arguments, call.minor)?);
+    require(bitmap & MODE_UMASK == 0, Status::INVAL)?;
+    let (session, attr) = match wanted.size {
+        Some(_) => data::contents(call, id, SHARE_WRITE).await?,
+        None => call.object_to_change().await?,
+    };
+    let changed = session.change(&attr, wanted).await?;
+    call.current.iter_mut().for_each(|it| it.attr = Some(changed.clone()));
+    call.out.bitmap(bitmap);
+    Ok(())
+}

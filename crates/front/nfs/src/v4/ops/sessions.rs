@@ -1,0 +1,182 @@
+//! The operations that make, use and end clients and sessions.
+
+use crate::procedures::NS_PER_SECOND;
+use crate::records::ClientRecord;
+use crate::rpc::{AUTH_NONE, AUTH_SYS, Reader};
+use crate::v4::callback::Target;
+use crate::v4::compound::{Compound, Slot};
+use crate::v4::state::{Channel, Identity, Request, Turn};
+use crate::v4::status::{Outcome, Status, require};
+use crate::v4::xdr::Writer;
+
+/// Flags of EXCHANGE_ID.
+const CLIENT_FLAGS: u32 = 0x4007_0107;
+const USE_NON_PNFS: u32 = 0x1_0000;
+const UPDATE: u32 = 0x4000_0000;
+const CONFIRMED: u32 = 0x8000_0000;
+/// Flags of CREATE_SESSION.
+const SESSION_FLAGS: u32 = 7;
+const BACK_CHANNEL: u32 = 2;
+/// The flag of SEQUENCE that asks the client to bind another connection to the back channel.
+const CB_PATH_DOWN_SESSION: u32 = 0x200;
+/// Directions of a connection.
+const FORE: u32 = 1;
+const BOTH: u32 = 3;
+const RPCSEC_GSS: u32 = 6;
+const CREDENTIAL_SIZE_MAX: usize = 400;
+
+pub(super) async fn sequence(call: &mut Compound<'_>) -> Outcome {
+    let arguments = &mut call.arguments;
+    let (session, sequence, slot) = (arguments.array()?, arguments.u32()?, arguments.u32()?);
+    let (_highest_slot, is_cached) = (arguments.u32()?, arguments.bool()?);
+    require(call.registry().has_session(&session), Status::BADSESSION)?;
+    call.service.ledger.until_leading().await?;
+    call.fences = call.server.fence.count();
+    let request = Request { session, slot, sequence, size: call.size, operations: call.count, uid: call.user.uid };
+    let (holder, channel, turn) = call.registry().begin(&request)?;
+    call.slot = match turn {
+        Turn::Run => Slot::Taken(holder, request),
+        Turn::Repeat(reply) => Slot::Repeated(reply),
+    };
+    call.reply_limit = match is_cached && channel.cached_size < channel.reply_size {
+        true => (channel.cached_size as usize, Status::REP_TOO_BIG_TO_CACHE),
+        false => (channel.reply_size as usize, Status::REP_TOO_BIG),
+    };
+    let flags = if call.service.callbacks.borrow().is_down(&session) { CB_PATH_DOWN_SESSION } else { 0 };
+    call.out.raw(&session).u32(sequence).u32(slot).u32(channel.slots - 1).u32(channel.slots - 1).u32(flags);
+    Ok(())
+}
+
+pub(super) async fn exchange_id(call: &mut Compound<'_>) -> Outcome {
+    let arguments = &mut call.arguments;
+    let (verifier, name, flags) = (arguments.u64()?, arguments.short_opaque()?, arguments.u32()?);
+    // Both kinds of state protection need Kerberos.
+    match arguments.u32()? {
+        0 => {}
+        1 => return Err(Status::INVAL),
+        _ => return Err(Status::ENCR_ALG_UNSUPP),
+    }
+    if arguments.bool()? {
+        let _implementation = (arguments.opaque()?, arguments.opaque()?, arguments.u64()?, arguments.u32()?);
+    }
+    require(flags & !CLIENT_FLAGS == 0, Status::INVAL)?;
+    if !call.server.admits(call.peer.address) {
+        call.server.reload().await?;
+        require(call.server.admits(call.peer.address), Status::ACCESS)?;
+    }
+    call.service.ledger.until_leading().await?;
+    let record = ClientRecord {
+        name: name.escape_ascii().to_string(),
+        address: call.peer.address.ip().to_canonical(),
+        since: call.server.files.backend.wall_ns() / NS_PER_SECOND,
+    };
+    let identity = Identity { record, verifier, uid: call.user.uid };
+    let (id, sequence, is_confirmed) = call.registry().exchange_id(identity, flags & UPDATE != 0)?;
+    let server = format!("cairn-{:016x}", call.registry().identity);
+    call.out.u64(id).u32(sequence).u32(USE_NON_PNFS | if is_confirmed { CONFIRMED } else { 0 });
+    // No state protection; the server's owner and scope; no implementation id.
+    call.out.u32(0).u64(0).opaque(server.as_bytes()).opaque(server.as_bytes()).u32(0);
+    Ok(())
+}
+
+fn read_channel(arguments: &mut Reader<'_>) -> Outcome<Channel> {
+    let (_padding, request_size, reply_size) = (arguments.u32()?, arguments.u32()?, arguments.u32()?);
+    let (cached_size, operations, slots) = (arguments.u32()?, arguments.u32()?, arguments.u32()?);
+    if arguments.bool()? {
+        let _rdma_depth = arguments.u32()?;
+    }
+    Ok(Channel { request_size, reply_size, cached_size, operations, slots })
+}
+
+fn write_channel(out: &mut Writer, it: Channel) {
+    out.u32(0).u32(it.request_size).u32(it.reply_size).u32(it.cached_size).u32(it.operations).u32(it.slots).u32(0);
+}
+
+/// The program of callbacks, with the first credential that the server can use.
+fn read_target(arguments: &mut Reader<'_>) -> Outcome<Target> {
+    let (program, mut credential) = (arguments.u32()?, None);
+    for _ in 0..arguments.u32()? {
+        let (flavor, start) = (arguments.u32()?, arguments.0);
+        match flavor {
+            AUTH_NONE => {}
+            AUTH_SYS => {
+                let (_stamp, _machine, _ids) = (arguments.u32()?, arguments.opaque()?, arguments.u64()?);
+                (0..arguments.u32()?).try_for_each(|_| arguments.u32().map(drop))?;
+            }
+            RPCSEC_GSS => {
+                let _service_and_handles = (arguments.u32()?, arguments.opaque()?, arguments.opaque()?);
+                continue;
+            }
+            _ => return Err(Status::BADXDR),
+        }
+        let body = &start[..start.len() - arguments.0.len()];
+        require(body.len() <= CREDENTIAL_SIZE_MAX, Status::BADXDR)?;
+        credential.get_or_insert_with(|| (flavor, body.to_vec()));
+    }
+    Ok(Target { program, credential: credential.unwrap_or((AUTH_NONE, Vec::new())) })
+}
+
+/// Lets the reply find the records up to date. What fails here is repeated, and reported, in the background.
+async fn save(call: &Compound<'_>) {
+    let _ = call.service.ledger.save_all().await;
+}
+
+pub(super) async fn create_session(call: &mut Compound<'_>) -> Outcome {
+    let arguments = &mut call.arguments;
+    let (id, sequence, flags) = (arguments.u64()?, arguments.u32()?, arguments.u32()?);
+    let (fore, back, target) = (read_channel(arguments)?, read_channel(arguments)?, read_target(arguments)?);
+    require(flags & !SESSION_FLAGS == 0, Status::INVAL)?;
+    let fore = fore.granted()?;
+    // The back channel is the client's to size.
+    back.granted()?;
+    let grant = call.registry().create_session(id, sequence, call.user.uid, fore)?;
+    call.service.callbacks.borrow_mut().set_target(grant.session, call.minor, target);
+    if flags & BACK_CHANNEL != 0 {
+        call.service.callbacks.borrow_mut().bind(grant.session, call.peer);
+    }
+    call.out.raw(&grant.session).u32(sequence).u32(flags & BACK_CHANNEL);
+    write_channel(&mut call.out, grant.channel);
+    write_channel(&mut call.out, back);
+    Ok(())
+}
+
+pub(super) fn bind_connection(call: &mut Compound<'_>) -> Outcome {
+    let (session, asked, _rdma) = (call.arguments.array()?, call.arguments.u32()?, call.arguments.bool()?);
+    require(matches!(asked, 1 | 2 | 3 | 7), Status::INVAL)?;
+    require(call.registry().has_session(&session), Status::BADSESSION)?;
+    if asked != FORE {
+        call.service.callbacks.borrow_mut().bind(session, call.peer);
+    }
+    call.out.raw(&session).u32(asked & BOTH).bool(false);
+    Ok(())
+}
+
+pub(super) fn control_back_channel(call: &mut Compound<'_>) -> Outcome {
+    let target = read_target(&mut call.arguments)?;
+    call.service.callbacks.borrow_mut().set_target(call.taken()?.1.session, call.minor, target);
+    Ok(())
+}
+
+pub(super) fn destroy_session(call: &mut Compound<'_>) -> Outcome {
+    let session = call.arguments.array()?;
+    let is_own = call.taken().is_ok_and(|(_, request)| request.session == session);
+    require(!is_own || call.index + 1 == call.count, Status::NOT_ONLY_OP)?;
+    call.registry().destroy_session(&session)
+}
+
+pub(super) async fn destroy_client(call: &mut Compound<'_>) -> Outcome {
+    let id = call.arguments.u64()?;
+    call.registry().destroy_client(id)?;
+    save(call).await;
+    Ok(())
+}
+
+pub(super) async fn reclaim_complete(call: &mut Compound<'_>) -> Outcome {
+    // The form for one file system follows a migration, of which there are none.
+    if call.arguments.bool()? {
+        return call.current().map(drop);
+    }
+    call.registry().reclaim_complete(call.holder()?)?;
+    save(call).await;
+    Ok(())
+}

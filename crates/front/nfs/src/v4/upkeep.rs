@@ -1,0 +1,157 @@
+//! The background work of version 4: taking over, ending leases, evicting, and waking those who wait for locks.
+
+use super::Service;
+use super::ledger::Term;
+use super::state::Registry;
+use crate::records::{ClientRecord, EVICTIONS, Keys, Mark, ServerRecord, StoredHoldings, client_of, file_of};
+use cairn_env_real::{random_bytes, runtime};
+use cairn_service::{Backoff, Change, Duty, Error, Handle, Subscription};
+use cairn_types::Level;
+use cairn_wire::mds::{MdsReply, MdsRequest};
+use std::cell::Cell;
+use std::convert::Infallible;
+use std::time::Duration;
+use tokio::sync::Notify;
+
+const LEVEL: Level = Level(5);
+const SECOND: Duration = Duration::from_secs(1);
+/// Well beyond the session of a predecessor that has died.
+const TAKEOVER_TIME_MAX: Duration = Duration::from_secs(90);
+
+pub(crate) struct Upkeep {
+    role: Role,
+    changes: Subscription,
+}
+
+/// The work under a server's name.
+struct Role {
+    handle: Handle,
+    keys: Keys,
+    /// The revision of the server's record from which the registry was loaded.
+    takeover: Cell<Option<u64>>,
+    may_have_evictions: Cell<bool>,
+    has_work: Notify,
+}
+
+impl Upkeep {
+    pub async fn start(handle: &Handle, name: &str, service: &Service) -> Result<Self, Error> {
+        let (takeover, may_have_evictions, has_work) = Default::default();
+        let role = Role { handle: handle.clone(), keys: Keys(name.to_owned()), takeover, may_have_evictions, has_work };
+        role.check_level(service).await?;
+        Ok(Self { role, changes: handle.subscribe().await? })
+    }
+
+    /// Runs until the client has stopped.
+    pub async fn run(&mut self, service: &Service) {
+        let role = &self.role;
+        let follow = async {
+            while let Ok(changes) = self.changes.next().await {
+                if changes.touches(EVICTIONS) {
+                    role.may_have_evictions.set(true);
+                    role.has_work.notify_one();
+                }
+                let mut callbacks = service.callbacks.borrow_mut();
+                if changes.missed {
+                    callbacks.wake_all();
+                }
+                for (_, change) in &changes.changes {
+                    if let Change::Key(key) = change
+                        && let Some((inode, _)) = file_of(key)
+                    {
+                        callbacks.wake(inode);
+                    }
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            () = follow => {}
+            never = role.count_seconds(service) => match never {},
+            never = role.work(service) => match never {},
+        }
+    }
+}
+
+impl Role {
+    async fn check_level(&self, service: &Service) -> Result<(), Error> {
+        let reply = self.handle.call(MdsRequest::Levels).await?;
+        service.is_offered.set(matches!(reply, MdsReply::Levels { cluster, .. } if cluster >= LEVEL));
+        Ok(())
+    }
+
+    async fn count_seconds(&self, service: &Service) -> Infallible {
+        loop {
+            runtime::sleep(SECOND).await;
+            let mut registry = service.registry.borrow_mut();
+            if service.ledger.is_leading() {
+                registry.tick();
+            }
+            service.callbacks.borrow_mut().tick(|session| registry.has_session(session));
+            self.has_work.notify_one();
+        }
+    }
+
+    async fn work(&self, service: &Service) -> Infallible {
+        let context = "cannot serve NFS version 4, which only one server of a name does at a time";
+        let leading = Duty::new("nfs-takeover", context, Backoff::fixed(SECOND)).with_step_limit(TAKEOVER_TIME_MAX);
+        let saving = Duty::new("nfs-locks", "cannot store the locks of NFS clients", Backoff::fixed(SECOND));
+        let saving = saving.uninterruptible();
+        loop {
+            if service.ledger.term().is_err() {
+                leading.note("", &leading.step(self.take_over(service)).await);
+            }
+            if let Ok(Some(term)) = service.ledger.term() {
+                saving.note("", &saving.step(self.save(service, &term)).await);
+            }
+            self.has_work.notified().await;
+        }
+    }
+
+    async fn take_over(&self, service: &Service) -> Result<(), Error> {
+        if !service.is_offered() {
+            return self.check_level(service).await;
+        }
+        service.resign();
+        let (fences, store, keys) = (service.ledger.fence.count(), self.handle.store(), self.keys.clone());
+        let leadership = self.handle.lead(&keys.role()).await?;
+        let server = store.get::<ServerRecord>(&keys.server()).await?;
+        // If nobody has touched the records since this process led, its clients notice nothing.
+        if server.as_ref().is_none_or(|server| Some(server.revision) != self.takeover.get()) {
+            let new = || ServerRecord { identity: u64::from_le_bytes(random_bytes()) };
+            let record = server.map_or_else(new, |server| server.value);
+            let revision = store.commit(leadership.batch().put(keys.server(), &record)).await?;
+            let clients = store.list::<ClientRecord>(&keys.clients()).await?;
+            let expected = clients.into_iter().filter_map(|it| Some((client_of(&it.key)?.1, it.value))).collect();
+            let mut held = StoredHoldings::list(&store).await?;
+            held.retain(|it| it.server == keys);
+            service.registry.replace(Registry::succeeding(record.identity, random_bytes(), expected, held));
+            self.takeover.set(Some(revision));
+        }
+        self.may_have_evictions.set(true);
+        service.ledger.set_term(Some(Term { leadership, keys, store, fences }));
+        Ok(())
+    }
+
+    async fn save(&self, service: &Service, term: &Term) -> Result<(), Error> {
+        if !self.may_have_evictions.take() {
+            return service.ledger.save_all().await;
+        }
+        let outcome = self.evict(service, term).await;
+        if !matches!(outcome, Ok(true)) {
+            self.may_have_evictions.set(true);
+        }
+        outcome.map(drop)
+    }
+
+    /// Carries out the evictions that were asked for. True when none is left.
+    async fn evict(&self, service: &Service, term: &Term) -> Result<bool, Error> {
+        let asked = term.store.list::<Mark>(&self.keys.evictions()).await?;
+        let is_out = |key: &str| client_of(key).is_none_or(|(_, client)| service.registry.borrow_mut().evict(client));
+        let (done, delayed): (Vec<_>, Vec<_>) = asked.into_iter().partition(|it| is_out(&it.key));
+        service.ledger.save_all().await?;
+        for request in done {
+            term.store.commit(term.leadership.batch().delete(request.key)).await?;
+        }
+        Ok(delayed.is_empty())
+    }
+}
