@@ -97,3 +97,17 @@ fn the_backup_suite_compares_files_with_restic_and_verifies_what_it_restores() {
     assert_eq!(units, ["x", "x", "x", "MB", "MB"]);
     assert!(lines.iter().all(|line| line["value"].as_f64() > Some(0.0)) && lines[4]["ok"] == true, "{text}");
 }
+
+#[test]
+#[ignore = "soak"]
+fn the_targets_suite_compares_the_versions_of_nfs_and_verifies_what_it_reads() {
+    crate::needs_fuse!();
+    let scratch = scratch();
+    let mut command = Command::new(process::binary());
+    command.args(["-o", "json", "bench", "--suite", "targets", "--part", "nfs", "--size", "8M", "--scale", "2"]);
+    let text = process::run(command.arg("--raw-dir").arg(scratch.path()), HANGS).must_succeed("the suite");
+    let lines: Vec<serde_json::Value> = serde_json::from_str(&text).expect("JSON");
+    assert_eq!(lines[4]["name"], "NFSv4.1 speed over version 3's: remove 4K files");
+    assert!(lines.iter().all(|line| line["value"].as_f64() > Some(0.0)), "{text}");
+    assert_eq!(std::fs::read_dir(scratch.path()).expect("list").count(), 0);
+}

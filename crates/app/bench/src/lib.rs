@@ -110,9 +110,9 @@ pub struct BenchArgs {
     /// `journal` and `scale` need no cluster, and work in `--raw-dir`.
     #[arg(long)]
     suite: Option<String>,
-    /// With `--suite management`: percentage of the hosts, volumes and subscribers to use. With `--suite files` or
-    /// `backup`: of the files. With `--suite scale`: of the hosts, replicas and writers. With `--suite s3`: of the
-    /// keys.
+    /// With `--suite management`: percentage of the hosts, volumes and subscribers to use. With `--suite files`,
+    /// `backup` or `targets`: of the files. With `--suite scale`: of the hosts, replicas and writers. With
+    /// `--suite s3`: of the keys.
     #[arg(long, value_name = "PERCENT", default_value_t = 100, value_parser = clap::value_parser!(u8).range(1..=100))]
     scale: u8,
     /// With `--suite s3`: keys in the large bucket. Default: a million, or fewer with a smaller `--size`.
@@ -137,7 +137,7 @@ pub struct BenchArgs {
     /// With `--suite files` or `backup`: repeats Cairn's measurements with ten times the files.
     #[arg(long, requires = "suite")]
     tenfold: bool,
-    /// With `--suite files` or `backup`: runs only this part. Default: both.
+    /// With `--suite files`, `backup` or `targets`: runs only this part. Default: both.
     #[arg(long, value_enum, requires = "suite")]
     part: Option<Part>,
     /// Directory for the file of the raw disk baseline. It should be on the disk of the stores. A suite keeps its
@@ -157,6 +157,10 @@ enum Part {
     Volumes,
     /// Of the suite `backup`: a directory of small files, beside restic.
     Files,
+    /// Of the suite `targets`: iSCSI and NVMe/TCP, beside NBD and tgt.
+    Blocks,
+    /// Of the suite `targets`: NFSv4.1, beside version 3 and nfs-ganesha.
+    Nfs,
 }
 
 impl Part {
@@ -167,6 +171,8 @@ impl Part {
             Self::Snapshots => ("files", "snapshots"),
             Self::Volumes => ("backup", "volumes"),
             Self::Files => ("backup", "files"),
+            Self::Blocks => ("targets", "blocks"),
+            Self::Nfs => ("targets", "nfs"),
         }
     }
 }

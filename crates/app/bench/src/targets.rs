@@ -1,9 +1,13 @@
 //! The suite `targets`: the CPU that iSCSI and NVMe/TCP cost for each operation, beside NBD in the same run, and iSCSI
 //! beside tgt. `qemu-img bench` drives NBD and iSCSI; the NVMe/TCP initiator here sends the same sequence.
+//! [`nfs`] is the suite's other part.
+
+mod nfs;
+mod nfs_clients;
 
 use super::cpu::Meter;
 use super::report::{Goal, Line};
-use super::{BenchArgs, SERVER_ROLES, raw_dir, report_of, suite};
+use super::{BenchArgs, Part, SERVER_ROLES, raw_dir, report_of, suite};
 use anyhow::{Context as _, Result, anyhow, ensure};
 use cairn_command::context::Context;
 use cairn_command::report::Report;
@@ -71,12 +75,28 @@ impl Drop for Daemon {
 pub fn run(context: &Context, args: &BenchArgs) -> Result<Report> {
     let size = args.size.unwrap_or(SIZE_DEFAULT).next_multiple_of(1 << 20).max(8 << 20);
     if !suite::is_in_own_quickstart() {
-        output(Command::new("qemu-img").arg("--version")).context("this suite needs qemu-img, with iSCSI support")?;
-        let (size, cs_size) = (size.to_string(), (4 * size + (512 << 20)).to_string());
-        let words = ["bench", "--suite", "targets", "--size", &size];
+        if args.has_part(Part::Blocks) {
+            output(Command::new("qemu-img").arg("--version"))
+                .context("this suite needs qemu-img, with iSCSI support")?;
+        }
+        let (size, cs_size) = (size.to_string(), (7 * size + (512 << 20)).to_string());
+        let scale = args.scale.to_string();
+        let words =
+            [vec!["bench", "--suite", "targets", "--size", &size, "--scale", &scale], args.part_words()].concat();
         return suite::run_in_quickstart(context, args, &["--no-mount", "--cs-size", &cs_size], &words);
     }
     super::awake::hold();
+    let (dir, mut lines) = (raw_dir(args), Vec::new());
+    if args.has_part(Part::Blocks) {
+        lines.extend(block_lines(&dir, size)?);
+    }
+    if args.has_part(Part::Nfs) {
+        lines.extend(nfs::lines(&dir, size, args.scale.into())?);
+    }
+    report_of(&lines)
+}
+
+fn block_lines(dir: &Path, size: u64) -> Result<Vec<Line>> {
     let variable = |name: &str| std::env::var(name).with_context(|| format!("read {name}"));
     let (iscsi_url, nqn) = (variable("CAIRN_ISCSI")?, variable("CAIRN_NVME_NQN")?);
     let target_url = iscsi_url.rsplit_once('/').context("read CAIRN_ISCSI")?.0;
@@ -112,15 +132,15 @@ pub fn run(context: &Context, args: &BenchArgs) -> Result<Report> {
         }
     }
     match Command::new("tgtd").arg("--version").output() {
-        Ok(_) => lines.extend(tgt_lines(&single, &raw_dir(args), size)?),
+        Ok(_) => lines.extend(tgt_lines(&single, dir, size)?),
         Err(_) => eprintln!("tgt is not installed, so iSCSI is not compared with it"),
     }
-    report_of(&lines)
+    Ok(lines)
 }
 
 /// The pair of samples, baseline first, with the median ratio.
-fn median(mut pairs: Vec<(Sample, Sample)>, figure: fn(&Sample) -> f64) -> (Sample, Sample, f64) {
-    let ratio = |(baseline, ours): &(Sample, Sample)| figure(ours) / figure(baseline);
+fn median<T: Copy>(mut pairs: Vec<(T, T)>, figure: fn(&T) -> f64) -> (T, T, f64) {
+    let ratio = |(baseline, ours): &(T, T)| figure(ours) / figure(baseline);
     pairs.sort_by(|a, b| ratio(a).total_cmp(&ratio(b)));
     let pair = pairs[pairs.len() / 2];
     (pair.0, pair.1, ratio(&pair))
@@ -231,9 +251,12 @@ pub(super) fn free_address() -> Result<SocketAddr> {
 
 /// Starts a server and waits until it listens.
 fn start(command: &mut Command, address: SocketAddr) -> Result<Daemon> {
-    let daemon = Daemon(command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn()?);
-    retry(|| TcpStream::connect(address).with_context(|| format!("{command:?} does not listen")))?;
-    Ok(daemon)
+    let mut daemon = Daemon(command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn()?);
+    let ended = retry(|| match daemon.0.try_wait()? {
+        None => TcpStream::connect(address).map(|_| None).with_context(|| format!("{command:?} does not listen")),
+        ended => Ok(ended),
+    })?;
+    ended.map_or(Ok(daemon), |status| Err(anyhow!("{command:?} ended with {status}")))
 }
 
 fn retry<T>(mut attempt: impl FnMut() -> Result<T>) -> Result<T> {

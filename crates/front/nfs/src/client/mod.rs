@@ -4,8 +4,6 @@
 //! and no cache: the caller renews the lease, repeats a call after `DELAY` or `GRACE`, and recovers after `BADSESSION`
 //! with [`Client::connect`], [`Client::reclaim_open`], [`Client::reclaim_lock`] and [`Client::reclaim_complete`].
 
-#![expect(missing_docs, reason = "the names are those of RFC 8881")]
-
 mod files;
 mod locks;
 mod numbers;
