@@ -2,6 +2,7 @@
 
 mod machines;
 mod network;
+mod nfs;
 pub mod site;
 
 use cairn_tests::api::Api;

@@ -18,7 +18,7 @@ pub fn network() -> Option<Network> {
     is_possible.then(|| Network::new(Fabric::Switch, &["a", "b", "c", "client"]).expect("such hosts were made before"))
 }
 
-fn ip(host: &Host, line: &str) -> String {
+pub fn ip(host: &Host, line: &str) -> String {
     let path = process::find_tool("ip").expect("looked for before");
     process::run(host.command(path).args(line.split(' ')), HANGS).must_succeed(line)
 }
