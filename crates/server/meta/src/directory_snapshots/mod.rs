@@ -117,7 +117,7 @@ fn snapshot<K: Kv>(tx: &Tx<K>, id: SnapshotId) -> Result<DirectorySnapshot, MdsE
 /// `.snapshots` comes or goes. NFS clients cache a miss until the change time of its directory is another.
 fn touch_root<K: Kv>(tx: &mut Tx<K>, root: InodeId) {
     let mut inode = tx.inode(root).expect("a root is not removed");
-    inode.set_ctime(tx.globals.wall_ns);
+    crate::namespace::times::note_change(tx, &mut inode, tx.globals.wall_ns);
     tx.put_inode(root, &inode);
 }
 

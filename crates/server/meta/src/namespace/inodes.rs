@@ -9,6 +9,7 @@ use crate::command::{Answer, Recipient};
 use crate::directory_snapshots;
 use crate::handlers::NamespaceHandler;
 use crate::layers::files;
+use crate::namespace::times;
 use crate::packs;
 use crate::state::{errno, posix};
 use crate::storage::keys;
@@ -59,7 +60,7 @@ impl<K: Kv> NamespaceHandler<'_, K> {
             }
             self.resize(client, volume, &mut record, size);
             crate::directory_quotas::clamp_allocated(self.tx, inode, &mut record);
-            record.touch(now_ns);
+            record.set_mtime(now_ns);
         }
         if let Some(size) = set.grow_to.filter(|size| *size > record.size) {
             self.resize(client, volume, &mut record, size);
@@ -78,7 +79,9 @@ impl<K: Kv> NamespaceHandler<'_, K> {
         if let Some(mtime_ns) = set.mtime_ns {
             record.set_mtime(mtime_ns);
         }
-        record.set_ctime(now_ns);
+        if !times::is_recount(self.tx, set) {
+            times::note_change(self.tx, &mut record, now_ns);
+        }
         self.tx.put_inode(inode, &record);
         Ok(MdsReply::Attr(record.attr(inode)))
     }
@@ -129,7 +132,7 @@ impl<K: Kv> NamespaceHandler<'_, K> {
             return Err(posix(errno::ENOSPC));
         }
         record.xattr_bytes = bytes;
-        record.set_ctime(now_ns);
+        times::note_change(self.tx, &mut record, now_ns);
         self.tx.put(&key, value);
         self.tx.put_inode(inode, &record);
         Ok(MdsReply::Done)
@@ -142,7 +145,7 @@ impl<K: Kv> NamespaceHandler<'_, K> {
             return Err(posix(errno::ENODATA));
         };
         record.xattr_bytes -= (name.len() + old) as u32;
-        record.set_ctime(now_ns);
+        times::note_change(self.tx, &mut record, now_ns);
         self.tx.delete(&key);
         self.tx.put_inode(inode, &record);
         Ok(MdsReply::Done)

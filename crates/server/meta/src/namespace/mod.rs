@@ -5,5 +5,6 @@ pub(crate) mod flags;
 pub(crate) mod inodes;
 pub(crate) mod rename;
 pub(crate) mod storage;
+pub(crate) mod times;
 pub(crate) mod tree;
 pub(crate) mod unnamed;

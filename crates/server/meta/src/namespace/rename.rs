@@ -2,6 +2,7 @@
 
 use crate::command::Answer;
 use crate::handlers::NamespaceHandler;
+use crate::namespace::times;
 use crate::namespace::tree::{self, check_name};
 use crate::state::{errno, posix};
 use crate::storage::keys;
@@ -70,13 +71,13 @@ impl<K: Kv> NamespaceHandler<'_, K> {
         if is_directory {
             old_side.nlink -= 1;
         }
-        old_side.touch(now_ns);
+        times::touch(self.tx, old_side, now_ns);
         new_directory.size += 1;
         if is_directory {
             new_directory.nlink += 1;
         }
-        new_directory.touch(now_ns);
         if !same {
+            times::touch(self.tx, &mut new_directory, now_ns);
             self.tx.put_inode(old.0, &old_directory);
         }
         self.tx.put_inode(new.0, &new_directory);
@@ -108,7 +109,7 @@ impl<K: Kv> NamespaceHandler<'_, K> {
         for (directory, delta) in sides.into_iter().take(if old.0 == new.0 { 1 } else { 2 }) {
             let mut record = tree::directory(self.tx, directory)?;
             record.nlink = record.nlink.checked_add_signed(delta).expect("a directory counts its subdirectories");
-            record.touch(now_ns);
+            times::touch(self.tx, &mut record, now_ns);
             self.tx.put_inode(directory, &record);
         }
         self.moved(source.inode, new.0, now_ns);
@@ -119,7 +120,7 @@ impl<K: Kv> NamespaceHandler<'_, K> {
     /// An inode has a new place.
     fn moved(&mut self, inode: InodeId, parent: InodeId, now_ns: u64) {
         let mut record = self.tx.inode(inode).expect("an entry names an inode");
-        record.set_ctime(now_ns);
+        times::note_change(self.tx, &mut record, now_ns);
         if record.kind == InodeKind::Directory {
             record.parent = parent;
         }

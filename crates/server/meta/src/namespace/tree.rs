@@ -5,6 +5,7 @@
 
 use crate::command::Answer;
 use crate::handlers::NamespaceHandler;
+use crate::namespace::times;
 use crate::state::{Meta, decode_record, errno, posix};
 use crate::storage::keys;
 use crate::storage::kv::Kv;
@@ -142,7 +143,7 @@ impl<K: Kv> NamespaceHandler<'_, K> {
         let grant = lease
             .then(|| self.leases().lease_grant(client, VolumeId::of_inode(inode), &mut record, LeaseMode::Exclusive));
         directory.size += 1;
-        directory.touch(now_ns);
+        times::touch(self.tx, &mut directory, now_ns);
         self.tx.put_record(&key, &Dentry { inode, kind, slot });
         self.tx.put_inode(inode, &record);
         self.tx.put_inode(parent, &directory);
@@ -192,9 +193,9 @@ impl<K: Kv> NamespaceHandler<'_, K> {
             super::unnamed::clear_mark(self.tx, inode);
         }
         record.nlink += 1;
-        record.set_ctime(now_ns);
+        times::note_change(self.tx, &mut record, now_ns);
         directory.size += 1;
-        directory.touch(now_ns);
+        times::touch(self.tx, &mut directory, now_ns);
         self.tx.put_inode(inode, &record);
         self.tx.put_inode(parent, &directory);
         Ok(MdsReply::Attr(record.attr(inode)))
@@ -209,7 +210,7 @@ impl<K: Kv> NamespaceHandler<'_, K> {
         }
         self.remove_entry(parent, name);
         directory.size -= 1;
-        directory.touch(now_ns);
+        times::touch(self.tx, &mut directory, now_ns);
         self.tx.put_inode(parent, &directory);
         self.lose_name(entry.inode, now_ns);
         Ok(MdsReply::Done)
@@ -219,7 +220,7 @@ impl<K: Kv> NamespaceHandler<'_, K> {
     pub(crate) fn lose_name(&mut self, inode: InodeId, now_ns: u64) {
         let mut record = self.tx.inode(inode).expect("an entry names an inode");
         record.nlink = if record.kind == InodeKind::Directory { 0 } else { record.nlink - 1 };
-        record.set_ctime(now_ns);
+        times::note_change(self.tx, &mut record, now_ns);
         self.tx.put_inode(inode, &record);
         self.free_if_orphan(inode, record);
     }
@@ -237,7 +238,7 @@ impl<K: Kv> NamespaceHandler<'_, K> {
         self.remove_entry(parent, name);
         directory.size -= 1;
         directory.nlink -= 1;
-        directory.touch(now_ns);
+        times::touch(self.tx, &mut directory, now_ns);
         self.tx.put_inode(parent, &directory);
         let mut removed = self.tx.inode(entry.inode)?.attr(entry.inode);
         self.lose_name(entry.inode, now_ns);

@@ -164,6 +164,11 @@ impl Inode {
         self.mtime = ns.wrapping_sub(self.birth_ns) as i64;
     }
 
+    /// The time of the last change of the inode.
+    pub fn ctime_ns(&self) -> u64 {
+        self.birth_ns.wrapping_add(self.ctime as u64)
+    }
+
     /// Sets the time of the last change of the inode.
     pub fn set_ctime(&mut self, ns: u64) {
         self.ctime = ns.wrapping_sub(self.birth_ns) as i64;
@@ -189,7 +194,7 @@ impl Inode {
             rdev: self.rdev,
             atime_ns: self.birth_ns.wrapping_add(self.atime as u64),
             mtime_ns: self.birth_ns.wrapping_add(self.mtime as u64),
-            ctime_ns: self.birth_ns.wrapping_add(self.ctime as u64),
+            ctime_ns: self.ctime_ns(),
         }
     }
 }

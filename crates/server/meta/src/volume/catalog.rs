@@ -7,6 +7,7 @@ use crate::command::Answer;
 use crate::handlers::VolumeHandler;
 use crate::layers;
 use crate::namespace;
+use crate::namespace::times;
 use crate::nodes::sessions::Sessions;
 use crate::state::{decode_record, short};
 use crate::storage::keys;
@@ -141,7 +142,7 @@ impl<K: Kv> VolumeHandler<'_, K> {
             // A holder has the old size in its grant.
             leases::refuse_if_held(self.tx, &self.sessions, None, volume, &record.lease)?;
         }
-        record.set_ctime(now_ns);
+        times::note_new_policy(self.tx, &mut record, now_ns);
         self.apply_policy(id, record, policy);
         for data in layers::layers_of(self.tx, volume).map(|(_, layer)| layer.data).collect::<Vec<_>>() {
             self.set_data_policy(data, policy);
@@ -246,7 +247,7 @@ impl<K: Kv> VolumeHandler<'_, K> {
             inode.size = size;
         }
         self.namespace().resize(client, volume, &mut inode, size);
-        inode.touch(now_ns);
+        times::touch(self.tx, &mut inode, now_ns);
         self.tx.put_inode(InodeId(volume.0), &inode);
         if shrinks {
             super::continuity::raise(self.tx, volume);

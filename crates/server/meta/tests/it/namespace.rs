@@ -495,3 +495,33 @@ fn an_unnamed_file_gets_one_first_name_and_otherwise_ends_with_its_handle() {
     assert_eq!(world.attr(kept.inode).unwrap().nlink, 1);
     world.meta.check();
 }
+
+#[test]
+fn from_level_5_a_change_time_rises_although_the_clock_of_the_caller_is_behind() {
+    let mut world = World::new();
+    let (session, root) = (world.session(), InodeId::ROOT);
+    let inode = world.make(session, root, "a", InodeKind::File).unwrap().inode;
+    let set = |set| MdsRequest::SetAttr { inode, set };
+    let rise = |world: &mut World<_>, request| {
+        let times = |world: &World<_>| [inode, root].map(|it| world.attr(it).unwrap().ctime_ns as i64);
+        let (before, call) = (times(world), world.envelope(session, request));
+        world.send(Call { wall_ns: 1, ..call }).unwrap();
+        [0, 1].map(|at| times(world)[at] - before[at])
+    };
+    assert!(rise(&mut world, set(SetAttr::default()))[0] < 0, "an old log is replayed as it was");
+    while world.meta.level() < Level::CURRENT {
+        world.call(session, MdsRequest::LevelRaise { level: world.meta.level().next() }).unwrap();
+    }
+    let (name, new_name, mode) = (b"b".to_vec(), b"c".to_vec(), RenameMode::Replace);
+    for (request, expected) in [
+        (set(SetAttr { size: Some(9), ..SetAttr::default() }), [1, 0]),
+        (set(SetAttr { mtime_ns: Some(0), ..SetAttr::default() }), [1, 0]),
+        (set(SetAttr { allocated: Some(4096), ..SetAttr::default() }), [0, 0]),
+        (MdsRequest::SetXattr { inode, name: b"user.a".into(), value: Vec::new(), exists: None }, [1, 0]),
+        (MdsRequest::Link { inode, parent: root, name: name.clone() }, [1, 1]),
+        (MdsRequest::Rename { parent: root, name, new_parent: root, new_name: new_name.clone(), mode }, [1, 1]),
+        (MdsRequest::Unlink { parent: root, name: new_name }, [1, 1]),
+    ] {
+        assert_eq!(rise(&mut world, request.clone()), expected, "{request:?}");
+    }
+}
