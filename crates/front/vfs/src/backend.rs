@@ -134,6 +134,9 @@ pub trait Backend {
     /// Calls the metadata servers; repeats until they answered.
     fn call(&self, request: MdsRequest, done: CallDone);
 
+    /// Has [`MdsRequest::SetAttr`] on this inode store `at_ns` as its change time, or with none the time of the call.
+    fn date_updates(&self, _inode: InodeId, _at_ns: Option<u64>) {}
+
     /// Acquires a lease, waiting for a recall when somebody else holds it.
     fn open(&self, volume: VolumeId, mode: LeaseMode, done: OpenDone);
 

@@ -109,6 +109,9 @@ pub struct Settings {
     pub read_only_on_lost_lock: bool,
     /// Allocated blocks are counted instead of estimated. That needs a tokio runtime.
     pub counts_blocks: bool,
+    /// The front end opens a file for each call, and its clients validate their caches by change times. So those are
+    /// exact, a recalled lease is never kept, and no truncation outlasts the session in which it began.
+    pub is_stateless: bool,
 }
 
 /// State of one mount.
@@ -355,14 +358,15 @@ impl Core {
         request: MdsRequest,
         then: impl FnOnce(&Rc<Self>, Result<Attr, Errno>) + 'static,
     ) {
-        self.call(request, move |core, result| {
-            let attr = match result {
-                Ok(MdsReply::Attr(attr) | MdsReply::CreatedIn { attr, .. }) => Ok(attr),
-                Ok(other) => Err(core.unexpected(&other)),
-                Err(error) => Err(core.refused(&error)),
-            };
-            then(core, attr);
-        });
+        self.call(request, move |core, result| then(core, core.attr_of(result)));
+    }
+
+    pub(crate) fn attr_of(&self, answer: Result<MdsReply, MdsError>) -> Result<Attr, Errno> {
+        match answer {
+            Ok(MdsReply::Attr(attr) | MdsReply::CreatedIn { attr, .. }) => Ok(attr),
+            Ok(other) => Err(self.unexpected(&other)),
+            Err(error) => Err(self.refused(&error)),
+        }
     }
 
     /// Makes a call whose answer says nothing but yes.
@@ -413,6 +417,12 @@ impl Core {
             self.observe(&file, &attr);
             let stored_ctime_ns = attr.ctime_ns;
             file.overlay(&mut attr);
+            if self.settings.is_stateless {
+                file.change_time.observe(stored_ctime_ns);
+                if file.owned.get() || file.change_time.is_unreported() {
+                    attr.ctime_ns = file.change_time.get();
+                }
+            }
             if attr.ctime_ns != stored_ctime_ns && !self.writeback {
                 // The change time is provisional until the write is reported. If the kernel cached it, the file would
                 // appear to change again long after it was closed.

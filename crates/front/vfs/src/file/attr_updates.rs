@@ -5,8 +5,9 @@ use crate::Errno;
 use crate::backend::Commit;
 use crate::convert::FILE_SIZE_MAX;
 use crate::core::{Core, Done, Later};
+use crate::file::change_time::{self, Update};
 use crate::file::table::{AttrAge, File};
-use cairn_wire::mds::{Attr, LeaseMode, MdsError, MdsReply, MdsRequest, SetAttr};
+use cairn_wire::mds::{Attr, LeaseMode, MdsError, MdsReply, SetAttr};
 use std::rc::Rc;
 
 impl Core {
@@ -57,8 +58,8 @@ impl Core {
                     core.leave_attr(&reported);
                     return;
                 }
-                let (inode, age) = (reported.inode, core.attr_age());
-                core.call(MdsRequest::SetAttr { inode, set: set.clone() }, move |core, result| {
+                let age = core.attr_age();
+                change_time::send(core, &Rc::clone(&reported), (Update::Report, set.clone()), move |core, result| {
                     done(core.reported(&reported, fences, age, &set, result));
                     core.leave_attr(&reported);
                 });
@@ -71,7 +72,8 @@ impl Core {
     pub fn report_for_sync(self: &Rc<Self>, file: &Rc<File>, data_only: bool, done: Done<()>) {
         let done = self.then_commit(file, if data_only { Commit::Data } else { Commit::All }, done);
         let is_size_known = !file.size_dirty.get() && !file.size_under_way.get();
-        if data_only && is_size_known { done(Ok(())) } else { self.report(file, done) }
+        // Nobody sends a durable write again, so its change time must outlast a stateless front end.
+        if data_only && is_size_known && !self.settings.is_stateless { done(Ok(())) } else { self.report(file, done) }
     }
 
     fn then_commit(&self, file: &File, what: Commit, done: Done<()>) -> Done<()> {

@@ -4,6 +4,7 @@ use crate::Errno;
 use crate::backend::Volume;
 use crate::convert::block_errno;
 use crate::core::{Core, Done};
+use crate::file::change_time;
 use crate::file::table::{File, Lease};
 use crate::sharing::FORWARD;
 use cairn_env::block::{BlockError, BlockOp, BlockReply};
@@ -159,7 +160,7 @@ impl Core {
     }
 
     /// Without the lease this mount's word of size and times counts no more (F2).
-    pub(crate) fn disown(&self, file: &File) {
+    pub(crate) fn disown(self: &Rc<Self>, file: &Rc<File>) {
         self.withdraw(file);
         file.is_estimated.set(false);
         file.size_dirty.set(false);
@@ -167,6 +168,7 @@ impl Core {
         file.owned.set(false);
         file.attr_changing();
         self.dirty.borrow_mut().remove(&file.inode);
+        change_time::settle(self, file);
     }
 
     /// Remembers, where something was not flushed, that its lease is lost: the next flush asks what became of it.

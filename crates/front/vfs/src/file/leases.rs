@@ -6,11 +6,14 @@ use crate::backend::{CloseDone, OpenFailure, Volume};
 use crate::convert::open_errno;
 use crate::core::{Core, Later};
 use crate::file::table::{Departure, File, Lease, Waiter};
+use crate::file::turns::YIELD_TIME;
 use crate::sharing::FORWARD;
+use cairn_env_real::runtime;
 use cairn_stdx::planted;
 use cairn_types::{InodeId, VolumeId};
 use cairn_wire::mds::{LeaseMode, MdsError, MdsRequest};
 use std::rc::Rc;
+use std::time::Duration;
 
 /// How often pages are dropped again because reads were answered meanwhile, before the lease goes regardless.
 const FORGET_ROUNDS_MAX: u32 = 16;
@@ -100,7 +103,7 @@ impl Core {
         } else if mode == LeaseMode::Exclusive {
             recalled.keep_despite_recall();
             // This may be the mount's own cut, for which nobody forwards. The recalls of others repeat.
-            if !file.clearance.is_awaited() {
+            if !file.clearance.is_awaited() && !self.settings.is_stateless {
                 self.announce(file);
             }
         }
@@ -184,6 +187,10 @@ impl Core {
     }
 
     pub(crate) fn start_open(self: &Rc<Self>, file: &Rc<File>) {
+        self.start_open_after(file, None);
+    }
+
+    fn start_open_after(self: &Rc<Self>, file: &Rc<File>, pause: Option<Duration>) {
         let exclusive =
             file.writers.get() > 0 || file.waiters.borrow().iter().any(|waiter| waiter.need == LeaseMode::Exclusive);
         let mode = if exclusive { LeaseMode::Exclusive } else { LeaseMode::Shared };
@@ -192,11 +199,13 @@ impl Core {
         self.opening.borrow_mut().insert(file.inode, self.now_tick.get() + 1 + self.lease_wait);
         self.search_holder(file);
         let (core, opened) = (Rc::clone(self), Rc::clone(file));
-        self.backend.open(
-            VolumeId::of_inode(file.inode),
-            mode,
-            Box::new(move |result| core.opened(&opened, mode, result)),
-        );
+        let (backend, volume) = (Rc::clone(&self.backend), VolumeId::of_inode(file.inode));
+        let ask = move || backend.open(volume, mode, Box::new(move |result| core.opened(&opened, mode, result)));
+        let Some(pause) = pause else { return ask() };
+        runtime::spawn(async move {
+            runtime::sleep(pause).await;
+            ask();
+        });
     }
 
     fn opened(self: &Rc<Self>, file: &Rc<File>, mode: LeaseMode, result: Result<Rc<dyn Volume>, OpenFailure>) {
@@ -211,8 +220,9 @@ impl Core {
             Err(error) => {
                 *file.lease.borrow_mut() = Lease::None;
                 let errno = open_errno(&error);
+                let is_guest = errno == Errno::EBUSY && file.holder.get().is_some() && file.waiters.borrow().is_empty();
                 // That this mount was revoked is in the log already.
-                if errno != Errno::ENOENT && errno != Errno::ESHUTDOWN {
+                if errno != Errno::ENOENT && errno != Errno::ESHUTDOWN && !is_guest {
                     self.log.line(format_args!("{}: cannot be opened: {error}", file.inode));
                 }
                 Some(errno)
@@ -392,7 +402,7 @@ impl Core {
         assert_eq!(file.in_flight.get(), 0, "F1: {} was used while its lease was given back", file.inode);
         *file.lease.borrow_mut() = Lease::None;
         file.departing.set(false);
-        file.recalled.set(false);
+        let yields = file.recalled.take() && self.settings.is_stateless;
         self.disown(file);
         // Giving a lease back flushes.
         file.writes_flushed.set(file.writes_answered.get());
@@ -402,7 +412,7 @@ impl Core {
         // A flush may have asked for the next lease already.
         let has_no_lease = matches!(&*file.lease.borrow(), Lease::None);
         if has_no_lease && (readers_see_old_pages || !file.waiters.borrow().is_empty()) {
-            self.start_open(file);
+            self.start_open_after(file, yields.then_some(YIELD_TIME));
         } else {
             self.drop_if_unused(file);
         }

@@ -2,9 +2,11 @@
 
 pub mod attr_updates;
 pub(crate) mod blocks;
+pub(crate) mod change_time;
 pub mod concat;
 pub mod eof;
 pub mod io;
 pub mod leases;
 pub mod out_of_space;
 pub mod table;
+pub(crate) mod turns;

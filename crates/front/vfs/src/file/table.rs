@@ -36,6 +36,8 @@
 use crate::Errno;
 use crate::backend::{Overwrites, Volume};
 use crate::core::{Core, Later};
+use crate::file::change_time::ChangeTime;
+use crate::file::turns;
 use crate::sharing::Holder;
 use crate::snapshots::content::SharedCut;
 use crate::snapshots::gate::Clearance;
@@ -127,6 +129,8 @@ pub struct File {
     pub(crate) waiters: RefCell<Vec<Waiter>>,
     /// Waiting until the lease on its way out is gone, and all was flushed with it.
     pub(crate) flushers: RefCell<Vec<Later>>,
+    /// Opens that wait for their turn; see [`turns`].
+    pub(crate) next_writers: RefCell<Vec<Later>>,
     pub(crate) handles: Cell<u32>,
     pub(crate) writers: Cell<u32>,
     /// Open handles that may write and were opened since a lease was lost last (F5).
@@ -157,6 +161,7 @@ pub struct File {
     pub(crate) mtime_ns: Cell<u64>,
     /// When this mount last changed the content: a lower bound of the change time.
     modified_ns: Cell<u64>,
+    pub(crate) change_time: ChangeTime,
     pub(crate) allocated: Cell<u64>,
     pub(crate) size_dirty: Cell<bool>,
     /// The change of attributes that is under way tells the size.
@@ -220,6 +225,7 @@ impl File {
             page_waiters: RefCell::default(),
             waiters: RefCell::default(),
             flushers: RefCell::default(),
+            next_writers: RefCell::default(),
             handles: Cell::new(0),
             writers: Cell::new(0),
             new_writers: Cell::new(0),
@@ -240,6 +246,7 @@ impl File {
             has_remains: Cell::new(false),
             mtime_ns: Cell::new(0),
             modified_ns: Cell::new(0),
+            change_time: ChangeTime::default(),
             allocated: Cell::new(0),
             size_dirty: Cell::new(false),
             size_under_way: Cell::new(false),
@@ -410,6 +417,7 @@ impl File {
         self.owned.set(true);
         self.mtime_ns.set(now_ns);
         self.modified_ns.set(now_ns);
+        self.change_time.note_change(now_ns);
         self.mtime_dirty.set(true);
     }
 
@@ -477,6 +485,7 @@ impl Core {
         } else {
             self.rest(file);
         }
+        turns::resume(self, file);
     }
 
     /// Puts an unused file on the idle list, or drops it when it holds nothing.

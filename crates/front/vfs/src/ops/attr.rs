@@ -4,6 +4,7 @@ use crate::Errno;
 use crate::acl::AclKind;
 use crate::convert::{FILE_SIZE_MAX, TTL_CREATED_IN, mode_without_privileges, of_inode};
 use crate::core::{Core, Done, Stat};
+use crate::file::change_time::{self, Update};
 use crate::file::table::{File, Waiter};
 use crate::kernel::credentials::{Capability, Credentials};
 use crate::ops::flags::FLAGS_ATTRIBUTE;
@@ -34,7 +35,8 @@ fn is_kept(name: &[u8]) -> bool {
 impl Core {
     /// Attributes of an inode.
     pub fn getattr(self: &Rc<Self>, inode: InodeId, done: Done<Stat>) {
-        let created_in = self.parents.borrow().get(&inode).cloned();
+        // What is kept of a parent lacks the changes of other clients.
+        let created_in = self.parents.borrow().get(&inode).filter(|_| !self.settings.is_stateless).cloned();
         if let Some(attr) = created_in {
             return done(Ok(Stat { ttl: TTL_CREATED_IN, ..self.stat(attr) }));
         }
@@ -75,6 +77,7 @@ impl Core {
                 Ok(_) => done,
                 Err(errno) => return done(Err(errno)),
             },
+            None if self.settings.is_stateless => done,
             None => self.again_under_next_lease(inode, &set, by, done),
         };
         let fences = self.fences(inode);
@@ -170,11 +173,11 @@ impl Core {
         on_success: impl FnOnce(&Rc<Self>, &File, &Attr) + 'static,
     ) {
         file.attr_changing();
-        let (inode, mtime, fences) = (file.inode, set.mtime_ns, file.fences.get());
+        let (mtime, fences) = (set.mtime_ns, file.fences.get());
         let age = self.attr_age();
-        self.call_attr(MdsRequest::SetAttr { inode, set }, move |core, result| {
+        change_time::send(self, &Rc::clone(&file), (Update::Change, set), move |core, result| {
             file.attr_changing();
-            let answer = match result {
+            let answer = match core.attr_of(result) {
                 Ok(attr) => {
                     on_success(core, &file, &attr);
                     if let Some(mtime) = mtime {
@@ -199,7 +202,13 @@ impl Core {
         let file = self.file(inode);
         let (rest, repeated) = (SetAttr { size: None, ..set.clone() }, set.clone());
         let finish = move |core: &Rc<Self>, _, done| core.set_attributes(inode, rest, done);
-        let again = move |core: &Rc<Self>, done| core.set_under(fences, inode, repeated, done);
+        // The successor of a stateless front end may have carried it out, and later writes too.
+        let losses = self.write_losses.get();
+        let is_late = move |core: &Self| core.settings.is_stateless && core.write_losses.get() != losses;
+        let again = move |core: &Rc<Self>, done: Done<Stat>| match is_late(core) {
+            true => done(Err(Errno::EBUSY)),
+            false => core.set_under(fences, inode, repeated, done),
+        };
         let done = self.or_forward(&file, (FileAction::Truncate { size }, Buf::default()), done, finish, again);
         // It counts as a writer, so that the lease, and with it the size, stays until the new one is told.
         self.add_handle(&file, true);
@@ -212,7 +221,7 @@ impl Core {
         });
         let cut = Rc::clone(&file);
         let then = move |core: &Rc<Self>, volume: Result<_, Errno>| {
-            if let Err(errno) = volume {
+            if let Err(errno) = if is_late(core) { Err(Errno::EBUSY) } else { volume } {
                 return done(Err(errno));
             }
             gate::admit(core, &Rc::clone(&cut), move |core, admitted| {

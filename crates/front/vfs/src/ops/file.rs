@@ -5,6 +5,7 @@ use crate::backend::Overwrites;
 use crate::convert::{FILE_SIZE_MAX, of_inode};
 use crate::core::{Core, Done, Handle};
 use crate::file::table::{File, Waiter};
+use crate::file::turns;
 use crate::kernel::interrupts::Caller;
 use crate::locks::Unlock;
 use crate::ops::flags::{APPEND_ONLY, IMMUTABLE};
@@ -70,6 +71,9 @@ impl Core {
     fn open_now(self: &Rc<Self>, inode: InodeId, flags: i32, done: Done<Opened>) {
         let file = self.file(inode);
         let writer = flags & libc::O_ACCMODE != libc::O_RDONLY;
+        if writer && turns::is_draining(self, &file) {
+            return file.next_writers.borrow_mut().push(Box::new(move |core| core.open(inode, flags, done)));
+        }
         self.add_handle(&file, writer);
         let need = if writer { LeaseMode::Exclusive } else { LeaseMode::Shared };
         let opened = Rc::clone(&file);

@@ -16,7 +16,7 @@ use cairn_env_real::runtime::{since, sleep};
 use cairn_service::Store;
 use cairn_stdx::checksum::crc32c;
 use cairn_types::{BLOCK_SIZE, InodeId, VolumeId};
-use cairn_wire::mds::{LeaseMode, MdsRequest};
+use cairn_wire::mds::{LeaseMode, MdsRequest, SetAttr};
 use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
@@ -81,19 +81,22 @@ impl Core {
     }
 
     async fn find_holder(self: &Rc<Self>, inode: InodeId) -> Option<Holder> {
+        let holder = self.ask_holders(inode, FileAction::Size).await?;
+        let ask = |done: Done<bool>| self.backend.may_forward(VolumeId::of_inode(inode), Box::new(|may| done(Ok(may))));
+        completion(ask).await.ok()?.then_some(holder)
+    }
+
+    /// The first of the recorded holders that carries out `action`.
+    async fn ask_holders(self: &Rc<Self>, inode: InodeId, action: FileAction) -> Option<Holder> {
         for record in self.backend.store()?.list::<Holder>(&prefix(inode)).await.ok()? {
-            let (peers, request) =
-                (self.listen().await?, FileRequest { inode, action: FileAction::Size, checksum: crc32c(&[]) });
+            let (peers, request) = (self.listen().await?, FileRequest { inode, action, checksum: crc32c(&[]) });
             let answer = cairn_env_real::runtime::timeout(
                 CHECK_PERIOD,
                 peers.ask(record.value, request, Buf::default(), &|| true),
             )
             .await;
             if matches!(answer, Ok(Ok((FileAnswer::Done { .. }, _)))) {
-                let ask = |done: Done<bool>| {
-                    self.backend.may_forward(VolumeId::of_inode(inode), Box::new(|may| done(Ok(may))))
-                };
-                return completion(ask).await.ok()?.then_some(record.value);
+                return Some(record.value);
             }
         }
         None
@@ -129,6 +132,12 @@ impl Core {
             }
             cairn_env_real::runtime::spawn(async move {
                 match core.forward(&file, action, data).await {
+                    Some(Ok(answer)) if action.changes() && core.settings.is_stateless => {
+                        match store_times(&core, &file).await {
+                            Ok(()) => finish(&core, answer, done),
+                            Err(errno) => done(Err(errno)),
+                        }
+                    }
                     Some(Ok(answer)) => finish(&core, answer, done),
                     Some(Err(errno)) => done(Err(errno)),
                     None => again(&core, done),
@@ -191,6 +200,14 @@ impl Core {
             let Ok(mut stat) = result else { return done(result) };
             cairn_env_real::runtime::spawn(async move {
                 match core.forward(&file, FileAction::Size, Buf::default()).await {
+                    Some(Ok((size, _))) if size != stat.attr.size && core.settings.is_stateless => {
+                        // Another size needs another change time.
+                        if let Some(Ok(_)) = core.forward(&file, FileAction::Report, Buf::default()).await {
+                            let again = MdsRequest::GetAttr { inode: file.inode };
+                            return core.call_attr(again, |core, attr| done(attr.map(|attr| core.stat(attr))));
+                        }
+                        stat.attr.size = size;
+                    }
                     Some(Ok((size, _))) => stat.attr.size = size,
                     Some(Err(_)) => {}
                     // The holder reported its last size after `stat` was read, perhaps.
@@ -211,6 +228,27 @@ impl Core {
         let files = self.forwarded_pages.take().into_iter().filter_map(|inode| self.file_if_known(inode));
         files.for_each(|file| self.clean_pages(&file));
     }
+}
+
+/// Has the holder of a file report its size and times, which may lack what a guest has written under its lock. A
+/// front end whose clients trust change times calls this when it has granted a lock.
+///
+/// A holder that does not answer reports within a second, or loses its lease.
+pub async fn refresh_attributes(core: &Rc<Core>, inode: InodeId) {
+    let is_held = core.file_if_known(inode).is_some_and(|file| file.is_held());
+    if core.can_forward() && !is_held {
+        core.ask_holders(inode, FileAction::Report).await;
+    }
+}
+
+/// Brings the times of a forwarded change to the metadata servers, which the holder would do only within a second.
+async fn store_times(core: &Rc<Core>, file: &File) -> Result<(), Errno> {
+    if let Some(Ok(_)) = core.forward(file, FileAction::Report, Buf::default()).await {
+        return Ok(());
+    }
+    // The holder has gone, or is of a release without that request.
+    let set = SetAttr { mtime_ns: Some(core.backend.wall_ns()), ..SetAttr::default() };
+    completion(|done| core.set_attributes(file.inode, set, done)).await.map(drop)
 }
 
 /// Asks the holder. A write that is too large for the link goes in pieces, one after the other.

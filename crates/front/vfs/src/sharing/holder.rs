@@ -107,7 +107,7 @@ impl Core {
 
     async fn carry_out(
         self: &Rc<Self>,
-        file: &File,
+        file: &Rc<File>,
         handle: u64,
         action: FileAction,
         data: Buf,
@@ -123,6 +123,9 @@ impl Core {
         // Offset and length of what may have changed. A length of zero reaches to the end.
         let (changed, outcome) = match action {
             FileAction::Size => return Ok((file.size(), Buf::default())),
+            FileAction::Report => {
+                return completion(|done| self.report(file, done)).await.map(|()| (0, Buf::default()));
+            }
             FileAction::Read { len, .. } if len as usize > FRAME_PAYLOAD_MAX => return Err(Errno::EINVAL),
             FileAction::Read { offset, len } => {
                 return Ok((0, join(completion(|done| self.read(handle, offset, len, done)).await?)));

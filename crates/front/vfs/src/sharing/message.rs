@@ -32,11 +32,13 @@ pub enum FileAction {
     Truncate { size: u64 },
     /// fallocate(2).
     Allocate { offset: u64, len: u64, mode: i32 },
+    /// Has the holder send the size and the times to the metadata servers.
+    Report,
 }
 
 impl FileAction {
     pub(crate) fn changes(self) -> bool {
-        !matches!(self, Self::Size | Self::Read { .. } | Self::Seek { .. })
+        !matches!(self, Self::Size | Self::Report | Self::Read { .. } | Self::Seek { .. })
     }
 }
 

@@ -15,5 +15,6 @@ mod peers;
 mod record;
 
 pub(crate) use guest::FORWARD;
+pub use guest::refresh_attributes;
 pub(crate) use peers::Peers;
 pub(crate) use record::Holder;

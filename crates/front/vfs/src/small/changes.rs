@@ -190,11 +190,12 @@ pub(super) fn set_attributes(
     let is_simple = |(_, node): &(InodeId, Node)| {
         set.size.is_none() && !set.remains_zeroed && set.grow_to <= size.or(Some(node.attr.size))
     };
-    let at_ns = shared.inner.wall_ns();
+    let date = shared.dates.borrow().get(&inode).copied();
+    let at_ns = date.unwrap_or_else(|| shared.inner.wall_ns());
     let deferred = may_defer(shared, inode).then(|| deferrable(shared, inode)).flatten().filter(is_simple);
     let Some((under, Node { attr: old, .. })) = deferred.filter(|_| set != SetAttr::default()) else {
         let done = updating(shared, inode, done);
-        if record.is_none() {
+        if record.is_none() && date.is_none() {
             return send_in_order(shared, MdsRequest::SetAttr { inode, set }, done);
         }
         let end = Box::new(move |shared: &Rc<Shared>, outcome| match outcome {
@@ -204,10 +205,11 @@ pub(super) fn set_attributes(
             }
             other => done(other.and_then(|other| Err(unexpected(other)))),
         });
-        return queue::push(
-            shared,
-            Change { at_ns, step: Step::SetAttr { inode, set, record: None }, record, lease: None, end },
-        );
+        let step = Step::SetAttr { inode, set, record: None };
+        return match record {
+            Some(_) => queue::push(shared, Change { at_ns, step, record, lease: None, end }),
+            None => queue::after_commit(shared, move |shared| send_step(shared, (at_ns, step), end)),
+        };
     };
     let attr = Attr {
         mode: set.mode.map_or(old.mode, |mode| mode & 0o7777),
@@ -217,7 +219,7 @@ pub(super) fn set_attributes(
         allocated: set.allocated.unwrap_or(old.allocated),
         atime_ns: set.atime_ns.unwrap_or(old.atime_ns),
         mtime_ns: set.mtime_ns.unwrap_or(old.mtime_ns),
-        ctime_ns: at_ns,
+        ctime_ns: next_ctime(shared, &old, at_ns),
         ..old
     };
     shared.cache.borrow_mut().node_mut(inode).expect("just found").attr = attr.clone();
@@ -227,6 +229,26 @@ pub(super) fn set_attributes(
         Change { at_ns, step: Step::SetAttr { inode, set, record: None }, record, lease: Some(under), end },
     );
     done(Ok(MdsReply::Attr(attr)));
+}
+
+/// Sends a step in a batch of its own, for which the next one need not wait.
+fn send_step(shared: &Rc<Shared>, step: (u64, Step), end: StepEnd) {
+    let owner = Rc::clone(shared);
+    shared.send(SmallFileRequest::Batch(vec![step]), move |answer| {
+        let outcome = answer.and_then(|reply| match reply {
+            SmallFileReply::Batch(mut outcomes) => match outcomes.pop() {
+                Some(StepDone::Refused(error)) => Err(error),
+                done => done.ok_or(MdsError::Unknown),
+            },
+            other => Err(unexpected(other)),
+        });
+        end(&owner, outcome);
+    });
+}
+
+/// The change time that the metadata servers will give an inode for a deferred change.
+fn next_ctime(shared: &Shared, old: &Attr, at_ns: u64) -> u64 {
+    if shared.has_current_names.get() { at_ns.max(old.ctime_ns.saturating_add(1)) } else { at_ns }
 }
 
 /// Gives a new file its lease. A file whose creation or content has failed is lost to those who have it open.
@@ -319,7 +341,7 @@ fn change_directory(
     let attr = &mut cache.node_mut(parent).expect("the caller has found it").attr;
     attr.size = attr.size.saturating_add_signed(step.into());
     attr.nlink = attr.nlink.saturating_add_signed(if kind == InodeKind::Directory { step } else { 0 });
-    (attr.mtime_ns, attr.ctime_ns) = (at_ns, at_ns);
+    (attr.mtime_ns, attr.ctime_ns) = (at_ns, next_ctime(shared, attr, at_ns));
     attr.clone()
 }
 

@@ -83,6 +83,8 @@ struct Shared {
     writer: PackWriter,
     /// An entry for each change of attributes that is not deferred and has no answer yet.
     updating: RefCell<Vec<InodeId>>,
+    /// See [`Backend::date_updates`].
+    dates: RefCell<FixedMap<InodeId, u64>>,
     contents: RefCell<FixedMap<InodeId, Weak<Content>>>,
     /// The file whose creation is being answered, until the file logic adopts it.
     created: RefCell<Option<Rc<Content>>>,
@@ -112,6 +114,7 @@ impl SmallFiles {
             has_current_names: Cell::new(false),
             names: RefCell::default(),
             updating: RefCell::default(),
+            dates: RefCell::default(),
             early_calls: RefCell::new(Some(Vec::new())),
             cache: RefCell::default(),
             queue: RefCell::default(),
@@ -197,6 +200,13 @@ impl Backend for SmallFiles {
             true if request.is_read() => queries::answer(shared, request, done),
             true => changes::make(shared, request, done),
         });
+    }
+
+    fn date_updates(&self, inode: InodeId, at_ns: Option<u64>) {
+        match at_ns {
+            Some(at_ns) => self.0.dates.borrow_mut().insert(inode, at_ns),
+            None => self.0.dates.borrow_mut().remove(&inode),
+        };
     }
 
     fn open(&self, volume: VolumeId, mode: LeaseMode, done: OpenDone) {

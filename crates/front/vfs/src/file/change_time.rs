@@ -1,0 +1,166 @@
+//! The change time of a file as a stateless front end shows it. Design: `docs/design/files.md`, "Change times".
+//!
+//! A write gets its change time when it is answered, and its report stores that very time. So the time rises with each
+//! change, whatever the clocks say, and does not move otherwise.
+
+use crate::core::Core;
+use crate::file::table::File;
+use cairn_wire::mds::{MdsError, MdsReply, MdsRequest, SetAttr};
+use std::cell::Cell;
+use std::rc::Rc;
+
+/// See the module.
+#[derive(Default)]
+pub(crate) struct ChangeTime {
+    /// The highest that the metadata servers were seen to have.
+    stored_ns: Cell<u64>,
+    /// That of the last change made here.
+    local_ns: Cell<u64>,
+    /// That of the last update sent from here.
+    sent_ns: Cell<u64>,
+}
+
+impl ChangeTime {
+    pub fn get(&self) -> u64 {
+        self.stored_ns.get().max(self.local_ns.get())
+    }
+
+    pub fn is_unreported(&self) -> bool {
+        self.local_ns.get() > self.stored_ns.get()
+    }
+
+    fn next(&self, now_ns: u64) -> u64 {
+        now_ns.max(self.get().max(self.sent_ns.get()).saturating_add(1))
+    }
+
+    pub fn note_change(&self, now_ns: u64) {
+        self.local_ns.set(self.next(now_ns));
+    }
+
+    /// Takes in a time from the metadata servers. Another's change must neither hide one made here nor hide behind it.
+    pub fn observe(&self, stored_ns: u64) {
+        let (before_ns, local_ns) = (self.stored_ns.get(), self.local_ns.get());
+        if stored_ns > before_ns && self.is_unreported() && stored_ns != self.sent_ns.get() {
+            let is_first_look = before_ns == 0;
+            self.local_ns.set(local_ns.saturating_add((!is_first_look).into()).max(stored_ns.saturating_add(1)));
+        }
+        self.stored_ns.set(before_ns.max(stored_ns));
+    }
+
+    /// The time for an update to store. With `changed_ns`, the update is a change itself.
+    fn send(&self, changed_ns: Option<u64>) -> u64 {
+        self.sent_ns.set(changed_ns.map_or(self.get(), |now_ns| self.next(now_ns)));
+        self.sent_ns.get()
+    }
+
+    /// Takes in the answer to that update.
+    fn confirm(&self, stored_ns: u64) {
+        if self.local_ns.get() <= self.sent_ns.get() {
+            self.stored_ns.set(self.stored_ns.get().max(stored_ns));
+        }
+        self.observe(stored_ns);
+    }
+}
+
+/// What an update of attributes is for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Update {
+    /// It tells of earlier changes.
+    Report,
+    Change,
+}
+
+/// Sends an update of attributes, with the change time that the file has been shown with. Call it inside
+/// [`Core::enter_attr`].
+pub(crate) fn send(
+    core: &Rc<Core>,
+    file: &Rc<File>,
+    (update, mut set): (Update, SetAttr),
+    then: impl FnOnce(&Rc<Core>, Result<MdsReply, MdsError>) + 'static,
+) {
+    let (inode, file) = (file.inode, Rc::clone(file));
+    if !core.settings.is_stateless {
+        return core.call(MdsRequest::SetAttr { inode, set }, then);
+    }
+    if file.change_time.is_unreported() {
+        let changed_ns = (update == Update::Change).then(|| core.backend.wall_ns());
+        core.backend.date_updates(inode, Some(file.change_time.send(changed_ns)));
+    } else if update == Update::Report && set.grow_to.is_none() {
+        // Only the blocks were counted again.
+        set.mtime_ns = None;
+    }
+    core.call(MdsRequest::SetAttr { inode, set }, move |core, result| {
+        core.backend.date_updates(inode, None);
+        if let Ok(MdsReply::Attr(attr)) = &result {
+            file.change_time.confirm(attr.ctime_ns);
+            if file.change_time.is_unreported() && file.owned.get() {
+                file.mtime_dirty.set(true);
+                core.dirty.borrow_mut().insert(inode);
+            }
+        }
+        then(core, result);
+    });
+}
+
+/// The lease has gone. Writes that were never reported may have reached the file, so its stored time must rise.
+pub(crate) fn settle(core: &Rc<Core>, file: &Rc<File>) {
+    if !core.settings.is_stateless || !file.change_time.is_unreported() {
+        return;
+    }
+    let settled = Rc::clone(file);
+    let raise = move |core: &Rc<Core>| {
+        // If this fails, the file is gone or the next change raises the time.
+        core.call(MdsRequest::SetAttr { inode: settled.inode, set: SetAttr::default() }, move |core, _| {
+            if !settled.owned.get() {
+                settled.change_time.local_ns.set(0);
+            }
+            settled.attr_changing();
+            core.leave_attr(&settled);
+        });
+    };
+    core.enter_attr(file, Box::new(raise));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn stored_at(stored_ns: u64) -> ChangeTime {
+        let time = ChangeTime::default();
+        time.observe(stored_ns);
+        time
+    }
+
+    #[test]
+    fn it_rises_with_each_write_and_not_with_a_report_whether_the_clock_is_behind_or_ahead() {
+        for (now_ns, first) in [(5, 101), (500, 500)] {
+            let time = stored_at(100);
+            time.note_change(now_ns);
+            assert_eq!((time.get(), time.send(None)), (first, first));
+            time.note_change(now_ns);
+            time.observe(first);
+            time.confirm(first);
+            assert_eq!((time.get(), time.is_unreported()), (first + 1, true));
+            time.confirm(time.send(None));
+            assert_eq!((time.get(), time.is_unreported()), (first + 1, false));
+        }
+    }
+
+    #[test]
+    fn a_write_shows_although_the_stored_time_was_unknown_and_is_ahead() {
+        let time = ChangeTime::default();
+        time.note_change(5);
+        time.observe(100);
+        assert_eq!((time.get(), time.is_unreported()), (101, true));
+    }
+
+    #[test]
+    fn a_change_of_attributes_shows_beside_an_unreported_write() {
+        let time = stored_at(100);
+        time.note_change(500);
+        time.observe(101);
+        assert_eq!(time.get(), 501, "by a host whose clock is behind");
+        time.confirm(time.send(Some(500)));
+        assert_eq!((time.get(), time.is_unreported()), (502, false), "from here");
+    }
+}
