@@ -164,6 +164,7 @@ impl Server {
             counts_blocks: true,
             // A write under a lock must not wait for a mount that merely has the file open.
             shared: true,
+            is_stateless: true,
             ..Settings::default()
         };
         let small = cairn_vfs::small::Options { is_stateless: true, fail_on_no_space: true, ..Default::default() };

@@ -58,6 +58,10 @@ pub(super) async fn lock(call: &mut Compound<'_>) -> Outcome {
         Err(_) if is_reclaim => return Err(Status::RECLAIM_CONFLICT),
         Err(denial) => return deny(call, denial),
     }
+    if !is_reclaim {
+        // The client compares `change` next, to learn whether the last holder has written.
+        cairn_vfs::sharing::refresh_attributes(&call.server.files, call.inode()?).await;
+    }
     call.forget_attributes();
     Ok(())
 }
