@@ -26,6 +26,8 @@ pub async fn serve(files: Rc<Core>, mut input: &[u8], mut reply: impl FnMut(u32,
     while let Ok(record) = connection::read_record(&mut input, || procedures::IO_SIZE_MAX as usize).await {
         if let Some(xid) = rpc::xid(&record) {
             reply(xid, &Rc::clone(&state).answer(&peer, xid, record).await);
+        } else {
+            state.v4.callback_answered(&peer, &record);
         }
     }
 }

@@ -1,9 +1,11 @@
 //! An NFS connection, from record marks down to the file logic and a metadata state in memory.
 
+mod v4;
+
 use crate::alloc::measured;
 use crate::{Bound, Seeds, Shape, Target, samples, script, seed, unsealed};
 use cairn_env::Buf;
-use cairn_env::block::{BlockDone, BlockOp, BlockReply};
+use cairn_env::block::{BlockDone, BlockOp, BlockReply, Extent};
 use cairn_meta::{Command, MemKv, Meta};
 use cairn_types::{ClientId, HostId, InodeId, Level, MdsId, VolumeId};
 use cairn_vfs::backend::{Backend, CallDone, CloseDone, OpenDone, Volume};
@@ -15,8 +17,8 @@ use std::rc::Rc;
 
 pub const TARGET: Target = Target {
     name: "nfs",
-    covers: "all an NFS client may send: record marks, RPC headers, credentials, and every procedure of NFS, MOUNT and \
-             the port mapper, carried out on a namespace in memory",
+    covers: "all an NFS client may send: record marks, RPC headers, credentials, every procedure of NFSv3, MOUNT and \
+             the port mapper, and the operations of 4.1 and 4.2 in two sessions, carried out on a namespace in memory",
     entry: "cairn_nfs::{connection::read_record, server::State::answer}",
     shape: Shape::Script,
     bound: Bound {
@@ -108,6 +110,7 @@ impl Volume for Zeros {
     fn submit(&self, op: BlockOp, done: BlockDone) {
         done(Ok(match op {
             BlockOp::Read { len, .. } => BlockReply::Data(vec![Buf::zeroed(len as usize)]),
+            BlockOp::Extents { offset, len } => BlockReply::Extents(vec![Extent { offset, len, data: true }]),
             _ => BlockReply::Done,
         }));
     }
@@ -129,16 +132,28 @@ fn run(bytes: &[u8]) {
     play(bytes, |_| ());
 }
 
-/// A piece of even kind is one record, and one of odd kind is sent as it is.
-fn play(bytes: &[u8], mut on_reply: impl FnMut(&[u8])) {
-    let mut stream = Vec::new();
-    for (kind, piece) in script::pieces(bytes) {
-        stream.extend(
-            (kind % 2 == 0).then_some(LAST_FRAGMENT | piece.len() as u32).into_iter().flat_map(u32::to_be_bytes),
-        );
-        stream.extend(piece);
+/// A piece of odd kind is sent as it is. Any other is one record, or the operations of a compound.
+fn play(bytes: &[u8], on_reply: impl FnMut(&[u8])) {
+    let pieces = script::pieces(bytes);
+    let needs_session = pieces.iter().any(|(kind, _)| kind % 4 == v4::OPERATIONS);
+    let mut stream = if needs_session { v4::HANDSHAKE.stream.clone() } else { Vec::new() };
+    for (slot, (kind, piece)) in (0..).zip(pieces) {
+        match kind % 4 {
+            0 => stream.extend(marked(piece)),
+            v4::OPERATIONS => stream.extend(marked(&v4::HANDSHAKE.compound(kind, slot, piece))),
+            _ => stream.extend(piece),
+        }
     }
-    let settings = Settings { fail_on_no_space: true, checks_permissions: true, ..Settings::default() };
+    serve(&stream, bytes.len(), on_reply);
+}
+
+fn marked(record: &[u8]) -> Vec<u8> {
+    [&words(&[LAST_FRAGMENT | record.len() as u32]), record].concat()
+}
+
+fn serve(stream: &[u8], input_size: usize, mut on_reply: impl FnMut(&[u8])) {
+    let settings =
+        Settings { fail_on_no_space: true, checks_permissions: true, is_stateless: true, ..Settings::default() };
     let files = Core::new(Rc::new(Cluster::new()), Log::default(), settings, std::sync::mpsc::channel().0);
     let check = |xid: u32, reply: &[u8]| {
         assert!(reply.len().is_multiple_of(4), "a reply is not padded");
@@ -146,8 +161,8 @@ fn play(bytes: &[u8], mut on_reply: impl FnMut(&[u8])) {
         on_reply(reply);
     };
     let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
-    let serve = cairn_nfs::fuzzing::serve(files, &stream, check);
-    measured(bytes.len(), || tokio::task::LocalSet::new().block_on(&runtime, serve));
+    let serve = cairn_nfs::fuzzing::serve(files, stream, check);
+    measured(input_size, || tokio::task::LocalSet::new().block_on(&runtime, serve));
 }
 
 fn words(words: &[u32]) -> Vec<u8> {
@@ -223,5 +238,5 @@ fn seeds() -> Seeds {
     let fragments = words(&[8, 1, 0, LAST_FRAGMENT | 32, 2, NFS, 3, 0, 0, 0, 0, 0]);
     let fragments = script::script([(1, &fragments[..])]);
     let all = [("file", file), ("directory", directory), ("link", link), ("mount", mount), ("fragments", fragments)];
-    all.map(|(name, bytes)| seed(name, bytes)).into()
+    all.map(|(name, bytes)| seed(name, bytes)).into_iter().chain(v4::seeds()).collect()
 }
