@@ -14,7 +14,7 @@ use crate::scenario::{
     SEEDS_REPLACED_OF, SEEDS_SKEW, SEEDS_SKEW_OF, SEEDS_STALE, SEEDS_STRIPES, SEEDS_STRIPES_OF, SEEDS_STUCK,
     SEEDS_TAMPERED_OF, SEEDS_WRONG_LOG_OF, SEEDS_WRONG_OF,
 };
-use crate::sites::{Kind, SEEDS_BRIM_FROM, SEEDS_COUNTERS_FROM, SEEDS_SNAPSHOTS_FROM};
+use crate::sites::{Kind, SEEDS_BRIM_FROM, SEEDS_COUNTERS_FROM, SEEDS_NFS_FROM, SEEDS_SNAPSHOTS_FROM};
 use cairn_stdx::planted;
 
 /// A planted bug that this world can reach.
@@ -242,6 +242,8 @@ pub const PLANTED: &[Planted] = &[
     among((SEEDS_SNAPSHOTS_FROM, 1), exactly(bug("write_skips_its_cut", Invariant::I13, 100))),
     among((SEEDS_SNAPSHOTS_FROM, 1), exactly(bug("snapshot_row_is_not_saved", Invariant::I13, 200))),
     among((SEEDS_SNAPSHOTS_FROM, 1), bug("pack_forgets_snapshot", Invariant::Assertion, 100)),
+    among((SEEDS_NFS_FROM, 1), exactly(bug("nfs_grace_forgets_locks", Invariant::Locks, 100))),
+    among((SEEDS_NFS_FROM, 1), exactly(bug("nfs_reclaim_unchecked", Invariant::Locks, 200))),
 ];
 
 /// What came of proving planted bugs.

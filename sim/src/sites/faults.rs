@@ -168,7 +168,7 @@ impl Sites {
         self.run_for(500 * MS);
     }
 
-    fn break_within_site(&mut self, site: usize, index: usize, length: u64) {
+    pub(super) fn break_within_site(&mut self, site: usize, index: usize, length: u64) {
         let own = self.processes[index].machine.nodes.to_vec();
         let others: Vec<NodeIndex> =
             (0..self.world.nodes.len()).map(NodeIndex).filter(|node| !own.contains(node)).collect();

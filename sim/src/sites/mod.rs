@@ -6,6 +6,7 @@ mod ledger;
 mod log;
 mod machine;
 mod mounts;
+mod nfs;
 mod operator;
 mod servers;
 mod small_files;
@@ -45,6 +46,8 @@ pub const SEEDS_COUNTERS_FROM: u64 = SEEDS_SMALL_FILES_FROM + (1 << 55);
 pub const SEEDS_BRIM_FROM: u64 = SEEDS_COUNTERS_FROM + (1 << 54);
 /// From here on, snapshots are taken of a directory whose files are being written.
 pub const SEEDS_SNAPSHOTS_FROM: u64 = SEEDS_BRIM_FROM + (1 << 53);
+/// From here on, NFS clients and mounts count under locks. Every fourth seed has no faults.
+pub const SEEDS_NFS_FROM: u64 = SEEDS_SNAPSHOTS_FROM + (1 << 52);
 /// The kinds of the seeds below those.
 pub const KINDS: [Kind; 6] = [Kind::Reopen, Kind::Multipath, Kind::Replication, Kind::Move, Kind::Mirror, Kind::Locks];
 
@@ -477,6 +480,12 @@ impl Sites {
 
 /// Runs a seed from [`SEEDS_FROM`] on.
 pub(crate) fn run(seed: u64, options: &Options) -> Outcome {
+    if seed >= SEEDS_NFS_FROM {
+        let has_faults = !options.faultless && !seed.is_multiple_of(4);
+        let (mut outcome, summary) = Sites::play(seed, Kind::Locks, options, |sites| nfs::run(sites, has_faults));
+        outcome.plan.extend(summary.map(|summary| format!(", {summary}")));
+        return outcome;
+    }
     if seed >= SEEDS_SNAPSHOTS_FROM {
         let (mut outcome, checked) =
             Sites::play(seed, Kind::SmallFiles, options, |sites| sites.run_snapshots(!options.faultless));

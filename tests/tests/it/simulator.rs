@@ -147,6 +147,15 @@ fn snapshots_of_directories_are_one_instant() {
     assert_eq!(run(size(1, 10)), run(size(1, 10)));
 }
 
+/// Two runs leave the same traces (I20).
+#[test]
+fn locks_of_nfs_clients_exclude_mounts_and_survive_failovers() {
+    let first = (sites::SEEDS_NFS_FROM + cairn_testkit::seed(0) % (1 << 48)).to_string();
+    let run = |count: usize| simulate(&["--first", &first, "--seeds", &count.to_string()]);
+    run(size(6, 300));
+    assert_eq!(run(size(2, 10)), run(size(2, 10)));
+}
+
 #[test]
 fn seeds_with_damage_on_several_replicas_hold() {
     let first = damage::first_fresh_seed(cairn_testkit::seed(0)).to_string();

@@ -81,7 +81,7 @@ impl Workspace {
         self.directories.get().expect("they are made before anything is mounted")
     }
 
-    fn troubled_until(&self, process: usize) -> u64 {
+    pub fn troubled_until(&self, process: usize) -> u64 {
         self.troubles.borrow().get(&process).copied().unwrap_or(0)
     }
 
