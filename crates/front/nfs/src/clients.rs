@@ -122,7 +122,8 @@ async fn revisions(store: &Store, prefix: &str) -> Result<BTreeMap<String, u64>,
 
 async fn held_locks(handle: &Handle) -> Result<BTreeMap<ClientKey, Vec<HeldLock>>, Error> {
     let stored = StoredHoldings::list(&handle.store()).await?;
-    let checks: Vec<_> = stored.iter().take(PATHS_MAX).map(|it| current_path(handle, it.inode, it.holdings.path.clone())).collect();
+    let checks: Vec<_> =
+        stored.iter().take(PATHS_MAX).map(|it| current_path(handle, it.inode, it.holdings.path.clone())).collect();
     let paths: Vec<_> = futures::stream::iter(checks).buffered(LOOKUPS_MAX).try_collect().await?;
     let mut all = BTreeMap::<ClientKey, Vec<HeldLock>>::new();
     for (file, path) in stored.into_iter().zip(paths.into_iter().chain(std::iter::repeat(None))) {

@@ -1,4 +1,4 @@
-//! Stops the writes in progress when the server's session with the cluster ends.
+//! Stops the changes in progress when the server's session with the cluster ends.
 //!
 //! A successor may have served the same calls since, and their locks may have passed on. So no write that began before
 //! goes on under a new lease. Its client is told to repeat it.

@@ -203,7 +203,7 @@ impl Server {
             tokio::select! {
                 biased;
                 () = exports => {}
-                () = self.upkeep.run(&self.state.v4) => {}
+                () = self.upkeep.run(&self.state) => {}
             }
         })
     }

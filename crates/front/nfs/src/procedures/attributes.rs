@@ -159,7 +159,8 @@ impl Session<'_> {
         };
         let handle = file.as_ref().map(|file| file.handle);
         let by = ChangedBy { handle, credentials: Credentials { uid: self.user.uid, thread: 0 } };
-        Ok(completion(|done| self.files.setattr(inode, set, by, done)).await.map_err(of_inode)?.attr)
+        let files = self.changing()?;
+        Ok(completion(|done| files.setattr(inode, set, by, done)).await.map_err(of_inode)?.attr)
     }
 
     pub(super) async fn fsstat(&self, object: &Attr) -> Outcome {

@@ -136,6 +136,11 @@ impl<'a> Session<'a> {
         if attr.nlink == 0 { Err(nfsstat3::NFS3ERR_STALE.into()) } else { Ok(attr) }
     }
 
+    /// The file logic, for a change that follows at once. It fails if a successor may have served this call since.
+    pub fn changing(&self) -> Outcome<&'a Rc<Core>> {
+        if self.fences == self.state.fence.count() { Ok(self.files) } else { Err(nfsstat3::NFS3ERR_JUKEBOX.into()) }
+    }
+
     pub fn inode(&self, handle: &[u8]) -> Outcome<InodeId> {
         Ok(match self.export.object(handle).ok_or(nfsstat3::NFS3ERR_BADHANDLE)? {
             Object::Live(inode) => inode,

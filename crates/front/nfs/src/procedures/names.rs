@@ -65,12 +65,13 @@ impl Session<'_> {
         let node =
             NewNode { kind, mode: self.permitted_mode(mode, group), uid: self.user.uid, gid: self.user.gid, rdev };
         let (parent, name, node) = (directory.inode, name.to_vec(), (node, wanted.umask));
+        let files = self.changing()?;
         if kind != InodeKind::File {
-            return Ok(completion(|done| self.files.make_node_inheriting((parent, name), node, done)).await?.attr);
+            return Ok(completion(|done| files.make_node_inheriting((parent, name), node, done)).await?.attr);
         }
         // The lease comes with the new file, and stays for the writes that follow.
         let flags = libc::O_RDWR | libc::O_EXCL;
-        let (stat, opened) = completion(|done| self.files.create_inheriting((parent, name), node, flags, done)).await?;
+        let (stat, opened) = completion(|done| files.create_inheriting((parent, name), node, flags, done)).await?;
         self.files.release(opened.handle);
         Ok(stat.attr)
     }
@@ -146,7 +147,8 @@ impl Session<'_> {
         }
         self.require_in_directory(directory, WRITE | EXECUTE).await?;
         let (name, target, uid, gid) = (name.to_vec(), target.to_vec(), self.user.uid, self.user.gid);
-        Ok(completion(|done| self.files.symlink(directory.inode, name, target, uid, gid, done)).await?.attr)
+        let files = self.changing()?;
+        Ok(completion(|done| files.symlink(directory.inode, name, target, uid, gid, done)).await?.attr)
     }
 
     pub(super) async fn symlink(&self, directory: &Attr, arguments: &mut Reader<'_>) -> Outcome {
@@ -181,7 +183,8 @@ impl Session<'_> {
     pub(super) async fn remove(&self, directory: &Attr, arguments: &mut Reader<'_>) -> Outcome {
         let name = arguments.opaque()?;
         let entry = self.removable(directory, name).await?.ok_or(Errno::ENOENT)?;
-        completion(|done| self.files.unlink(directory.inode, name.to_vec(), done)).await?;
+        let files = self.changing()?;
+        completion(|done| files.unlink(directory.inode, name.to_vec(), done)).await?;
         self.files.forget_attributes(entry.inode);
         succeeded(self.changed(directory.inode).await)
     }
@@ -189,7 +192,8 @@ impl Session<'_> {
     pub(super) async fn rmdir(&self, directory: &Attr, arguments: &mut Reader<'_>) -> Outcome {
         let name = arguments.opaque()?;
         self.removable(directory, name).await?;
-        completion(|done| self.files.rmdir(directory.inode, name.to_vec(), done)).await?;
+        let files = self.changing()?;
+        completion(|done| files.rmdir(directory.inode, name.to_vec(), done)).await?;
         succeeded(self.changed(directory.inode).await)
     }
 
@@ -208,14 +212,16 @@ impl Session<'_> {
             self.require(&moved, WRITE).await?;
         }
         let (old, new) = ((from.inode, name.to_vec()), (to.inode, new_name.to_vec()));
-        completion(|done| self.files.rename(old, new, RenameMode::Replace, done)).await?;
+        let files = self.changing()?;
+        completion(|done| files.rename(old, new, RenameMode::Replace, done)).await?;
         Ok(moved.inode)
     }
 
     pub(super) async fn link(&self, file: &Attr, arguments: &mut Reader<'_>) -> Outcome {
         let (directory, name) = (self.other_object(arguments).await?, arguments.opaque()?.to_vec());
         self.require_in_directory(&directory, WRITE | EXECUTE).await?;
-        let linked = completion(|done| self.files.link(file.inode, directory.inode, name, done)).await?;
+        let files = self.changing()?;
+        let linked = completion(|done| files.link(file.inode, directory.inode, name, done)).await?;
         let linkdir_wcc = self.changed(directory.inode).await;
         succeeded(LINK3resok { file_attributes: self.known(&linked.attr), linkdir_wcc })
     }

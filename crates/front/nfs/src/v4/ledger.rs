@@ -11,7 +11,7 @@ use cairn_service::{Batch, Error, Leadership, Store};
 use cairn_types::InodeId;
 use cairn_vfs::completion;
 use cairn_vfs::core::Core;
-use cairn_vfs::locks::{self, GUARD_COUNT, LockRecord, Span};
+use cairn_vfs::locks::{self, GUARD_COUNT, Span};
 use cairn_vfs::snapshots::is_in_snapshot;
 use cairn_wire::mds::{MdsError, Severity};
 use futures::StreamExt;
@@ -77,6 +77,7 @@ impl End {
             Self::Expired if had_locks => ("NFS-1001", "lost its locks, because it did not renew its lease"),
             Self::NotReclaimed if had_locks => ("NFS-1001", "lost its locks, because it did not reclaim them in time"),
             Self::ServerGone if had_locks => ("NFS-1001", "lost its locks, because that server did not return"),
+            Self::ShutOut => ("NFS-1001", "lost its locks in an export that no longer admits it"),
             _ => return batch,
         };
         let (ClientRecord { name, address, .. }, server) = (client, &server.0);
@@ -200,12 +201,18 @@ impl Ledger {
 }
 
 impl FileTurn<'_> {
+    /// The records of mounts and of other clients.
+    pub async fn others(&self, client: ClientKey) -> Result<Vec<Holdings>, Error> {
+        let Some(term) = &self.term else { return Ok(Vec::new()) };
+        let own = term.keys.holdings(self.inode, client);
+        let records = term.store.list::<Holdings>(&locks::prefix(self.inode)).await?;
+        Ok(records.into_iter().filter(|it| it.key != own).map(|it| it.value).collect())
+    }
+
     /// A stored lock of a mount or of another client that excludes one of `wanted`.
     pub async fn conflict(&self, client: ClientKey, wanted: &[Span]) -> Result<Option<Denial>, Error> {
-        let Some(term) = self.term.as_ref().filter(|_| !wanted.is_empty()) else { return Ok(None) };
-        let own = term.keys.holdings(self.inode, client);
-        let records = term.store.list::<LockRecord>(&locks::prefix(self.inode)).await?;
-        let mut held = records.into_iter().filter(|it| it.key != own).flat_map(|it| it.value.locks);
+        let others = if wanted.is_empty() { Vec::new() } else { self.others(client).await? };
+        let mut held = others.into_iter().flat_map(|it| it.locks);
         Ok(held.find(|held| wanted.iter().any(|it| it.conflicts(held))).map(|span| Denial { span, owner: None }))
     }
 

@@ -4,6 +4,7 @@ use super::Service;
 use super::ledger::Term;
 use super::state::Registry;
 use crate::records::{ClientRecord, EVICTIONS, Keys, Mark, ServerRecord, StoredHoldings, client_of, file_of};
+use crate::server::State;
 use cairn_env_real::{random_bytes, runtime};
 use cairn_service::{Backoff, Change, Duty, Error, Handle, Subscription};
 use cairn_types::Level;
@@ -42,8 +43,8 @@ impl Upkeep {
     }
 
     /// Runs until the client has stopped.
-    pub async fn run(&mut self, service: &Service) {
-        let role = &self.role;
+    pub async fn run(&mut self, server: &State) {
+        let (role, service) = (&self.role, &server.v4);
         let follow = async {
             while let Ok(changes) = self.changes.next().await {
                 if changes.touches(EVICTIONS) {
@@ -66,7 +67,7 @@ impl Upkeep {
         tokio::select! {
             biased;
             () = follow => {}
-            never = role.count_seconds(service) => match never {},
+            never = role.count_seconds(server) => match never {},
             never = role.work(service) => match never {},
         }
     }
@@ -79,12 +80,18 @@ impl Role {
         Ok(())
     }
 
-    async fn count_seconds(&self, service: &Service) -> Infallible {
+    async fn count_seconds(&self, server: &State) -> Infallible {
+        let service = &server.v4;
+        let admits =
+            |export, address| server.exports.borrow().get(&export).is_some_and(|it| it.admits((address, 0).into()));
         loop {
             runtime::sleep(SECOND).await;
             let mut registry = service.registry.borrow_mut();
             if service.ledger.is_leading() {
                 registry.tick();
+                registry.close_unreachable(admits);
+            } else {
+                registry.renew_all();
             }
             service.callbacks.borrow_mut().tick(|session| registry.has_session(session));
             self.has_work.notify_one();

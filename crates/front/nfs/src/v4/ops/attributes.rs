@@ -8,6 +8,7 @@ use crate::v4::attributes::{
 };
 use crate::v4::compound::Compound;
 use crate::v4::namespace::Node;
+use crate::v4::opcode;
 use crate::v4::state::SHARE_WRITE;
 use crate::v4::status::{Outcome, Status, require};
 use crate::v4::xdr::{Bitmap, Writer};
@@ -73,7 +74,14 @@ async fn write_current(call: &mut Compound<'_>, asked: Bitmap) -> Outcome {
 
 pub(super) async fn get(call: &mut Compound<'_>) -> Outcome {
     let asked = call.arguments.bitmap()?;
-    write_current(call, asked).await
+    match write_current(call, asked).await {
+        // Linux asks before it closes, and would not send the CLOSE of a removed file again.
+        Err(Status::STALE) if call.arguments.0.starts_with(&opcode::CLOSE.to_be_bytes()) => {
+            call.out.bitmap(0).opaque(&[]);
+            Ok(())
+        }
+        outcome => outcome,
+    }
 }
 
 pub(super) async fn verify(call: &mut Compound<'_>, wants_same: bool) -> Outcome {

@@ -88,15 +88,17 @@ pub(super) async fn link(call: &mut Compound<'_>) -> Outcome {
     require(file.kind != InodeKind::Directory, Status::ISDIR)?;
     require(!session.is_read_only(&file), Status::XDEV)?;
     session.require_in_directory(&directory, WRITE | EXECUTE).await?;
-    completion(|done| call.server.files.link(file.inode, directory.inode, name, done)).await?;
+    let files = session.changing()?;
+    completion(|done| files.link(file.inode, directory.inode, name, done)).await?;
     ChangeInfo::since(&session, &directory).await.write(&mut call.out);
     Ok(())
 }
 
 pub(super) async fn remove(call: &mut Compound<'_>) -> Outcome {
-    let ((session, directory), files) = (call.object_to_change().await?, &call.server.files);
+    let (session, directory) = call.object_to_change().await?;
     let name = call.arguments.name()?;
     let entry = session.removable(&directory, name).await?.ok_or(Status::NOENT)?;
+    let files = session.changing()?;
     match entry.kind {
         InodeKind::Directory => _ = completion(|done| files.rmdir(directory.inode, name.to_vec(), done)).await?,
         _ => completion(|done| files.unlink(directory.inode, name.to_vec(), done)).await?,

@@ -8,7 +8,7 @@ use crate::rpc::Reader;
 use crate::v4::attributes::{OF_EXCLUSIVE_CREATE, SIZE, TIME_ACCESS, TIME_MODIFY, read_wanted};
 use crate::v4::compound::{Compound, require_directory, require_regular};
 use crate::v4::namespace::Node;
-use crate::v4::state::{SHARE_READ, SHARE_WRITE, StateId};
+use crate::v4::state::{Opener, SHARE_READ, SHARE_WRITE, StateId};
 use crate::v4::status::{Outcome, Status, require};
 use crate::v4::xdr::Bitmap;
 use cairn_vfs::completion;
@@ -94,7 +94,8 @@ pub(super) async fn open(call: &mut Compound<'_>) -> Outcome {
         _ => require(create.is_none() || is_reclaim, Status::INVAL).map(|()| Default::default())?,
     };
     let (session, file) = call.object(Status::ISDIR).await?;
-    require_regular(&file)?;
+    // This makes Linux look a pipe or a device up, and open it itself.
+    require_regular(&file).map_err(|status| if status == Status::WRONG_TYPE { Status::SYMLINK } else { status })?;
     let truncates = created.is_none() && !is_reclaim && create.is_some_and(|it| it.wanted.size == Some(0));
     if created.is_none() {
         require_access(call, (&session, &file), share.access | if truncates { SHARE_WRITE } else { 0 }, is_reclaim)
@@ -194,16 +195,27 @@ async fn grant(
     if truncates && share.access & SHARE_WRITE == 0 {
         call.registry().files.check_io(holder, inode, StateId::ANONYMOUS, SHARE_WRITE).or(Err(Status::SHARE_DENIED))?;
     }
-    let opened = call.registry().files.open(holder, inode, owner, share, session.user.uid)?;
+    let opener = Opener { owner, uid: session.user.uid, export: (session.export.id, call.peer.address.ip()) };
+    let opened = call.registry().files.open(holder, inode, opener, share)?;
     let rest = async {
         call.service.ledger.save_file(inode, holder.key).await?;
+        // Each server stores before it looks, so at least one of two sees the other.
+        if share.deny != 0 && !is_reclaim {
+            let others = call.service.ledger.turn(inode).await?.others(holder.key).await?;
+            require(!others.iter().any(|it| it.share.conflicts(share)), Status::SHARE_DENIED)?;
+        }
         if truncates {
             call.forget_attributes();
             session.change(file, Wanted { size: Some(0), ..Wanted::default() }).await?;
         }
         Ok(opened.id)
     };
-    rest.await.inspect_err(|_| call.registry().files.undo_open(holder, opened))
+    let outcome: Outcome<StateId> = rest.await;
+    if outcome.is_err() {
+        call.registry().files.undo_open(holder, opened);
+        locks::publish_release(call, inode).await?;
+    }
+    outcome
 }
 
 pub(super) async fn downgrade(call: &mut Compound<'_>) -> Outcome {

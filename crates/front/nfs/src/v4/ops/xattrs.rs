@@ -45,7 +45,8 @@ pub(super) async fn set(call: &mut Compound<'_>) -> Outcome {
     let (name, value) = (read_name(&mut call.arguments)?, call.arguments.opaque()?.to_vec());
     let (session, object) = call.object_to_change().await?;
     require(may_change(&session, &object).await?, Status::ACCESS)?;
-    completion(|done| call.server.files.setxattr(object.inode, name, value, flags, done)).await?;
+    let files = session.changing()?;
+    completion(|done| files.setxattr(object.inode, name, value, flags, done)).await?;
     ChangeInfo::since(&session, &object).await.write(&mut call.out);
     Ok(())
 }
@@ -53,7 +54,8 @@ pub(super) async fn set(call: &mut Compound<'_>) -> Outcome {
 pub(super) async fn remove(call: &mut Compound<'_>) -> Outcome {
     let (name, (session, object)) = (read_name(&mut call.arguments)?, call.object_to_change().await?);
     require(may_change(&session, &object).await?, Status::ACCESS)?;
-    completion(|done| call.server.files.removexattr(object.inode, name, done)).await?;
+    let files = session.changing()?;
+    completion(|done| files.removexattr(object.inode, name, done)).await?;
     ChangeInfo::since(&session, &object).await.write(&mut call.out);
     Ok(())
 }

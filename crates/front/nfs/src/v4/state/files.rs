@@ -7,6 +7,7 @@ use crate::v4::status::{Outcome, Status, require};
 use cairn_types::InodeId;
 use cairn_vfs::locks::Table;
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
 pub(crate) const SHARE_READ: u32 = 1;
 pub(crate) const SHARE_WRITE: u32 = 2;
@@ -36,7 +37,7 @@ impl Share {
         Self { access: self.access | other.access, deny: self.deny | other.deny }
     }
 
-    fn conflicts(self, other: Self) -> bool {
+    pub fn conflicts(self, other: Self) -> bool {
         (self.access & other.deny) | (self.deny & other.access) != 0
     }
 }
@@ -52,6 +53,8 @@ pub(super) enum Kind {
 pub(super) struct State {
     pub holder: Holder,
     pub owner: Vec<u8>,
+    /// The export through which the file was opened.
+    pub export: Route,
     sequence: u32,
     pub kind: Kind,
 }
@@ -104,14 +107,32 @@ pub(crate) struct Opened {
     before: Option<Kind>,
 }
 
+/// The id of an export, and the address from which a client has reached it.
+pub(crate) type Route = (u64, IpAddr);
+
+/// The states of one client.
+#[derive(Default)]
+struct Owned {
+    files: BTreeMap<u64, InodeId>,
+    /// Includes the export of each.
+    exports: BTreeSet<Route>,
+}
+
+/// Who opens a file, and through which export.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Opener<'a> {
+    pub owner: &'a [u8],
+    pub uid: u32,
+    pub export: Route,
+}
+
 /// The opens and locks of all clients.
 #[derive(Default)]
 pub(crate) struct Files {
     epoch: u32,
     last_number: u64,
     pub(super) files: BTreeMap<InodeId, File>,
-    /// For each client, the files of its states.
-    by_client: BTreeMap<u64, BTreeMap<u64, InodeId>>,
+    by_client: BTreeMap<u64, Owned>,
     state_count: usize,
     pub(super) lock_count: usize,
     /// Records that may differ from [`Files::holdings`]. They never lack a lock that was granted.
@@ -161,15 +182,17 @@ impl Files {
 
     /// Fails when the client may have no further open or lock owner.
     pub fn require_room(&self, holder: Holder) -> Outcome {
-        let own = self.by_client.get(&holder.id).map_or(0, BTreeMap::len);
+        let own = self.by_client.get(&holder.id).map_or(0, |own| own.files.len());
         require(self.state_count < STATES_MAX && own < CLIENT_STATES_MAX, Status::NOSPC)
     }
 
-    pub(super) fn add(&mut self, holder: Holder, inode: InodeId, owner: &[u8], kind: Kind) -> u64 {
+    pub(super) fn add(&mut self, holder: Holder, inode: InodeId, owner: &[u8], export: Route, kind: Kind) -> u64 {
         (self.last_number, self.state_count) = (self.last_number + 1, self.state_count + 1);
-        let state = State { holder, owner: owner.to_vec(), sequence: 0, kind };
+        let state = State { holder, owner: owner.to_vec(), export, sequence: 0, kind };
         self.files.entry(inode).or_default().states.insert(self.last_number, state);
-        self.by_client.entry(holder.id).or_default().insert(self.last_number, inode);
+        let own = self.by_client.entry(holder.id).or_default();
+        own.files.insert(self.last_number, inode);
+        own.exports.insert(export);
         self.last_number
     }
 
@@ -194,8 +217,8 @@ impl Files {
             self.files.remove(&inode);
         }
         let own = self.by_client.get_mut(&state.holder.id).expect("it has a state");
-        own.remove(&number);
-        if own.is_empty() {
+        own.files.remove(&number);
+        if own.files.is_empty() {
             self.by_client.remove(&state.holder.id);
         }
         let was_stored = released > 0 || state.share().is_some_and(|share| share.deny != 0);
@@ -203,15 +226,19 @@ impl Files {
         was_stored
     }
 
-    /// Removes all states of a client. True when it had locks.
-    pub(super) fn release_all(&mut self, holder: Holder) -> bool {
-        let all = self.by_client.get(&holder.id).cloned().unwrap_or_default();
+    /// Removes the states of a client, except those in the exports that it `keeps`. True when they had locks.
+    pub(super) fn release_outside(&mut self, client: u64, keeps: impl Fn(Route) -> bool) -> bool {
+        let own = self.by_client.get_mut(&client).filter(|own| !own.exports.iter().all(|it| keeps(*it)));
+        let Some(own) = own else { return false };
+        own.exports.retain(|export| keeps(*export));
+        let mut all = own.files.clone();
+        all.retain(|number, inode| !own.exports.contains(&self.files[inode].states[number].export));
         all.into_iter().filter(|(number, inode)| self.remove(*inode, *number)).count() > 0
     }
 
     /// The file of a state that the client has.
     pub fn locate(&self, holder: Holder, id: StateId) -> Outcome<InodeId> {
-        let inode = self.by_client.get(&holder.id).and_then(|own| own.get(&id.number));
+        let inode = self.by_client.get(&holder.id).and_then(|own| own.files.get(&id.number));
         let inode = *inode.filter(|_| id.epoch == self.epoch).ok_or(Status::BAD_STATEID)?;
         match id.sequence.wrapping_sub(self.files[&inode].states[&id.number].sequence) as i32 {
             _ if id.sequence == 0 => Ok(inode),
@@ -253,7 +280,8 @@ impl Files {
     }
 
     /// Opens a file, or widens the open that the owner has.
-    pub fn open(&mut self, holder: Holder, inode: InodeId, owner: &[u8], wanted: Share, user: u32) -> Outcome<Opened> {
+    pub fn open(&mut self, holder: Holder, inode: InodeId, opener: Opener<'_>, wanted: Share) -> Outcome<Opened> {
+        let Opener { owner, uid: user, export } = opener;
         let file = self.files.get(&inode);
         let own = file.and_then(|file| file.find(holder, owner, true));
         require(!file.is_some_and(|file| file.excludes(wanted, own, holder.key)), Status::SHARE_DENIED)?;
@@ -264,7 +292,7 @@ impl Files {
             }
             _ => self.require_room(holder).map(|()| Kind::Open { share: wanted, uid: Some(user) })?,
         };
-        let number = own.unwrap_or_else(|| self.add(holder, inode, owner, kind));
+        let number = own.unwrap_or_else(|| self.add(holder, inode, owner, export, kind));
         self.set_open(inode, number, kind);
         Ok(Opened { id: self.advance(inode, number), before })
     }

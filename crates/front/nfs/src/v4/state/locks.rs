@@ -122,7 +122,8 @@ impl Files {
         let file = self.files.get(inode).filter(|file| file.states.get(open).is_some_and(|it| it.holder == *holder));
         let file = file.ok_or(Status::BAD_STATEID)?;
         let (mut table, known) = (file.table.clone(), file.find(*holder, owner, false));
-        let number = known.unwrap_or_else(|| self.add(*holder, *inode, owner, Kind::Locks { open: *open }));
+        let export = file.states[open].export;
+        let number = known.unwrap_or_else(|| self.add(*holder, *inode, owner, export, Kind::Locks { open: *open }));
         assert_eq!(table.conflict(&lock(number, *span)), None, "{span:?} is granted beside a lock that excludes it");
         table.insert(lock(number, *span));
         self.set_table(*inode, holder.key, table);

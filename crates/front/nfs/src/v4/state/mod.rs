@@ -8,7 +8,7 @@ mod session;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use files::{Files, SHARE_READ, SHARE_WRITE, StateId};
+pub(crate) use files::{Files, Opener, SHARE_READ, SHARE_WRITE, StateId};
 pub(crate) use locks::{Denial, Locker, stored_spans};
 pub(crate) use session::{Channel, Request, SessionId, Turn};
 
@@ -18,8 +18,11 @@ use cairn_stdx::planted;
 use session::Session;
 use sha2::{Digest, Sha256};
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
 pub(crate) const LEASE_SECONDS: u32 = 30;
+/// Linux renews after two thirds of the lease. With this it survives a pause of 15 s, which it makes after an error.
+const LATE_SECONDS_MAX: u32 = 6;
 const GRACE_SECONDS_MAX: u32 = 90;
 const CLIENTS_MAX: usize = 4096;
 const SESSIONS_MAX: usize = 8192;
@@ -41,6 +44,8 @@ pub(crate) enum End {
     NotReclaimed,
     Evicted,
     ServerGone,
+    /// An export no longer admits it.
+    ShutOut,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -265,10 +270,26 @@ impl Registry {
         Ok(())
     }
 
+    /// A second has passed in which nobody could renew a lease.
+    pub fn renew_all(&mut self) {
+        self.clients.values_mut().for_each(|it| it.idle_seconds = 0);
+    }
+
+    /// Ends the opens and locks in exports that no longer admit their client, since it cannot close them.
+    pub fn close_unreachable(&mut self, admits: impl Fn(u64, IpAddr) -> bool) {
+        for (&id, client) in self.clients.iter().filter(|(_, it)| it.requests == 0) {
+            let Client { key, identity: Identity { record, .. }, .. } = client;
+            if self.files.release_outside(id, |(export, address)| admits(export, address)) {
+                self.unsaved
+                    .insert(*key, Some(Departure { end: End::ShutOut, record: record.clone(), had_locks: true }));
+            }
+        }
+    }
+
     /// A second of service has passed.
     pub fn tick(&mut self) {
         self.clients.values_mut().filter(|it| it.requests == 0).for_each(|it| it.idle_seconds += 1);
-        for id in self.ids(|it| it.idle_seconds > LEASE_SECONDS) {
+        for id in self.ids(|it| it.idle_seconds > LEASE_SECONDS + it.grant.map_or(0, |_| LATE_SECONDS_MAX)) {
             self.end(id, End::Expired);
         }
         self.age_seconds = self.age_seconds.saturating_add(1);
@@ -296,7 +317,7 @@ impl Registry {
         }
         if let Some(Client { key, identity, grant: Some(_), .. }) = self.clients.remove(&id) {
             let inherited = self.expected.remove(&key).is_some() && self.files.disinherit(key);
-            let had_locks = self.files.release_all(Holder { id, key }) || inherited;
+            let had_locks = self.files.release_outside(id, |_| false) || inherited;
             self.unsaved.insert(key, Some(Departure { end, record: identity.record, had_locks }));
         }
     }

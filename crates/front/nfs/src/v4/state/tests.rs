@@ -7,6 +7,7 @@ use cairn_vfs::locks::Span;
 
 const FILE: InodeId = InodeId(12);
 const BOTH: Share = Share { access: SHARE_READ | SHARE_WRITE, deny: 0 };
+const OPENER: Opener<'_> = Opener { owner: b"open", uid: 0, export: (7, IpAddr::V4(std::net::Ipv4Addr::LOCALHOST)) };
 const CHANNEL: Channel = Channel { request_size: 999, reply_size: 999, cached_size: 8, operations: 4, slots: 2 };
 
 fn identity(host: u8, verifier: u64) -> Identity {
@@ -29,7 +30,7 @@ fn span(exclusive: bool, start: u64, end: u64) -> Span {
 }
 
 fn claim(registry: &mut Registry, holder: Holder, span: Span) -> locks::Claim {
-    let open = registry.files.open(holder, FILE, b"open", BOTH, 0).unwrap().id;
+    let open = registry.files.open(holder, FILE, OPENER, BOTH).unwrap().id;
     registry.files.claim(holder, FILE, Locker::New { open, owner: b"lock" }, span).unwrap()
 }
 
@@ -83,6 +84,8 @@ fn locks_end_with_the_lease_or_an_eviction_but_outlast_a_request_in_progress() {
         assert_eq!(held(&registry, holder).len(), 1);
         registry.finish(holder, &request, &[]);
         pass(&mut registry, LEASE_SECONDS);
+        registry.renew_all();
+        pass(&mut registry, LEASE_SECONDS + LATE_SECONDS_MAX);
         assert_eq!(held(&registry, holder).is_empty(), end == End::Evicted);
         pass(&mut registry, 1);
         assert!(registry.files.files.is_empty() && !registry.has_session(&request.session));
@@ -109,12 +112,12 @@ fn a_successor_keeps_what_was_held_until_it_is_reclaimed_or_grace_ends() {
     let mut first = Registry::default();
     let (old, _) = connect(&mut first, 1, 1);
     let old_id = lock(&mut first, old, span(true, 0, 9));
-    first.files.open(old, FILE, b"open", Share { deny: SHARE_WRITE, ..BOTH }, 0).unwrap();
+    first.files.open(old, FILE, OPENER, Share { deny: SHARE_WRITE, ..BOTH }).unwrap();
 
     let mut registry = successor(&first, old);
     let ((holder, _), (stranger, _)) = (connect(&mut registry, 1, 1), connect(&mut registry, 2, 2));
     assert_eq!(registry.admit(stranger, true), Err(Status::NO_GRACE));
-    assert_eq!(registry.files.open(stranger, FILE, b"open", BOTH, 0), Err(Status::SHARE_DENIED));
+    assert_eq!(registry.files.open(stranger, FILE, OPENER, BOTH), Err(Status::SHARE_DENIED));
     assert_eq!([true, false].map(|it| registry.admit(holder, it)), [Ok(()), Err(Status::GRACE)]);
     assert_eq!(
         [9, 10].map(|end| registry.files.has_inherited_lock(holder.key, FILE, span(true, 0, end))),
@@ -155,8 +158,24 @@ fn one_client_cannot_use_up_the_sessions_or_the_opens() {
     let (holder, _) = connect(&mut registry, 1, 1);
     let more = (2..).map_while(|sequence| registry.create_session(holder.id, sequence, 0, CHANNEL).ok());
     assert_eq!(1 + more.count(), CLIENT_SESSIONS_MAX);
-    let opens = (1..).map_while(|inode| registry.files.open(holder, InodeId(inode), b"", BOTH, 0).ok());
+    let opens = (1..).map_while(|inode| registry.files.open(holder, InodeId(inode), OPENER, BOTH).ok());
     assert_eq!(opens.count(), files::CLIENT_STATES_MAX);
     let (other, _) = connect(&mut registry, 2, 2);
-    assert!(registry.files.open(other, FILE, b"", BOTH, 0).is_ok());
+    assert!(registry.files.open(other, FILE, OPENER, BOTH).is_ok());
+}
+
+#[test]
+fn a_client_loses_only_what_it_has_in_an_export_that_shuts_it_out() {
+    let mut registry = Registry::default();
+    let (holder, _) = connect(&mut registry, 1, 1);
+    let locked = lock(&mut registry, holder, span(true, 0, 9));
+    let other =
+        registry.files.open(holder, InodeId(13), Opener { export: (8, OPENER.export.1), ..OPENER }, BOTH).unwrap().id;
+    registry.close_unreachable(|export, _| export == 8);
+    assert_eq!(
+        [locked, other].map(|id| registry.files.locate(holder, id)),
+        [Err(Status::BAD_STATEID), Ok(InodeId(13))]
+    );
+    assert!(held(&registry, holder).is_empty());
+    assert_eq!(registry.unsaved[&holder.key].as_ref().map(|it| it.end), Some(End::ShutOut));
 }
