@@ -45,6 +45,8 @@ impl Node {
             .args(little_space(words))
             .env("CAIRN_CONFIG_DIR", &self.etc)
             .env("CAIRN_CLUSTER", self.cluster)
+            // The history would add a volume and chunks at a time that no test controls.
+            .env("CAIRN_METRICS_HISTORY", "off")
             .current_dir(&self.root);
         if self.host.is_some() {
             command.env_remove("CAIRN_DISCOVERY");

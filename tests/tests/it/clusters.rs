@@ -112,6 +112,7 @@ impl Site<'_> {
     fn command(&self, line: &str) -> Command {
         let mut command = self.host.map_or_else(|| Command::new(process::binary()), |it| it.command(process::binary()));
         command.env("CAIRN_CONFIG_DIR", self.root.join("etc")).args(["-c", &self.name]).args(line.split(' '));
+        command.env("CAIRN_METRICS_HISTORY", "off");
         command
     }
 
