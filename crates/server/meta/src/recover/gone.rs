@@ -1,14 +1,16 @@
 //! Chunks of the old state of which no server that was given has a copy. They were dropped since, or all their copies
 //! went to a server that nobody here knows: both leave no trace. So the operator is asked, by name.
 
-use super::{Place, Problem, Recovery};
+use super::{EPOCH_MARGIN, Place, Problem, Recovery};
 use crate::directory_snapshots;
 use crate::layers;
 use crate::state::decode_record;
 use crate::storage::keys;
 use crate::storage::record::{Chunk, Dentry};
-use cairn_types::{InodeId, VolumeId};
+use crate::storage::versioned::Layer;
+use cairn_types::{InodeId, LayerId, VolumeId};
 use cairn_wire::mds::InodeKind;
+use cairn_wire::mds::layers::LAYER_HEADER_OFFSET;
 use cairn_wire::mds::small_files::is_pack;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,6 +31,41 @@ impl Recovery<'_> {
         if is_inside || layers::role(&self.meta.tx, volume).is_some() {
             *self.gone.entry(volume).or_default() += 1;
         }
+    }
+
+    /// A file loses its header chunk when a merge makes it plain again. That is no loss, unless a layer above it had
+    /// data that no merge can have copied: the header is then the only sign that they are missing.
+    pub(super) fn excuse_merged_headers(&mut self, old: &BTreeMap<LayerId, Layer>) {
+        let header_of = |problem: &Problem| {
+            let Problem::GoneSinceBackup { volume, index, .. } = *problem else { return None };
+            let offset = index.saturating_mul(self.inodes.get(&InodeId(volume.0))?.policy.chunk_size());
+            (offset == LAYER_HEADER_OFFSET).then_some(volume)
+        };
+        let headless: BTreeSet<VolumeId> = self.report.problems.iter().filter_map(header_of).collect();
+        let had_data = |data: VolumeId| {
+            self.chunks_of(data) > 0 || self.gone.get(&data).is_some_and(|it| *it > u64::from(headless.contains(&data)))
+        };
+        let written = old.values().filter(|it| it.data != it.volume && had_data(it.data)).map(|it| it.volume);
+        let written: BTreeSet<VolumeId> = written.chain(self.headers.values().map(|it| it.volume)).collect();
+        let is_merged = |file: &VolumeId| {
+            let is_plain = self.is_file(*file) && layers::extras(&self.meta.tx, *file).head.is_none();
+            let has_all_data = self.gone.get(file) == Some(&1) && (!written.contains(file) || self.was_reopened(*file));
+            is_plain && !self.heads.contains_key(file) && has_all_data && self.is_fully_seen(*file)
+        };
+        let merged: BTreeSet<VolumeId> =
+            old.values().map(|it| it.data).filter(|it| headless.contains(it)).filter(is_merged).collect();
+        let layers = old.values().filter(|it| merged.contains(&it.volume)).map(|it| it.data);
+        let freed: BTreeSet<VolumeId> = layers.chain(merged.iter().copied()).collect();
+        self.gone.retain(|volume, _| !merged.contains(volume));
+        self.report
+            .problems
+            .retain(|it| !matches!(it, Problem::GoneSinceBackup { volume, .. } if freed.contains(volume)));
+    }
+
+    /// True when the chunk servers know a later writer of a data volume than the old state does.
+    fn was_reopened(&self, data: VolumeId) -> bool {
+        let both = self.meta.tx.inode(InodeId(data.0)).ok().zip(self.inodes.get(&InodeId(data.0)));
+        both.is_some_and(|(old, new)| new.lease.epoch.0 > old.lease.epoch.0 + EPOCH_MARGIN)
     }
 
     /// Tells to which files and block volumes they belong. What has no name goes in any case.

@@ -123,6 +123,7 @@ impl Recovery<'_> {
             self.meta.layers().change_extras(volume, |extras| (extras.head, extras.cut) = (None, None));
         }
         self.install(layers, &old);
+        self.excuse_merged_headers(&old);
         self.find_incomplete(&old);
         // A saved inode that has a head was preserved after the old state.
         for volume in self.heads.keys() {
@@ -131,7 +132,7 @@ impl Recovery<'_> {
     }
 
     /// False when a volume may have a header that was not read. The losses of other volumes say nothing about that.
-    fn is_fully_seen(&self, data: VolumeId) -> bool {
+    pub(super) fn is_fully_seen(&self, data: VolumeId) -> bool {
         !self.report.problems.iter().any(|problem| match problem {
             Problem::ServerNotGiven { .. } | Problem::NotBelieved { .. } => true,
             Problem::Lost { volume, .. }
@@ -195,7 +196,7 @@ impl Recovery<'_> {
         layers.retain(|id, _| !remnants.contains(id));
     }
 
-    fn chunks_of(&self, data: VolumeId) -> u64 {
+    pub(super) fn chunks_of(&self, data: VolumeId) -> u64 {
         self.inodes.get(&InodeId(data.0)).map_or(0, |inode| inode.chunks)
     }
 

@@ -4,7 +4,9 @@ use super::{SIZE, Site};
 use crate::recover::{copy, listing, options};
 use crate::support::{SECOND, World};
 use cairn_meta::recover::{FoundCopy, FoundHeader, Listing, Problem, Report, recover_with_layers};
-use cairn_types::{BLOCK_SIZE_U64, CHUNK_SIZE_DEFAULT, ChunkId, ChunkVersion, ClientId, CsId, InodeId, VolumeId};
+use cairn_types::{
+    BLOCK_SIZE_U64, CHUNK_SIZE_DEFAULT, ChunkId, ChunkVersion, ClientId, CsId, Epoch, InodeId, VolumeId,
+};
 use cairn_wire::layer_header::LayerHeader;
 use cairn_wire::mds::directory_snapshots::Source;
 use cairn_wire::mds::layers::{LAYER_HEADER_OFFSET, LayerRequest};
@@ -53,6 +55,7 @@ struct Merged {
     volume: VolumeId,
     copies: Vec<FoundCopy>,
     headers: Vec<FoundHeader>,
+    epochs: Vec<(VolumeId, Epoch)>,
 }
 
 fn whole_copy(chunk: u64, volume: VolumeId, index: u64) -> FoundCopy {
@@ -73,7 +76,7 @@ impl Merged {
         site.call(site.admin, MdsRequest::Layer(LayerRequest::CutEnd { cut })).unwrap();
         let chunks = Vec::from([chunk, chunk + 1].map(|id| ChunkReport { chunk: ChunkId(id), version: first.version }));
         site.call(ClientId(0), MdsRequest::CsReport { cs: CsId(1025), after: ChunkId(0), chunks, last: true }).unwrap();
-        Self { site, volume, copies: vec![whole_copy(chunk, volume, 0)], headers: Vec::new() }
+        Self { site, volume, copies: vec![whole_copy(chunk, volume, 0)], headers: Vec::new(), epochs: Vec::new() }
     }
 
     /// The head was written, and the servers still have its data and its header.
@@ -96,9 +99,13 @@ impl Merged {
 
     /// Recovers from so many of the three servers. Returns the report, and whether the file is plain.
     fn recover(self, server_count: usize) -> (Report, bool) {
-        let Self { site, volume, copies, headers } = self;
+        let Self { site, volume, copies, headers, epochs } = self;
         let servers = (1025..1028).take(server_count);
-        let listings = Vec::from_iter(servers.map(|cs| Listing { copies: copies.clone(), ..listing(CsId(cs)) }));
+        let listings = Vec::from_iter(servers.map(|cs| Listing {
+            copies: copies.clone(),
+            epochs: epochs.clone(),
+            ..listing(CsId(cs))
+        }));
         let (state, report) =
             recover_with_layers(&options(), &listings, &headers, Some(site.world.meta.into_kv())).unwrap();
         let mut world = World::resume(state, SECOND);
@@ -114,6 +121,18 @@ fn a_file_that_became_plain_again_when_its_snapshot_was_deleted_is_not_lost() {
         let (report, is_plain) = merged.recover(3);
         assert!(is_plain && report.is_whole(), "{:?}", report.problems);
         assert_eq!(report.unreadable_in_snapshots, 1);
+    }
+}
+
+#[test]
+fn the_header_of_a_merged_file_is_gone_only_if_its_head_may_not_have_been_copied() {
+    let mut copied = Merged::with_unfreed_head();
+    copied.epochs.push((copied.volume, Epoch(100)));
+    let cases = [(Merged::new(), false), (copied, false), (Merged::with_unfreed_head(), true)];
+    for (merged, is_gone) in cases {
+        let (volume, (report, _)) = (merged.volume, merged.recover(3));
+        let told = [!report.gone.is_empty(), report.may_lack_data(volume), report.to_string().contains("as zeros")];
+        assert_eq!(told, [is_gone; 3], "{report}");
     }
 }
 
