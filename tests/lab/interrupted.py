@@ -70,6 +70,22 @@ def stop_and_start(site: Site) -> None:
         returns_to(site, before)
 
 
+def missed_start(site: Site) -> None:
+    """Hosts that never saw a metadata server down: first too many for a quorum, then one."""
+    first, before = site.node[1], state(site)
+    for blind in ([site.node[2], site.node[3]], [site.node[3]]):
+        first.run("cairn cluster stop --yes")
+        agents = [host.run(f"{RUNNING} | grep agent@").split() for host in blind]
+        for host, units in zip(blind, agents):
+            host.run(f"systemctl stop {' '.join(units)}; sed -i s/true/false/g /etc/cairn/clusters/*/stopped.json")
+        first.interrupt("cairn cluster start", "waiting for the " + ("metadata" if len(blind) == 2 else "chunk"))
+        for host, units in zip(blind, agents):
+            host.run(f"systemctl start --no-block {' '.join(units)}")
+        assert ("restarted cairn-mdsd@" in first.run("cairn cluster start")) == (len(blind) == 2)
+        site.check(disks=4)
+        returns_to(site, before)
+
+
 def upgrade(site: Site) -> None:
     first, before = site.node[1], state(site)
     with site.task(disks=4):
@@ -84,4 +100,4 @@ def upgrade(site: Site) -> None:
 
 
 if __name__ == "__main__":
-    play(__doc__, Site.set_up, join, add_resource, stop_and_start, upgrade)
+    play(__doc__, Site.set_up, join, add_resource, stop_and_start, missed_start, upgrade)

@@ -242,7 +242,7 @@ impl Agent {
         task: Task,
         address: Option<IpAddr>,
     ) -> Result<()> {
-        let is_power = matches!(task, Task::StopClients | Task::StopServers | Task::Start);
+        let is_power = matches!(task, Task::StopClients | Task::StopServers | Task::StartServers | Task::Start);
         let units = self.units.clone().filter(|units| !is_power || !has_hook(units));
         let acted = |names: Result<Vec<String>>| names.map(|names| Reply { units: Some(names), ..Reply::default() });
         let outcome = match (task, units) {
@@ -279,6 +279,7 @@ impl Agent {
                 acted(blocking(move || crate::disks::disable_unit(&units, cs, &directory)).await)
             }
             (Task::StopClients, Some(units)) => acted(blocking(move || power::stop_clients(&units)).await),
+            (Task::StartServers, Some(units)) => acted(blocking(move || power::follow_start(&units)).await),
             (Task::Start, Some(units)) => acted(blocking(move || power::start(&units)).await),
             (Task::StopServers, Some(units)) => {
                 let mds = cairn_admin::cluster::topology(&local.client).await?.0.iter().map(|it| it.addr).collect();

@@ -22,6 +22,8 @@ const AGENT_SECONDS_MAX: u64 = 20;
 const WITNESS_SECONDS_MAX: u64 = 30;
 /// How long servers that were told to stop may take to end.
 const END_SECONDS_MAX: u64 = 45;
+/// How long a request to start the servers stays posted.
+const CALL_TIME: Duration = Duration::from_secs(1);
 const STOPPED: &str =
     "all hosts can be powered off; afterwards run `cairn cluster start` on a host with a metadata server";
 
@@ -118,7 +120,7 @@ impl Shutdown<'_> {
             return apply_hold(local).await;
         }
         (self.say)("waiting for the chunk servers and agents");
-        self.wait(async || absent(local).await).await?;
+        self.wait(async || call_absent(local).await).await?;
         wait_for_agents(local).await?;
         // Agents run a hook when its stage begins, so a second attempt must leave that stage first.
         self.pass(local, Stage::StopResources, "checking the agents", None).await?;
@@ -227,6 +229,16 @@ pub async fn is_stopped(local: &Local) -> Result<bool> {
 fn servers(host: &Host) -> Vec<(String, SocketAddr)> {
     let mds = host.metadata_servers.iter().map(|it| (it.mds.to_string(), it.addr));
     mds.chain(host.chunk_servers.iter().map(|it| (it.cs.to_string(), it.addr))).collect()
+}
+
+/// Lists what is still down. Its host may have missed the return of the metadata servers, so the agents are told.
+async fn call_absent(local: &Local) -> Result<Vec<String>> {
+    if absent(local).await?.is_empty() {
+        return Ok(Vec::new());
+    }
+    let replies = tasks::ask(&crate::store(local), None, Task::StartServers, CALL_TIME, |_| false).await?;
+    let failures = replies.iter().filter_map(|it| Some(format!("{} ({})", it.name, it.error.as_ref()?)));
+    Ok(absent(local).await?.into_iter().chain(failures).collect())
 }
 
 /// Waits briefly until the agents that `cluster stop` has used are back. One that comes later does its part then.

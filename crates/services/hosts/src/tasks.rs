@@ -53,6 +53,8 @@ pub enum Task {
         /// Which of those.
         order: MaintenanceTask,
     },
+    /// Start the servers that [`Self::StopServers`] has stopped.
+    StartServers,
     /// That of a later release.
     #[serde(other)]
     Unknown,

@@ -7,10 +7,16 @@ use crate::units;
 use crate::verbs::hosts::say;
 use anyhow::{Result, anyhow, bail};
 use cairn_command::facts::Facts;
+use cairn_hosts::power;
 use cairn_hosts::shutdown::Shutdown;
 use cairn_hosts::units::Units;
 use clap::{Args, Subcommand};
+use std::time::Duration;
 use tokio::time::Instant;
+
+/// How long the other hosts may take to follow a start before it is signalled again. It doubles each time, so that a
+/// metadata server that is slow to start gets its time.
+const FOLLOW_TIME: Duration = Duration::from_secs(15);
 
 /// How long each step may take.
 #[derive(Args, Debug)]
@@ -80,14 +86,22 @@ fn stop(context: &Context, patience: &Patience, yes: bool) -> Result<()> {
 fn start(context: &Context, patience: &Patience) -> Result<()> {
     let (host, runtime) = (host(context)?, tokio::runtime::Builder::new_current_thread().enable_all().build()?);
     let has_hook = runtime.block_on(host.run_hook("services", &["start-servers"])).map_err(|why| anyhow!(why))?;
-    if let Some(units) = Units::find(context.name()?).filter(|_| !has_hook) {
-        cairn_hosts::power::start_servers(&units)?.iter().for_each(|name| eprintln!("started {name}"));
+    let units = Units::find(context.name()?).filter(|_| !has_hook);
+    if let Some(units) = &units {
+        power::signal_start(units)?.iter().for_each(|name| eprintln!("started {name}"));
     }
     eprintln!("waiting for the metadata servers");
     let deadline = patience.sequence().deadline();
+    let (mut signalled, mut follow_time) = (Instant::now(), FOLLOW_TIME);
     while let Err(error) = context.call(cairn_wire::mds::MdsRequest::Stat) {
         if code_of(&error) != UNREACHABLE || Instant::now() >= deadline {
             return Err(error);
+        }
+        if let Some(units) = units.as_ref().filter(|_| signalled.elapsed() >= follow_time) {
+            for name in power::signal_again(units)? {
+                eprintln!("restarted {name}, because the other hosts have not started their servers");
+                (signalled, follow_time) = (Instant::now(), 2 * follow_time);
+            }
         }
         runtime.block_on(async { tokio::time::sleep(LOOK_PERIOD).await });
     }
