@@ -274,6 +274,7 @@ const steps = {
     await act(page, "Export directory", { Directory: "/", Networks: "127.0.0.0/8" });
     await page.getByRole("table", { name: "NFS exports" }).getByText("127.0.0.0/8").waitFor();
     assert.deepEqual(JSON.parse(await shell("cairn -o json nfs export list"))[0].networks, ["127.0.0.0/8"]);
+    await page.getByText("No NFSv4 clients").waitFor();
   },
 
   async "an S3 user is created, limited, disabled and loses a key"() {

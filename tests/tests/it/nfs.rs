@@ -1,6 +1,7 @@
 //! The NFS server, through a client of our own and through Linux's.
 
 pub(crate) mod client;
+mod management;
 pub(crate) mod sides;
 mod version4;
 

@@ -37,8 +37,8 @@ interface Deed {
 const words = (text: string) => text.trim().split(/\s+/);
 
 const VERBS = new Set(
-  words(`accept add attach cancel change check clone create delete detach disable drain enable expel export flatten force
-    forget grow import invite join leave load move place protect prune purge register remove rename replace resize
+  words(`accept add attach cancel change check clone create delete detach disable drain enable evict expel export flatten
+    force forget grow import invite join leave load move place protect prune purge register remove rename replace resize
     restore resume retry revoke rotate run seal share start stop sync test unprotect unregister update upload verify`),
 );
 const SYNONYMS = new Map([

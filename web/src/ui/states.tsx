@@ -15,6 +15,9 @@ const TONES: Record<string, Tone> = {
   resyncing: "busy",
   running: "busy",
   cancelling: "busy",
+  reclaiming: "busy",
+  evicting: "busy",
+  server_down: "warn",
   degraded: "warn",
   inactive: "warn",
   stale: "warn",
@@ -31,7 +34,12 @@ const TONES: Record<string, Tone> = {
   super_critical: "bad",
 };
 
-const NAMES: Record<string, string> = { silent: "Unreachable", super_critical: "Super-critical", ok: "OK" };
+const NAMES: Record<string, string> = {
+  silent: "Unreachable",
+  super_critical: "Super-critical",
+  ok: "OK",
+  server_down: "Server down",
+};
 
 export function nameOf(state: string): string {
   return NAMES[state] ?? capitalize(state);

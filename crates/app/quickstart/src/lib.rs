@@ -311,6 +311,9 @@ fn print_welcome(
     if children.list().any(|child| child.label == "s3") {
         lines.push(("cairn s3 status".to_owned(), "object storage at $CAIRN_S3"));
     }
+    if children.list().any(|child| child.label == "nfs") {
+        lines.push(("sudo mount -o port=$CAIRN_NFS_PORT 127.0.0.1:/ /mnt".to_owned(), "the files over NFS"));
+    }
     lines.push(("cairn top".to_owned(), "live figures"));
     lines.push(("cairn volume create disk1 10G".to_owned(), "a volume of your own"));
     lines.push(("cairn snapshot create demo first".to_owned(), "a snapshot, while the volume is in use"));

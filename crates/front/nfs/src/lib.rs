@@ -19,6 +19,7 @@ mod link;
 mod mount;
 mod portmap;
 mod procedures;
+mod reaping;
 mod records;
 mod replay;
 mod rpc;
@@ -27,6 +28,7 @@ mod v4;
 
 pub use link::{Endpoint, Link};
 pub use portmap::PORT as PORT_MAPPER_PORT;
+pub use reaping::{is_client_state, run_reaper};
 pub use server::Server;
 
 /// The registered port of NFS.

@@ -94,6 +94,7 @@ impl Agent {
                 never = cairn_ha::host::end_holds(&local) => match never {},
                 () = cairn_hardware::survey::answer(handle.clone(), host_id) => {}
                 () = cairn_admin::trash::run_expiry(handle.clone()) => {}
+                never = cairn_nfs::run_reaper(handle.clone()) => match never {},
                 () = host.run(&local, route, forget) => {}
                 never = attachments::run(&local, &command) => match never {},
                 never = cairn_bridge::manager::attest(cairn_bridge::Site::new(&local)) => match never {},

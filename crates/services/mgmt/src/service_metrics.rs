@@ -1,5 +1,5 @@
-//! The metrics of alerts, buckets, quotas, trash, lost data, policies, backups, peers, replication and duties, and the
-//! catalogue of all metrics.
+//! The metrics of alerts, buckets, quotas, trash, lost data, policies, backups, peers, replication, NFS and duties,
+//! and the catalogue of all metrics.
 
 use crate::App;
 use cairn_admin::damage::{self, Damaged};
@@ -30,6 +30,7 @@ pub fn metric_catalogue() -> Families {
     mirrors(&mut out, &[]);
     quotas(&mut out, None);
     directory_snapshots(&mut out, None);
+    nfs(&mut out, None);
     backups(&mut out, Vec::new());
     trash(&mut out, None);
     lost(&mut out, None);
@@ -55,6 +56,7 @@ pub(crate) async fn render(app: &App, deadline: Duration) -> String {
         within(deadline, app.run(async |local| cairn_admin::duties::list(&local.cluster).await)),
         within(deadline, cairn_bridge::mirror::list(&app.store)),
         within(deadline, app.run(async |local| cairn_admin::directory_snapshots::roots(&local).await)),
+        within(deadline, cairn_nfs::clients::count(&app.handle)),
     );
     alerts(&mut out, found.0.as_ref().map(|list| &list.alerts[..]));
     buckets(&mut out, found.1);
@@ -66,6 +68,7 @@ pub(crate) async fn render(app: &App, deadline: Duration) -> String {
     mirrors(&mut out, &mirrored);
     quotas(&mut out, found.5);
     directory_snapshots(&mut out, found.10);
+    nfs(&mut out, found.11);
     backups(&mut out, found.6.unwrap_or_default());
     lost(&mut out, found.7.map(|losses| damage::summarize(&losses)));
     duties(&mut out, &found.8.unwrap_or_default());
@@ -136,6 +139,13 @@ fn quotas(out: &mut Families, all: Option<Vec<Quota>>) {
 fn directory_snapshots(out: &mut Families, roots: Option<Vec<Root>>) {
     let family = out.gauge("directory_snapshots", &[], "Snapshots of directories.");
     roots.iter().for_each(|all| family.set(Vec::new(), all.iter().fold(0.0, |sum, it| sum + f64::from(it.snapshots))));
+}
+
+fn nfs(out: &mut Families, counts: Option<(usize, usize)>) {
+    let family = out.gauge("nfs_clients", &[], "NFSv4 clients of all servers.");
+    counts.iter().for_each(|(clients, _)| family.set(Vec::new(), *clients as f64));
+    let family = out.gauge("nfs_locks", &[], "Byte ranges that they have locked.");
+    counts.iter().for_each(|(_, locks)| family.set(Vec::new(), *locks as f64));
 }
 
 /// `allocated` has the bytes of each volume in the trash.

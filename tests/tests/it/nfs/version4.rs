@@ -132,6 +132,7 @@ fn locks_are_shared_with_a_mount_and_end_with_an_eviction() {
     let listed = clients.as_array().expect("a list").iter().find(|it| it["name"] == site.path[..]).expect("listed");
     assert_eq!(listed["locks"].as_array().map(Vec::len), Some(1), "{listed}");
     assert_eq!(listed["locks"][0]["path"], format!("{}/f", site.path), "{listed}");
+    super::management::check_client(&site, listed, || nfs.run(Client::renew).expect("renew"));
     site.cluster
         .cairn(&["nfs", "client", "evict", listed["id"].as_str().expect("an id"), "--yes"])
         .must_succeed("evict");

@@ -8,6 +8,7 @@ import { Action, ActionDialog } from "../../ui/dialogs";
 import { Checkbox, TextField, useField } from "../../ui/fields";
 import { Empty, Loaded, Page, Panel } from "../../ui/layout";
 import { type Columns, Table } from "../../ui/Table";
+import { NfsClients } from "./NfsClients";
 import { ExportTabs, without } from "./shared";
 
 type Export = Schemas["NfsExport"];
@@ -122,6 +123,7 @@ export function Nfs() {
           {(rows) => <Table label="NFS exports" columns={COLUMNS} rows={rows} rowKey={({ id }) => id} empty={empty} />}
         </Loaded>
       </Panel>
+      <NfsClients />
     </Page>
   );
 }

@@ -40,6 +40,7 @@ pub mod mount;
 pub mod msm;
 pub mod nbd;
 pub mod nfs;
+pub mod nfs_clients;
 pub mod nodes;
 pub mod nvme;
 pub mod placement;

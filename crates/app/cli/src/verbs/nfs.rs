@@ -1,10 +1,12 @@
 //! `cairn nfs …`: NFS exports, and the server that serves them.
 
 use super::nbd::stop_signal;
+use super::nfs_clients::{self, ClientCommand};
 use crate::context::{Context, block_on_config};
 use crate::report::Report;
 use crate::thing::Thing;
 use anyhow::{Context as _, Result};
+use cairn_client::cluster::host_name;
 use cairn_client::{ClientConfig, LocalClient, PATIENCE_MAX};
 use cairn_command::facts::Facts;
 use cairn_nfs::config::{self, Export, NewExport};
@@ -25,12 +27,19 @@ pub enum NfsCommand {
     /// Manages the directories that clients may mount.
     #[command(subcommand)]
     Export(ExportCommand),
-    /// Serves all exports until it is stopped. NFS and MOUNT use the same port.
+    /// Shows the NFSv4 clients and their locks, and evicts them.
+    #[command(subcommand)]
+    Client(ClientCommand),
+    /// Serves all exports until it is stopped. NFS 3, 4.1 and 4.2 and MOUNT use the same port.
     #[command(add = Facts::DAEMON)]
     Serve {
         /// TCP address to listen on; several allowed.
         #[arg(long, default_value = "127.0.0.1:2049", value_delimiter = ',')]
         listen: Vec<String>,
+        /// The name under which the locks of its clients are kept. A server takes over the clients of a stopped one of
+        /// the same name. Default: made of this host and the address.
+        #[arg(long, overrides_with = "name")]
+        name: Option<String>,
     },
 }
 
@@ -90,8 +99,9 @@ pub struct ExportArgs {
 
 /// Runs one of them.
 pub fn run(context: &Context, command: &NfsCommand) -> Result<Report> {
-    let listen = match command {
-        NfsCommand::Serve { listen } => listen,
+    let (listen, name) = match command {
+        NfsCommand::Serve { listen, name } => (listen, name),
+        NfsCommand::Client(command) => return nfs_clients::run(context, command),
         NfsCommand::Export(command) => {
             return context
                 .with_cluster(async |client, cluster| configure(&Handle::attach(client, cluster), command).await);
@@ -100,10 +110,12 @@ pub fn run(context: &Context, command: &NfsCommand) -> Result<Report> {
     let addresses = listen.iter().map(|text| crate::address::listen(text, PORT_DEFAULT)).collect::<Result<Vec<_>>>()?;
     // As a service it may start together with the whole cluster.
     let config = ClientConfig { patience: PATIENCE_MAX, ..context.client_config(SessionKind::Client, "nfs")? };
-    let own_ip = context.own_ip()?;
+    let (own_ip, host_id) = (context.own_ip()?, context.host()?.to_string());
+    let name_at = |address| name.clone().unwrap_or_else(|| default_name(&host_name(), &host_id, address));
     cairn_target::ForwardPorts::of_process()?;
     block_on_config(config.clone(), async |client| {
-        serve(client.clone(), ClientBackend::new(client).sharing(config, own_ip), &addresses).await.map(Report::from)
+        let backend = ClientBackend::new(client.clone()).sharing(config, own_ip);
+        serve(client, backend, &addresses, name_at).await.map(Report::from)
     })
 }
 
@@ -137,7 +149,18 @@ fn print_table(exports: &[Export]) {
     crate::table::print_table(["PATH", "ACCESS", "ROOT", "PORTS", "NETWORKS"], exports.iter().map(row));
 }
 
-async fn serve(client: LocalClient, backend: ClientBackend, addresses: &[SocketAddr]) -> Result<()> {
+/// The id tells hosts of one name apart, and the address the servers of one host.
+fn default_name(host: &str, host_id: &str, address: SocketAddr) -> String {
+    let name = format!("{host:.32}.{}-{}.{host_id:.8}", address.ip(), address.port());
+    name.replace(|it: char| !it.is_ascii_alphanumeric() && it != '.', "-")
+}
+
+async fn serve(
+    client: LocalClient,
+    backend: ClientBackend,
+    addresses: &[SocketAddr],
+    name_at: impl Fn(SocketAddr) -> String,
+) -> Result<()> {
     // The first poll installs the handlers: whoever sees the server listen can stop it cleanly.
     let mut stop = std::pin::pin!(stop_signal());
     if let std::task::Poll::Ready(stopped) = futures::poll!(&mut stop) {
@@ -152,7 +175,8 @@ async fn serve(client: LocalClient, backend: ClientBackend, addresses: &[SocketA
     let main = bound.iter().find(|it| it.port() != PORT_MAPPER_PORT).or(bound.first());
     let main = *main.context("no address to listen on")?;
     let handle = Handle::attach(&client, &cairn_export::attach(&client));
-    let mut server = Server::start(&handle, Rc::new(backend), main.port()).await?;
+    let mut server = Server::start_named(&handle, Rc::new(backend), main.port(), &name_at(main)).await?;
+    tokio::task::spawn_local(cairn_nfs::run_reaper(handle.clone()));
     tokio::task::spawn_local(cairn_service::duty::publish(handle.store(), "nfs"));
     tokio::task::spawn_local(cairn_alerts::announce(handle.store(), "nfs", main));
     for listener in &listeners {
@@ -165,4 +189,16 @@ async fn serve(client: LocalClient, backend: ClientBackend, addresses: &[SocketA
     };
     server.stop().await;
     client.revoked().map_or(stopped, |session| Err(MdsError::SessionRevoked(session).into()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_default_name_has_the_host_its_id_and_the_address() {
+        let name = |host, address: &str| default_name(host, "5d1c0b7e9a3f4c62", address.parse().unwrap());
+        assert_eq!(name("node1", "0.0.0.0:2049"), "node1.0.0.0.0-2049.5d1c0b7e");
+        assert_eq!(name("a/ü", "[fd00::1]:2050"), "a--.fd00--1-2050.5d1c0b7e");
+    }
 }

@@ -236,7 +236,7 @@ fn read_backup(args: &RecoverArgs, name: &str) -> Result<(u64, Option<MemKv>)> {
     if of != name {
         bail!("the backup belongs to cluster {of}, not {name}");
     }
-    let pairs = pairs.into_iter().filter(|(row, _)| !is_unfinished_work(row));
+    let pairs = pairs.into_iter().filter(|(row, _)| !is_unfinished_work(row) && !is_nfs_state(row));
     Ok((term + TERM_MARGIN, Some(pairs.collect())))
 }
 
@@ -266,6 +266,12 @@ fn is_unfinished_work(row: &[u8]) -> bool {
     let is_transfer = |key: &str| images::is_record(key) || directory_snapshots::is_record(key);
     let is_work = |key: &str| key.starts_with(QUEUE) || key.starts_with(PROGRESS) || is_transfer(key);
     cairn_meta::service_key(row).is_some_and(is_work)
+}
+
+/// True for the record of an NFS client or of its locks. Others may have held those locks since, so no client may
+/// reclaim them.
+fn is_nfs_state(row: &[u8]) -> bool {
+    cairn_meta::service_key(row).is_some_and(cairn_nfs::is_client_state)
 }
 
 fn block_volumes(words: &[String]) -> Result<std::collections::BTreeSet<VolumeId>> {

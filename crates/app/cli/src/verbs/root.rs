@@ -99,7 +99,7 @@ pub enum Verb {
     /// Serves volumes to virtual machines on this host over vhost-user-blk.
     #[command(subcommand, add = PROTOCOLS)]
     Vhost(vhost::VhostVerb),
-    /// Exports directories through NFSv3.
+    /// Exports directories through NFS, and manages its clients.
     #[command(subcommand, add = PROTOCOLS)]
     Nfs(nfs::NfsCommand),
     /// Serves S3 object storage, and manages its users and buckets.

@@ -15,6 +15,7 @@ type Entry = (&'static str, Severity, &'static str, &'static str, &'static [Comm
 const NOW: &str = "See whether this applies now, and what helps";
 const CLUSTER: Command = ("cairn explain", "See what needs attention now");
 const CONFIG: Command = ("cairn config list", "Show all parameters");
+const NFS_CLIENTS: Command = ("cairn nfs client list", "List the NFS clients");
 const NODES: Command = ("cairn node list", "List the hosts that have joined");
 const REPLICATIONS: Command = ("cairn replication list", "List the replications");
 const SERVICES: Command = ("cairn list-services", "List the servers");
@@ -296,6 +297,10 @@ static EVENTS: &[Entry] = &[
         "Somebody or something has started it. It may have run twice meanwhile.", &[HA]),
     ("HAM-2006", Warning, "An interface of an HA node has lost its link.",
         "The groups with an address on it move to other nodes.", &[("cairn explain ha-link-down", NOW)]),
+    ("NFS-1001", Warning, "The lease of an NFS client ended while it held locks. It has stopped or is unreachable.",
+        "Its locks are released. The files that it had locked may be partly written.", &[NFS_CLIENTS]),
+    ("NFS-1002", Warning, "An NFS client was evicted.",
+        "Its locks are released, and programs that held them may fail. It may connect again.", &[NFS_CLIENTS]),
     ("ALR-1001", Warning, "An alert was raised, or its severity changed.",
         "It is sent to each channel, unless it is silenced.", &[("cairn alert list", "List the active alerts")]),
     ("ALR-1002", Ok, "The cause of an alert has ended.",

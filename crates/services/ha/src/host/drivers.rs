@@ -169,7 +169,12 @@ impl Job {
                     .map(drop)
                     .map_err(|error| format!("listen on {listen}: {error}"))?;
                 let mut command = self.host.cairn();
-                command.args([protocol.name(), "serve", "--listen", &listen.to_string()]).args(args);
+                command.args([protocol.name(), "serve", "--listen", &listen.to_string()]);
+                if protocol == Protocol::Nfs {
+                    // The same on every node, so that the clients keep their locks.
+                    command.arg(format!("--name=portal.{}", self.resource.name));
+                }
+                command.args(args);
                 if protocol == Protocol::Nfs && listen.port() != PORT_MAPPER_PORT {
                     let mapper = SocketAddr::new(listen.ip(), PORT_MAPPER_PORT);
                     match std::net::TcpListener::bind(mapper) {

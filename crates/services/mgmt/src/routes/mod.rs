@@ -26,7 +26,7 @@ mod lifecycle;
 mod maintenance;
 pub(crate) mod metrics;
 mod mirrors;
-mod nfs;
+pub(crate) mod nfs;
 mod nodes;
 pub(crate) mod nvme;
 mod peers;

@@ -1,0 +1,99 @@
+//! `cairn nfs client …`: the NFSv4 clients and their locks.
+
+use crate::context::Context;
+use crate::exit::usage;
+use crate::report::Report;
+use crate::table::print_table;
+use crate::units::format_time;
+use anyhow::{Context as _, Result, bail};
+use cairn_command::facts::Facts;
+use cairn_nfs::clients::{self, Client, ClientState, HeldLock};
+use cairn_service::Handle;
+use clap::Subcommand;
+
+/// What `cairn nfs client` does.
+#[derive(Subcommand, Debug)]
+pub enum ClientCommand {
+    /// Lists the NFSv4 clients of all servers. Those of version 3 have no state, and are not listed.
+    #[command(add = Facts::READS)]
+    List,
+    /// Shows one client and its locks.
+    #[command(add = Facts::READS)]
+    Show {
+        /// The id of the client.
+        id: String,
+    },
+    /// Takes a client's locks and open files away. It may connect again.
+    #[command(add = Facts::changes("DELETE /nfs/clients/{id}"))]
+    Evict {
+        /// The id of the client.
+        id: String,
+        /// Does not ask for confirmation.
+        #[arg(short, long)]
+        yes: bool,
+    },
+}
+
+/// Runs one of them.
+pub fn run(context: &Context, command: &ClientCommand) -> Result<Report> {
+    match command {
+        ClientCommand::List => Ok(Report::new(list(context)?, |all| print_clients(&all))),
+        ClientCommand::Show { id } => Ok(Report::new(find(context, id)?, |client| print_client(&client))),
+        ClientCommand::Evict { id, yes } => evict(context, &find(context, id)?, *yes).map(Report::from),
+    }
+}
+
+fn list(context: &Context) -> Result<Vec<Client>> {
+    context.with_cluster(async |client, cluster| Ok(clients::list(&Handle::attach(client, cluster)).await?))
+}
+
+fn find(context: &Context, id: &str) -> Result<Client> {
+    let found = list(context)?.into_iter().find(|it| it.id == id);
+    found.with_context(|| format!("no NFS client has the id `{id}`; see `cairn nfs client list`"))
+}
+
+fn evict(context: &Context, Client { id, address, locks, .. }: &Client, yes: bool) -> Result<()> {
+    let locks = if locks.len() == 1 { "1 lock".to_owned() } else { format!("{} locks", locks.len()) };
+    let loss = format!("client at {address} loses its open files and {locks}, and programs that use them may fail");
+    match if yes { Some(true) } else { crate::confirm::ask(&format!("The {loss}. Evict it?"))? } {
+        Some(true) => {}
+        Some(false) => bail!("nothing was changed"),
+        None => return Err(usage(format!("the {loss}; confirm it with --yes"))),
+    }
+    context.with_cluster(async |client, cluster| Ok(clients::evict(&Handle::attach(client, cluster), id).await?))
+}
+
+fn print_clients(clients: &[Client]) {
+    let row = |it: &Client| {
+        let state = match it.state {
+            ClientState::Active => "active",
+            ClientState::Reclaiming => "reclaiming",
+            ClientState::Evicting => "evicting",
+            ClientState::ServerDown => "server down",
+        };
+        let (state, since) = (state.to_owned(), format_time(it.since.saturating_mul(1_000_000_000)));
+        [
+            it.id.clone(),
+            it.address.clone(),
+            it.server.clone(),
+            state,
+            since,
+            it.locks.len().to_string(),
+            it.name.clone(),
+        ]
+    };
+    print_table(["ID", "ADDRESS", "SERVER", "STATE", "SINCE", "LOCKS", "NAME"], clients.iter().map(row));
+}
+
+fn print_client(client: &Client) {
+    print_clients(std::slice::from_ref(client));
+    let row = |it: &HeldLock| {
+        let mode = if it.exclusive { "exclusive" } else { "shared" };
+        let end = it.end.map_or("EOF".to_owned(), |end| end.to_string());
+        [it.inode.to_string(), mode.to_owned(), it.start.to_string(), end, it.path.clone().unwrap_or("-".to_owned())]
+    };
+    if !client.locks.is_empty() {
+        println!();
+        print_table(["INODE", "MODE", "START", "END", "PATH"], client.locks.iter().map(row));
+    }
+}
