@@ -47,8 +47,19 @@ fn row(duty: &Duty) -> [String; 6] {
     [host, service, name, state.to_owned(), failures_total.to_string(), error]
 }
 
+/// Makes all threads allocate from one heap. Otherwise each of the dozens that a backup uses keeps the megabytes that
+/// it has freed to itself. Call it before they start.
+#[cfg(target_env = "gnu")]
+#[expect(unsafe_code, reason = "mallopt(3)")]
+fn share_heap() {
+    // SAFETY: it only sets a tunable of the allocator.
+    unsafe { libc::mallopt(libc::M_ARENA_MAX, 1) };
+}
+
 /// Runs the agent until it is stopped or revoked.
 fn serve(context: &Context) -> Result<()> {
+    #[cfg(target_env = "gnu")]
+    share_heap();
     let mut config = context.client_config(SessionKind::Client, AGENT_PURPOSE)?;
     // As a service it may start together with the whole cluster.
     config.patience = PATIENCE_MAX;
