@@ -10,7 +10,7 @@ use crate::v4::status::{Outcome, Status, require};
 use crate::v4::xdr::Writer;
 
 /// Flags of EXCHANGE_ID.
-const CLIENT_FLAGS: u32 = 0x4007_0107;
+const CLIENT_FLAGS: u32 = 0x4007_0103;
 const USE_NON_PNFS: u32 = 0x1_0000;
 const UPDATE: u32 = 0x4000_0000;
 const CONFIRMED: u32 = 0x8000_0000;
