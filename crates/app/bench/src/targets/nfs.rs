@@ -131,6 +131,8 @@ async fn measure<M: Mounted>(export: &Export, load: Load, size: u64, file_count:
         ensure!(nfs.read(file, offset, size as u32).await? == data[..size], "a read returned other data");
         Ok(())
     };
+    // The first open of a client makes the server store it, which is part of mounting.
+    nfs.close(nfs.create("first").await?).await?;
     let begun = Instant::now();
     match load {
         Load::LargeWrites => {

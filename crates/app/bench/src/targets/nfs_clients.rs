@@ -1,4 +1,7 @@
 //! The calls that Linux's client sends for the loads of the NFS benchmark, in version 3 and in version 4.1.
+//!
+//! They are those that `/proc/self/mountstats` counts in Linux 6.12. After each change of a directory, it checks its
+//! access to that directory again, and looks a name up before it removes it.
 
 use anyhow::{Result, ensure};
 use cairn_nfs::client::{Call, Client, Encode, Error, File, Handle, Open, Reply, Tcp, Transport, Verifier};
@@ -7,6 +10,9 @@ use std::net::SocketAddr;
 
 /// Not root, so that the servers check permissions.
 const USER: u32 = 1000;
+/// The rights that ACCESS asks about.
+const DIRECTORY_RIGHTS: u32 = 0x1f;
+const FILE_RIGHTS: u32 = 0x2d;
 
 /// A mounted directory.
 pub trait Mounted: Sized {
@@ -45,6 +51,7 @@ impl Mounted for Version4 {
     }
 
     async fn create(&self, name: &str) -> Result<File> {
+        self.client.access(&self.dir, DIRECTORY_RIGHTS).await?;
         Ok(self.client.open(&self.dir, name, Open { access: 2, ..Open::CREATE }).await?)
     }
 
@@ -69,6 +76,8 @@ impl Mounted for Version4 {
     }
 
     async fn remove(&self, name: &str) -> Result<()> {
+        self.client.access(&self.dir, DIRECTORY_RIGHTS).await?;
+        self.client.lookup(&self.dir, name).await?;
         Ok(self.client.remove(&self.dir, name).await?)
     }
 }
@@ -124,6 +133,7 @@ impl Mounted for Version3 {
     }
 
     async fn create(&self, name: &str) -> Result<Handle> {
+        self.call(Self::ACCESS, &[&self.dir, &DIRECTORY_RIGHTS], &[]).await?;
         let unchecked_with_mode = [0u32, 1, 0o644, 0, 0, 0, 0, 0];
         let mut reply = self.call(Self::CREATE, &[&self.dir, &name, &unchecked_with_mode], &[]).await?;
         ensure!(reply.u32()? == 1, "CREATE returned no file handle");
@@ -132,7 +142,7 @@ impl Mounted for Version3 {
 
     async fn open(&self, name: &str) -> Result<Handle> {
         let file = self.call(Self::LOOKUP, &[&self.dir, &name], &[]).await?.opaque()?.to_vec();
-        self.call(Self::ACCESS, &[&file, &0x2du32], &[]).await?;
+        self.call(Self::ACCESS, &[&file, &FILE_RIGHTS], &[]).await?;
         Ok(file)
     }
 
@@ -158,6 +168,8 @@ impl Mounted for Version3 {
     }
 
     async fn remove(&self, name: &str) -> Result<()> {
+        self.call(Self::ACCESS, &[&self.dir, &DIRECTORY_RIGHTS], &[]).await?;
+        self.call(Self::LOOKUP, &[&self.dir, &name], &[]).await?;
         self.call(Self::REMOVE, &[&self.dir, &name], &[]).await.map(drop)
     }
 }

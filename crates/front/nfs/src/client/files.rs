@@ -99,6 +99,15 @@ impl<T: Transport> Client<T> {
         Attributes::read(&mut self.send_at(self.at(object, false).op(op::GETATTR, &[&INODE_BITMAP])).await?)
     }
 
+    /// Those of the `asked` rights that the user has.
+    pub async fn access(&self, object: &Handle, asked: u32) -> Result<u32> {
+        let call = self.at(object, false).op(op::ACCESS, &[&asked]).op(op::GETATTR, &[&CACHE_BITMAP]);
+        let mut reply = self.send_at(call).await?;
+        let [_supported, granted] = reply.op(op::ACCESS)?.words()?;
+        skip_attributes(&mut reply)?;
+        reply.end(granted)
+    }
+
     pub async fn remove(&self, dir: &Handle, name: &str) -> Result<()> {
         let mut reply = self.send_at(self.at(dir, true).op(op::REMOVE, &[&name])).await?;
         let _change_info = reply.op(op::REMOVE)?.take(20)?;
