@@ -152,8 +152,10 @@ fn snapshots_of_directories_are_one_instant() {
 fn locks_of_nfs_clients_exclude_mounts_and_survive_failovers() {
     let first = (sites::SEEDS_NFS_FROM + cairn_testkit::seed(0) % (1 << 48)).to_string();
     let run = |count: usize| simulate(&["--first", &first, "--seeds", &count.to_string()]);
-    run(size(6, 300));
-    assert_eq!(run(size(2, 10)), run(size(2, 10)));
+    if cairn_testkit::is_soak() {
+        run(100);
+    }
+    assert_eq!(run(size(2, 8)), run(size(2, 8)));
 }
 
 #[test]

@@ -26,7 +26,8 @@ use std::rc::Rc;
 const SERVERS: Range<usize> = 1..3;
 const HOSTS: Range<usize> = 3..6;
 const MOUNTS: Range<usize> = 6..8;
-const LEASE_TIME: u64 = 30 * SECOND;
+/// With the time by which a renewal may be late.
+const LEASE_TIME: u64 = 37 * SECOND;
 /// How long a free lock may go unnoticed.
 const NOTICE_TIME: u64 = 30 * SECOND;
 const CLOCK_SKEW_MAX: u64 = 20 * SECOND;

@@ -206,7 +206,17 @@ impl Core {
                 flushed.writes_flushed.set(flushed.writes_flushed.get().max(upto));
             }
             // Only the lease would tell what became of the writes in doubt.
-            done(result.map(|_| ()).map_err(|errno| if errno == FORWARD { Errno::EIO } else { errno }));
+            match result {
+                Err(FORWARD) if core.settings.is_stateless => {
+                    // Its clients then send them again, and forwarded writes are durable.
+                    if !flushed.is_doubt_counted.replace(true) {
+                        core.count_write_loss();
+                    }
+                    done(Ok(()));
+                }
+                Err(FORWARD) => done(Err(Errno::EIO)),
+                result => done(result.map(|_| ())),
+            }
         });
     }
 }

@@ -58,7 +58,12 @@ impl Core {
         file.append_end.set(volume.size());
         file.has_remains.set(volume.has_remains() && !planted!("remains_stay_past_the_end"));
         file.clearance.note_new_lease();
+        if self.settings.is_stateless {
+            // What was read without the lease may lack the changes of its last holder.
+            file.attr_changing();
+        }
         file.holder.set(None);
+        file.is_doubt_counted.set(false);
         file.knows_flags.set(false);
         file.owned.set(false);
         file.capabilities.set(None);

@@ -177,6 +177,8 @@ pub struct File {
     pub(crate) attr_queue: RefCell<VecDeque<Later>>,
     /// The mount to which operations are forwarded while it has the lease.
     pub(crate) holder: Cell<Option<Holder>>,
+    /// Its writes in doubt were counted in [`Core::write_losses`], for want of the lease.
+    pub(crate) is_doubt_counted: Cell<bool>,
     pub(crate) is_searching: Cell<bool>,
     /// Other mounts have been told that this one is the holder.
     pub(crate) is_announced: Cell<bool>,
@@ -259,6 +261,7 @@ impl File {
             attr_busy: Cell::new(false),
             attr_queue: RefCell::default(),
             holder: Cell::new(None),
+            is_doubt_counted: Cell::new(false),
             is_searching: Cell::new(false),
             is_announced: Cell::new(false),
             guests: Cell::new(0),
