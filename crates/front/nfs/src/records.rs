@@ -59,6 +59,9 @@ pub(crate) struct Share {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Holdings {
     pub locks: Vec<Span>,
+    /// What its opens allowed when this was written.
+    #[serde(default)]
+    pub access: u32,
     /// The union of its opens that deny something.
     #[serde(default)]
     pub share: Share,
@@ -167,7 +170,7 @@ mod tests {
         assert_eq!(read::<ClientRecord>(r#"{"name":"Linux NFSv4.2 db","address":"10.0.0.5","since":9}"#).since, 9);
         let json = concat!(
             r#"{"locks":[{"flock":false,"exclusive":true,"start":10,"end":19}],"#,
-            r#""share":{"access":3,"deny":2},"path":"/db/a"}"#
+            r#""access":3,"share":{"access":3,"deny":2},"path":"/db/a"}"#
         );
         assert_eq!(serde_json::from_str::<locks::LockRecord>(json).unwrap().locks, read::<Holdings>(json).locks);
     }

@@ -75,7 +75,7 @@ impl End {
         let (code, what) = match self {
             Self::Evicted => ("NFS-1002", "was evicted"),
             Self::Expired if had_locks => ("NFS-1001", "lost its locks, because it did not renew its lease"),
-            Self::NotReclaimed if had_locks => ("NFS-1001", "lost its locks, because it did not reclaim them in time"),
+            Self::NotReclaimed if had_locks => ("NFS-1001", "lost locks that it did not reclaim after a restart"),
             Self::ServerGone if had_locks => ("NFS-1001", "lost its locks, because that server did not return"),
             Self::ShutOut => ("NFS-1001", "lost its locks in an export that no longer admits it"),
             _ => return batch,

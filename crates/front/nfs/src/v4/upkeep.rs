@@ -82,8 +82,7 @@ impl Role {
 
     async fn count_seconds(&self, server: &State) -> Infallible {
         let service = &server.v4;
-        let admits =
-            |export, address| server.exports.borrow().get(&export).is_some_and(|it| it.admits((address, 0).into()));
+        let admits = |export, address| server.exports.borrow().get(&export).is_some_and(|it| it.admits(address));
         loop {
             runtime::sleep(SECOND).await;
             let mut registry = service.registry.borrow_mut();

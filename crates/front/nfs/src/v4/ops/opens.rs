@@ -8,7 +8,7 @@ use crate::rpc::Reader;
 use crate::v4::attributes::{OF_EXCLUSIVE_CREATE, SIZE, TIME_ACCESS, TIME_MODIFY, read_wanted};
 use crate::v4::compound::{Compound, require_directory, require_regular};
 use crate::v4::namespace::Node;
-use crate::v4::state::{Opener, SHARE_READ, SHARE_WRITE, StateId};
+use crate::v4::state::{Opener, Route, SHARE_READ, SHARE_WRITE, StateId};
 use crate::v4::status::{Outcome, Status, require};
 use crate::v4::xdr::Bitmap;
 use cairn_vfs::completion;
@@ -123,9 +123,14 @@ async fn find_or_create(
     require_directory(&directory)?;
     let found = (ChangeInfo::unchanged(&directory), None);
     let Some(create) = create else { return handles::descend(call, name).await.map(|()| found) };
-    if create.mode == CreateMode::Unchecked {
+    let may_create = match call.enter(&call.current()?.node) {
+        Some((session, _)) => !session.is_read_only(&directory) && session.may(&directory, WRITE).await?,
+        None => false,
+    };
+    if create.mode == CreateMode::Unchecked || !may_create {
         match handles::descend(call, name).await {
             Err(Status::NOENT) => {}
+            Ok(()) if create.mode != CreateMode::Unchecked => return Err(Status::EXIST),
             outcome => return outcome.map(|()| found),
         }
     }
@@ -135,7 +140,6 @@ async fn find_or_create(
             Err(Status::NOENT) => Err(Status::DELAY),
             outcome => outcome.map(|()| found),
         },
-        Err(Status::ACCESS | Status::ROFS) if handles::descend(call, name).await.is_ok() => Err(Status::EXIST),
         made => made.map(|(change, set)| (change, Some(set))),
     }
 }
@@ -166,7 +170,8 @@ async fn require_access(
     let writes = access & SHARE_WRITE != 0;
     require(!writes || !session.is_read_only(file), Status::ROFS)?;
     // The mode may have changed since the first open.
-    if is_reclaim && session.owns(file) {
+    let had = call.registry().files.inherited_access(call.holder()?.key, file.inode);
+    if is_reclaim && (session.owns(file) || access & !had == 0) {
         return Ok(());
     }
     // A program is run by reading it.
@@ -195,7 +200,7 @@ async fn grant(
     if truncates && share.access & SHARE_WRITE == 0 {
         call.registry().files.check_io(holder, inode, StateId::ANONYMOUS, SHARE_WRITE).or(Err(Status::SHARE_DENIED))?;
     }
-    let opener = Opener { owner, uid: session.user.uid, export: (session.export.id, call.peer.address.ip()) };
+    let opener = Opener { owner, uid: session.user.uid, export: Route::new(session.export.id, call.peer.address) };
     let opened = call.registry().files.open(holder, inode, opener, share)?;
     let rest = async {
         call.service.ledger.save_file(inode, holder.key).await?;

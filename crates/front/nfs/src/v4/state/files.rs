@@ -1,13 +1,13 @@
 //! Open files, their share reservations, and the ids by which clients name opens and locks (RFC 8881, section 9).
 
 use super::Holder;
-use super::locks::stored_spans;
+use super::locks::{beyond, stored_spans};
 use crate::records::{ClientKey, Holdings, Share};
 use crate::v4::status::{Outcome, Status, require};
 use cairn_types::InodeId;
 use cairn_vfs::locks::Table;
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::SocketAddr;
 
 pub(crate) const SHARE_READ: u32 = 1;
 pub(crate) const SHARE_WRITE: u32 = 2;
@@ -76,21 +76,27 @@ pub(super) struct File {
 }
 
 impl File {
-    /// The number of the open, or else of the locks, of an owner.
-    pub fn find(&self, holder: Holder, owner: &[u8], is_open: bool) -> Option<u64> {
-        let is_it = |it: &State| it.holder == holder && it.owner == owner && it.share().is_some() == is_open;
+    /// The number of an owner's open through an export, or without one that of its locks.
+    pub fn find(&self, holder: Holder, owner: &[u8], export: Option<u64>) -> Option<u64> {
+        let is_it = |it: &State| it.holder == holder && it.owner == owner && it.share().map(|_| it.export.0) == export;
         self.states.iter().find(|(_, it)| is_it(it)).map(|(number, _)| *number)
     }
 
     /// What a client would hold with this table. An owner without a state is one that it is about to add.
     pub fn holdings(&self, key: ClientKey, table: &Table) -> Holdings {
-        let Holdings { mut locks, share, .. } = self.inherited.get(&key).cloned().unwrap_or_default();
+        let Holdings { mut locks, share, access, .. } = self.inherited.get(&key).cloned().unwrap_or_default();
         let own = table.0.iter().filter(|lock| self.states.get(&lock.owner).is_none_or(|it| it.holder.key == key));
         locks.extend(own.flat_map(|lock| stored_spans(lock.span)));
         locks.sort_unstable();
         locks.dedup();
         let opens = self.states.values().filter(|it| it.holder.key == key).filter_map(State::share);
-        Holdings { locks, share: opens.filter(|it| it.deny != 0).fold(share, Share::union), path: self.path.clone() }
+        let access = opens.clone().fold(access, |all, it| all | it.access);
+        Holdings {
+            locks,
+            access,
+            share: opens.filter(|it| it.deny != 0).fold(share, Share::union),
+            path: self.path.clone(),
+        }
     }
 
     fn excludes(&self, wanted: Share, own: Option<u64>, key: ClientKey) -> bool {
@@ -108,7 +114,15 @@ pub(crate) struct Opened {
 }
 
 /// The id of an export, and the address from which a client has reached it.
-pub(crate) type Route = (u64, IpAddr);
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Route(pub u64, pub SocketAddr);
+
+impl Route {
+    /// It keeps of the port only whether that is privileged, so a client that reconnects has the same route.
+    pub const fn new(export: u64, client: SocketAddr) -> Self {
+        Self(export, SocketAddr::new(client.ip(), if client.port() < 1024 { 0 } else { u16::MAX }))
+    }
+}
 
 /// The states of one client.
 #[derive(Default)]
@@ -156,9 +170,9 @@ impl Files {
         for (inode, file) in self.files.iter_mut().filter(|(_, file)| file.inherited.contains_key(&key)) {
             let inherited = file.inherited.remove(&key).expect("it is there");
             let kept = file.holdings(key, &file.table);
-            if (inherited.locks, inherited.share) != (kept.locks, kept.share) {
+            if (&inherited.locks, inherited.share) != (&kept.locks, kept.share) {
                 self.unsaved.insert((*inode, key));
-                has_lost = true;
+                has_lost |= !beyond(&kept.locks, &inherited.locks).is_empty() || inherited.share != kept.share;
             }
         }
         self.files.retain(|_, file| !file.states.is_empty() || !file.inherited.is_empty());
@@ -279,11 +293,16 @@ impl Files {
         share.deny & !inherited.map_or(0, |it| it.share.deny) == 0
     }
 
+    /// What the predecessor had let a client with locks do.
+    pub fn inherited_access(&self, key: ClientKey, inode: InodeId) -> u32 {
+        self.files.get(&inode).and_then(|file| file.inherited.get(&key)).map_or(0, |it| it.access)
+    }
+
     /// Opens a file, or widens the open that the owner has.
     pub fn open(&mut self, holder: Holder, inode: InodeId, opener: Opener<'_>, wanted: Share) -> Outcome<Opened> {
         let Opener { owner, uid: user, export } = opener;
         let file = self.files.get(&inode);
-        let own = file.and_then(|file| file.find(holder, owner, true));
+        let own = file.and_then(|file| file.find(holder, owner, Some(export.0)));
         require(!file.is_some_and(|file| file.excludes(wanted, own, holder.key)), Status::SHARE_DENIED)?;
         let before = own.map(|number| self.state_mut(inode, number).kind);
         let kind = match before {

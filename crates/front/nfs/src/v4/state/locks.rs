@@ -30,7 +30,7 @@ fn covers(held: &[Span], span: Span) -> bool {
 }
 
 /// Those of `spans` that `held` does not cover. Both are sorted.
-fn beyond(held: &[Span], spans: &[Span]) -> Vec<Span> {
+pub(super) fn beyond(held: &[Span], spans: &[Span]) -> Vec<Span> {
     spans.iter().filter(|it| held.binary_search(it).is_err() && !covers(held, **it)).copied().collect()
 }
 
@@ -75,7 +75,7 @@ impl Files {
     /// A lock of this server's clients that excludes `span`.
     pub fn conflict(&self, holder: Holder, inode: InodeId, owner: &[u8], span: Span) -> Option<Denial> {
         let file = self.files.get(&inode)?;
-        let held = file.table.conflict(&lock(file.find(holder, owner, false).unwrap_or(NEW_OWNER), span))?;
+        let held = file.table.conflict(&lock(file.find(holder, owner, None).unwrap_or(NEW_OWNER), span))?;
         let state = &file.states[&held.owner];
         Some(Denial { span: held.span, owner: (state.holder == holder).then(|| state.owner.clone()) })
     }
@@ -90,7 +90,7 @@ impl Files {
     /// The record that must be stored before the lock is granted, and the spans that it adds. None if it adds nothing.
     pub fn plan(&self, claim: &Claim) -> Outcome<Option<(Holdings, Vec<Span>)>> {
         let file = self.files.get(&claim.inode).ok_or(Status::BAD_STATEID)?;
-        let (mut table, number) = (file.table.clone(), file.find(claim.holder, &claim.owner, false));
+        let (mut table, number) = (file.table.clone(), file.find(claim.holder, &claim.owner, None));
         if number.is_none() {
             self.require_room(claim.holder)?;
         }
@@ -121,7 +121,7 @@ impl Files {
     pub fn grant(&mut self, Claim { holder, inode, open, owner, span }: &Claim) -> Outcome<StateId> {
         let file = self.files.get(inode).filter(|file| file.states.get(open).is_some_and(|it| it.holder == *holder));
         let file = file.ok_or(Status::BAD_STATEID)?;
-        let (mut table, known) = (file.table.clone(), file.find(*holder, owner, false));
+        let (mut table, known) = (file.table.clone(), file.find(*holder, owner, None));
         let export = file.states[open].export;
         let number = known.unwrap_or_else(|| self.add(*holder, *inode, owner, export, Kind::Locks { open: *open }));
         assert_eq!(table.conflict(&lock(number, *span)), None, "{span:?} is granted beside a lock that excludes it");

@@ -8,7 +8,7 @@ mod session;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use files::{Files, Opener, SHARE_READ, SHARE_WRITE, StateId};
+pub(crate) use files::{Files, Opener, Route, SHARE_READ, SHARE_WRITE, StateId};
 pub(crate) use locks::{Denial, Locker, stored_spans};
 pub(crate) use session::{Channel, Request, SessionId, Turn};
 
@@ -18,7 +18,7 @@ use cairn_stdx::planted;
 use session::Session;
 use sha2::{Digest, Sha256};
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::net::SocketAddr;
 
 pub(crate) const LEASE_SECONDS: u32 = 30;
 /// Linux renews after two thirds of the lease. With this it survives a pause of 15 s, which it makes after an error.
@@ -264,9 +264,7 @@ impl Registry {
     pub fn reclaim_complete(&mut self, holder: Holder) -> Outcome {
         let client = self.client(holder.id).map_err(|_| Status::DELAY)?;
         require(!std::mem::replace(&mut client.has_reclaimed, true), Status::COMPLETE_ALREADY)?;
-        if self.expected.remove(&holder.key).is_some() {
-            self.files.disinherit(holder.key);
-        }
+        self.stop_expecting(holder.key, End::NotReclaimed);
         Ok(())
     }
 
@@ -276,10 +274,10 @@ impl Registry {
     }
 
     /// Ends the opens and locks in exports that no longer admit their client, since it cannot close them.
-    pub fn close_unreachable(&mut self, admits: impl Fn(u64, IpAddr) -> bool) {
+    pub fn close_unreachable(&mut self, admits: impl Fn(u64, SocketAddr) -> bool) {
         for (&id, client) in self.clients.iter().filter(|(_, it)| it.requests == 0) {
             let Client { key, identity: Identity { record, .. }, .. } = client;
-            if self.files.release_outside(id, |(export, address)| admits(export, address)) {
+            if self.files.release_outside(id, |Route(export, address)| admits(export, address)) {
                 self.unsaved
                     .insert(*key, Some(Departure { end: End::ShutOut, record: record.clone(), had_locks: true }));
             }

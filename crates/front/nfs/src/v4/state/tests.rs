@@ -4,10 +4,12 @@ use super::*;
 use crate::records::{Keys, Share};
 use cairn_types::InodeId;
 use cairn_vfs::locks::Span;
+use std::net::{IpAddr, Ipv4Addr};
 
 const FILE: InodeId = InodeId(12);
 const BOTH: Share = Share { access: SHARE_READ | SHARE_WRITE, deny: 0 };
-const OPENER: Opener<'_> = Opener { owner: b"open", uid: 0, export: (7, IpAddr::V4(std::net::Ipv4Addr::LOCALHOST)) };
+const OPENER: Opener<'_> =
+    Opener { owner: b"open", uid: 0, export: Route::new(7, SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 700)) };
 const CHANNEL: Channel = Channel { request_size: 999, reply_size: 999, cached_size: 8, operations: 4, slots: 2 };
 
 fn identity(host: u8, verifier: u64) -> Identity {
@@ -125,7 +127,9 @@ fn a_successor_keeps_what_was_held_until_it_is_reclaimed_or_grace_ends() {
     );
     lock(&mut registry, holder, span(true, 0, 4));
     assert_eq!(registry.files.locate(holder, old_id), Err(Status::BAD_STATEID));
+    assert_eq!([holder, stranger].map(|it| registry.files.inherited_access(it.key, FILE)), [BOTH.access, 0]);
     registry.reclaim_complete(holder).unwrap();
+    assert!(registry.unsaved[&holder.key].as_ref().is_some_and(|it| it.had_locks));
     assert_eq!(held(&registry, holder), [span(true, 0, 4)]);
     assert_eq!(registry.admit(holder, true), Err(Status::NO_GRACE));
 
@@ -170,12 +174,9 @@ fn a_client_loses_only_what_it_has_in_an_export_that_shuts_it_out() {
     let (holder, _) = connect(&mut registry, 1, 1);
     let locked = lock(&mut registry, holder, span(true, 0, 9));
     let other =
-        registry.files.open(holder, InodeId(13), Opener { export: (8, OPENER.export.1), ..OPENER }, BOTH).unwrap().id;
+        registry.files.open(holder, FILE, Opener { export: Route(8, OPENER.export.1), ..OPENER }, BOTH).unwrap().id;
     registry.close_unreachable(|export, _| export == 8);
-    assert_eq!(
-        [locked, other].map(|id| registry.files.locate(holder, id)),
-        [Err(Status::BAD_STATEID), Ok(InodeId(13))]
-    );
+    assert_eq!([locked, other].map(|id| registry.files.locate(holder, id)), [Err(Status::BAD_STATEID), Ok(FILE)]);
     assert!(held(&registry, holder).is_empty());
     assert_eq!(registry.unsaved[&holder.key].as_ref().map(|it| it.end), Some(End::ShutOut));
 }
