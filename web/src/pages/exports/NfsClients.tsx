@@ -33,7 +33,7 @@ function Evict({ client: { id, address, locks } }: { client: Client }) {
 
 const CLIENT_COLUMNS: Columns<Client> = [
   { title: "Address", cell: ({ address }) => <code>{address}</code> },
-  { title: "Name", cell: ({ name }) => <bdi>{name}</bdi> },
+  { title: "Name", cell: ({ name }) => <bdi title={name}>{name}</bdi> },
   { title: "Server", cell: ({ server }) => server },
   { title: "State", width: 130, cell: ({ state }) => <State state={state} /> },
   { title: "Since", width: 130, cell: ({ since }) => <When seconds={since} /> },
@@ -80,7 +80,7 @@ export function NfsClients() {
           title="Locks"
           aside={shown.length < locks.length && `The first ${shown.length} of ${count(locks.length)}`}
         >
-          <Table label="NFS locks" columns={LOCK_COLUMNS} rows={shown} rowKey={({ key }) => key} />
+          <Table label="NFS locks" columns={LOCK_COLUMNS} rows={shown} rowKey={({ key }) => key} empty={null} />
         </Panel>
       )}
     </>
