@@ -104,7 +104,7 @@ impl Role {
         let saving = saving.uninterruptible();
         loop {
             if service.ledger.term().is_err() {
-                leading.note("", &leading.step(self.take_over(service)).await);
+                leading.note(&self.keys.0, &leading.step(self.take_over(service)).await);
             }
             if let Ok(Some(term)) = service.ledger.term() {
                 saving.note("", &saving.step(self.save(service, &term)).await);
@@ -119,6 +119,10 @@ impl Role {
         }
         service.resign();
         let (fences, store, keys) = (service.ledger.fence.count(), self.handle.store(), self.keys.clone());
+        if let Some(session) = store.get::<Mark>(&keys.leader()).await?.and_then(|leader| leader.owner) {
+            let name = &keys.0;
+            tracing::warn!("clients of NFS version 4 wait until the other server named {name} ({session}) has gone");
+        }
         let leadership = self.handle.lead(&keys.role()).await?;
         let server = store.get::<ServerRecord>(&keys.server()).await?;
         // If nobody has touched the records since this process led, its clients notice nothing.
