@@ -2,6 +2,7 @@
 
 import { type Schemas, api, call, everything, useLive } from "../../api/client";
 import { GAUGE_PERIOD_MS } from "../../api/queries";
+import { route, seenAt } from "../../api/seen";
 import { cairn } from "../../lib/command";
 import { count, plural } from "../../lib/format";
 import { Action, ActionDialog } from "../../ui/dialogs";
@@ -16,15 +17,17 @@ type Lock = Client["locks"][number] & { key: string; client: Client };
 const LOCKS_SHOWN_MAX = 500;
 
 // A client chooses its own name, so actions name it by its address.
-function Evict({ client: { id, address, locks } }: { client: Client }) {
+function Evict({ client }: { client: Client }) {
+  const { id, address, locks } = client;
   return (
     <ActionDialog
       title={`Evict the client at ${address}`}
       submit="Evict"
       loses={`It loses its open files and ${plural(locks.length, "lock")}, and programs that use them may fail.`}
       command={cairn("nfs client evict", [id])}
-      run={async () => {
-        await call(api.DELETE("/nfs/clients/{id}", { params: { path: { id } } }));
+      seen={seenAt(route`/nfs/clients/${id}`, client, "id", "address", "state")}
+      run={async (headers) => {
+        await call(api.DELETE("/nfs/clients/{id}", { params: { path: { id } }, headers }));
         return `Evicted the client at ${address}.`;
       }}
     />
