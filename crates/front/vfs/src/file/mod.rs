@@ -10,3 +10,6 @@ pub mod leases;
 pub mod out_of_space;
 pub mod table;
 pub(crate) mod turns;
+
+#[cfg(test)]
+mod stateless_tests;

@@ -1,7 +1,7 @@
 //! Lets other clients have a file that a stateless front end keeps busy.
 //!
-//! Its calls overlap, so the file would never be closed. And the metadata servers keep no queue for a lease, so the next
-//! call would take it back before the client that has recalled it asks again.
+//! Its calls overlap, so the file would never be closed. And the metadata servers keep no queue for a lease, so the
+//! next call would take it back before the client that has recalled it asks again.
 
 use crate::core::Core;
 use crate::file::table::File;

@@ -16,7 +16,7 @@ mod nodes;
 mod numbers;
 pub(crate) mod pause;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 pub(crate) mod tree;
 
 pub use numbers::{Place, is_in_snapshot};

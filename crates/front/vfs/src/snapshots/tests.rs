@@ -22,7 +22,7 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
-const FILE: InodeId = InodeId(5);
+pub(crate) const FILE: InodeId = InodeId(5);
 const SAVED: InodeId = InodeId(6);
 const EMPTY: InodeId = InodeId(7);
 const SIZE: u64 = 100;
@@ -34,7 +34,7 @@ type Listener = Box<dyn Fn(SnapshotNews)>;
 type Outcome = Rc<Cell<Option<Result<(), Errno>>>>;
 
 #[derive(Default)]
-struct World {
+pub(crate) struct World {
     steps: RefCell<Vec<Step>>,
     /// Steps of this name do not end until they are let go.
     held: Cell<Step>,
@@ -235,21 +235,21 @@ fn mount() -> (Rc<World>, Rc<Core>) {
     mount_with(Settings::default())
 }
 
-fn mount_with(settings: Settings) -> (Rc<World>, Rc<Core>) {
+pub(crate) fn mount_with(settings: Settings) -> (Rc<World>, Rc<Core>) {
     let world = Rc::new(World::default());
     let backend = Rc::new(Fake(Rc::clone(&world)));
     (world, Core::new(backend, Log::silent(), settings, std::sync::mpsc::channel().0))
 }
 
-fn run(test: impl Future<Output = ()>) {
+pub(crate) fn run(test: impl Future<Output = ()>) {
     cairn_env_real::block_on_local(test).unwrap();
 }
 
-async fn open(core: &Rc<Core>, inode: InodeId, flags: i32) -> u64 {
+pub(crate) async fn open(core: &Rc<Core>, inode: InodeId, flags: i32) -> u64 {
     completion(|done| core.open(inode, flags, done)).await.unwrap().handle
 }
 
-fn begin<T: 'static>(start: impl FnOnce(Done<T>)) -> Outcome {
+pub(crate) fn begin<T: 'static>(start: impl FnOnce(Done<T>)) -> Outcome {
     let outcome = Outcome::default();
     let told = Rc::clone(&outcome);
     start(Box::new(move |result: Result<T, Errno>| told.set(Some(result.map(drop)))));
@@ -262,7 +262,7 @@ fn write(core: &Rc<Core>, handle: u64) -> Outcome {
     begin(|done| core.write(handle, write, done))
 }
 
-fn truncate(core: &Rc<Core>, size: u64) -> Outcome {
+pub(crate) fn truncate(core: &Rc<Core>, size: u64) -> Outcome {
     begin(|done| core.set_attributes(FILE, SetAttr { size: Some(size), ..SetAttr::default() }, done))
 }
 

@@ -1,0 +1,54 @@
+//! The cases of a stateless front end that the simulator seldom reaches.
+
+use crate::core::{Core, Settings};
+use crate::sharing::Holder;
+use crate::snapshots::tests::{FILE, begin, mount_with, open, run, truncate};
+use crate::{Errno, completion};
+use std::rc::Rc;
+
+fn server() -> Rc<Core> {
+    mount_with(Settings { is_stateless: true, shared: true, ..Settings::default() }).1
+}
+
+#[test]
+fn a_new_writer_does_not_keep_a_recalled_lease() {
+    run(async {
+        let core = server();
+        let first = open(&core, FILE, libc::O_WRONLY).await;
+        core.file(FILE).recalled.set(true);
+        let second = begin(|done| core.open(FILE, libc::O_WRONLY, done));
+        assert_eq!(second.get(), None);
+        core.release(first);
+        assert_eq!(second.get(), Some(Ok(())));
+        assert!(!core.file(FILE).recalled.get(), "it has the next lease");
+    });
+}
+
+#[test]
+fn a_guest_counts_its_writes_in_doubt_as_one_loss_and_can_then_commit() {
+    run(async {
+        let core = server();
+        let file = core.file(FILE);
+        core.add_handle(&file, false);
+        file.holder.set(Some(Holder { mount: 1, addr: ([127, 0, 0, 1], 1).into(), accepts_writes: true }));
+        core.doubtful.borrow_mut().insert(FILE);
+        for _ in 0..2 {
+            assert_eq!(completion(|done| core.sync(FILE, done)).await, Ok(()));
+            assert_eq!(core.write_losses.get(), 1);
+        }
+    });
+}
+
+#[test]
+fn a_truncation_that_waits_for_the_lease_ends_with_the_session() {
+    run(async {
+        let core = server();
+        let file = core.file(FILE);
+        file.lease.replace(super::table::Lease::Opening);
+        let outcome = truncate(&core, 0);
+        core.count_write_loss();
+        file.lease.replace(super::table::Lease::None);
+        core.start_open(&file);
+        assert_eq!(outcome.get(), Some(Err(Errno::EBUSY)));
+    });
+}
