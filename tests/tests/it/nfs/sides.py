@@ -11,11 +11,13 @@ import struct
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor, wait
+from ctypes import CDLL, c_long
 from pathlib import Path
 
 SCENE, SIDE, DIRECTORY, SHARE = *sys.argv[1:3], *map(Path, sys.argv[3:])
 OTHER = "mount" if SIDE == "nfs" else "nfs"
 MIB = 1 << 20
+PUNCH_HOLE = 3  # With FALLOC_FL_KEEP_SIZE.
 THREADS = ThreadPoolExecutor()
 
 
@@ -101,7 +103,7 @@ def operations():
         hole = os.lseek(file, 0, os.SEEK_HOLE)
         assert 2 * MIB <= hole < os.lseek(file, hole, os.SEEK_DATA) <= 1024 * MIB
         fails(errno.ENXIO, os.lseek, file, 1025 * MIB, os.SEEK_DATA)
-        assert os.system("fallocate --punch-hole --offset 5 --length 1M sparse") == 0
+        assert CDLL(None).fallocate(file, PUNCH_HOLE, c_long(5), c_long(MIB)) == 0
         assert os.copy_file_range(file, copy, 2 * MIB, 0, 3) == 2 * MIB
         os.posix_fallocate(copy, 0, 3 * MIB)
         for name in ("user.kept", "user.removed"):
