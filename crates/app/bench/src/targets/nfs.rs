@@ -65,15 +65,14 @@ pub fn lines(dir: &Path, size: u64, percent: usize) -> Result<Vec<Line>> {
     }
     let mut serve = Command::new(std::env::current_exe()?);
     let mut daemons = vec![start(serve.args(["nfs", "serve", "--listen", &server.to_string()]), server)?];
-    if nix::unistd::geteuid().is_root() && Command::new(GANESHA).arg("-v").output().is_ok() {
+    let has_ganesha = nix::unistd::geteuid().is_root() && Command::new(GANESHA).arg("-v").output().is_ok();
+    if let Some(ip) = ganesha_address().filter(|_| has_ganesha) {
         let (server, exported) = (free_address()?, mount.path.join("ganesha").canonicalize()?);
-        let bound_to = |ip| start_ganesha(&dir.canonicalize()?, &exported, ip, server);
-        // With an IPv4 address, release 4.3 listens on every interface. The mapped address needs a host with IPv6.
-        daemons.push(bound_to("::ffff:127.0.0.1").or_else(|_| bound_to("127.0.0.1"))?);
+        daemons.push(start_ganesha(&dir.canonicalize()?, &exported, ip, server)?);
         let cached = Some(exported);
         exports.push(Export { label: "nfs-ganesha", server, path: "/ganesha", is_version_3: false, cached });
     } else {
-        eprintln!("nfs-ganesha is not installed, or this is not root, so NFS is not compared with it");
+        eprintln!("NFS is not compared with nfs-ganesha: that needs it, root, and IPv6 or an empty network namespace");
     }
     compare(&exports, size, SMALL_FILES * percent / 100)
 }
@@ -172,6 +171,15 @@ async fn measure<M: Mounted>(export: &Export, load: Load, size: u64, file_count:
     nfs.unmount().await?;
     let is_large = matches!(load, Load::LargeWrites | Load::LargeReads);
     Ok(if is_large { size as usize / LARGE_SIZE } else { file_count } as f64 / seconds)
+}
+
+/// An address at which no other host reaches nfs-ganesha. Given one of IPv4, release 4.3 listens on every interface.
+fn ganesha_address() -> Option<&'static str> {
+    if std::net::TcpListener::bind("[::ffff:127.0.0.1]:0").is_ok() {
+        return Some("::ffff:127.0.0.1");
+    }
+    let has_no_routes = fs::read_to_string("/proc/net/route").ok()?.lines().nth(1).is_none();
+    has_no_routes.then_some("127.0.0.1")
 }
 
 fn start_ganesha(dir: &Path, exported: &Path, ip: &str, address: SocketAddr) -> Result<Daemon> {
