@@ -91,7 +91,14 @@ pub fn run(context: &Context, args: &BenchArgs) -> Result<Report> {
         lines.extend(block_lines(&dir, size)?);
     }
     if args.has_part(Part::Nfs) {
-        lines.extend(nfs::lines(&dir, size, args.scale.into())?);
+        match crate::files::Mount::new(&dir, None) {
+            Ok(mount) => lines.extend(nfs::lines(&dir, &mount, size, args.scale.into())?),
+            // The whole suite also runs on hosts without FUSE.
+            Err(error) if args.has_part(Part::Blocks) => {
+                eprintln!("NFS is not measured, for want of a mount: {error:#}")
+            }
+            Err(error) => return Err(error.context("NFS is measured beside a mount")),
+        }
     }
     report_of(&lines)
 }

@@ -49,8 +49,7 @@ struct Export {
 }
 
 /// `size` is that of the large file, and `percent` scales the number of small ones.
-pub fn lines(dir: &Path, size: u64, percent: usize) -> Result<Vec<Line>> {
-    let mount = Mount::new(dir, None).context("NFS is measured beside a mount; --part blocks needs none")?;
+pub fn lines(dir: &Path, mount: &Mount, size: u64, percent: usize) -> Result<Vec<Line>> {
     for name in ["four", "three", "ganesha"] {
         fs::create_dir(mount.path.join(name))?;
         fs::set_permissions(mount.path.join(name), PermissionsExt::from_mode(0o777))?;
