@@ -71,7 +71,7 @@ pub fn lines(dir: &Path, mount: &Mount, size: u64, percent: usize) -> Result<Vec
         let cached = Some(exported);
         exports.push(Export { label: "nfs-ganesha", server, path: "/ganesha", is_version_3: false, cached });
     } else {
-        eprintln!("NFS is not compared with nfs-ganesha: that needs it, root, and IPv6 or an empty network namespace");
+        eprintln!("NFS is not compared with nfs-ganesha: that needs it, root, and a host with an IPv6 address");
     }
     compare(&exports, size, SMALL_FILES * percent / 100)
 }
@@ -174,11 +174,9 @@ async fn measure<M: Mounted>(export: &Export, load: Load, size: u64, file_count:
 
 /// An address at which no other host reaches nfs-ganesha. Given one of IPv4, release 4.3 listens on every interface.
 fn ganesha_address() -> Option<&'static str> {
-    if std::net::TcpListener::bind("[::ffff:127.0.0.1]:0").is_ok() {
-        return Some("::ffff:127.0.0.1");
-    }
-    let has_no_routes = fs::read_to_string("/proc/net/route").ok()?.lines().nth(1).is_none();
-    has_no_routes.then_some("127.0.0.1")
+    // It resolves the mapped address only on a host that has an IPv6 address besides `::1`.
+    let (addresses, loopback) = (fs::read_to_string("/proc/net/if_inet6").ok()?, format!("{:032x}", 1));
+    addresses.lines().any(|line| !line.starts_with(&loopback)).then_some("::ffff:127.0.0.1")
 }
 
 fn start_ganesha(dir: &Path, exported: &Path, ip: &str, address: SocketAddr) -> Result<Daemon> {
