@@ -11,7 +11,7 @@ use std::net::{SocketAddr, TcpListener};
 use std::rc::Rc;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
+use tokio::net::{TcpSocket, TcpStream};
 use tokio::sync::Notify;
 
 pub const CLUSTER: ClusterId = ClusterId([7; 16]);
@@ -200,7 +200,10 @@ pub struct Raw {
 
 impl Raw {
     pub async fn connect(addr: SocketAddr) -> Raw {
-        Raw { stream: TcpStream::connect(addr).await.unwrap(), reader: FrameReader::new() }
+        let socket = TcpSocket::new_v4().unwrap();
+        // Left to itself, Linux grows the buffer to as much as 32 MiB, which hides that this end has stopped reading.
+        socket.set_recv_buffer_size(256 << 10).unwrap();
+        Raw { stream: socket.connect(addr).await.unwrap(), reader: FrameReader::new() }
     }
 
     /// With the handshake done.
