@@ -4,6 +4,7 @@ use super::{MIB, create};
 use crate::needs;
 use cairn_tests::api::Api;
 use cairn_tests::cluster::Cluster;
+use cairn_tests::hosts::{self, Fabric, Network};
 use cairn_tests::process::{self, HANGS, poll};
 use serde_json::json;
 use std::io::{Read, Write};
@@ -91,6 +92,12 @@ fn clients_that_are_too_slow_are_disconnected() {
 #[ignore = "soak"]
 fn schemathesis_finds_no_server_error() {
     needs!("schemathesis");
+    if !hosts::available(Fabric::Switch) {
+        return;
+    }
+    // No generated address can be reached from here, even by an operation that the lists below lack.
+    let network = Network::new(Fabric::Switch, &["alone"]).expect("make a network");
+    network.hosts()[0].enter().expect("enter the host");
     let cluster = Cluster::start(10 * HANGS);
     let api = Api::of(&cluster);
     let token = std::fs::read_to_string(cluster.dir().join("etc/api-token")).expect("read the token");
@@ -111,7 +118,11 @@ fn schemathesis_finds_no_server_error() {
     // It would download whole volumes.
     command.args(["--exclude-operation-id", "export_volume"]);
     // These would connect to a generated address, or have a generated program run.
-    for operation in ["add_peer", "register_with_manager", "add_ha_resource"] {
+    for operation in ["add_peer", "register_with_manager", "add_ha_resource", "update_sso", "run_member_command"] {
+        command.args(["--exclude-operation-id", operation]);
+    }
+    // These would use a generated path of this machine.
+    for operation in ["add_backup_target", "replace_backup_target", "place_service"] {
         command.args(["--exclude-operation-id", operation]);
     }
     // With ids that it has seen in responses, these would end the run's own token or take its servers away.
