@@ -58,10 +58,8 @@ impl Core {
         file.append_end.set(volume.size());
         file.has_remains.set(volume.has_remains() && !planted!("remains_stay_past_the_end"));
         file.clearance.note_new_lease();
-        if self.settings.is_stateless {
-            // What was read without the lease may lack the changes of its last holder.
-            file.attr_changing();
-        }
+        // What was read without the lease may lack the changes of its last holder.
+        file.attr_changing();
         file.holder.set(None);
         file.is_doubt_counted.set(false);
         file.knows_flags.set(false);
@@ -421,5 +419,29 @@ impl Core {
         } else {
             self.drop_if_unused(file);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::completion;
+    use crate::core::Settings;
+    use crate::snapshots::tests::{FILE, mount_with, open, run};
+
+    #[test]
+    fn times_that_were_read_before_a_lease_are_not_served_under_it() {
+        run(async {
+            let (world, core) = mount_with(Settings::default());
+            let mtime_ns = async || completion(|done| core.getattr(FILE, done)).await.unwrap().attr.mtime_ns;
+            // The file is in use without a lease, as while another mount writes to it.
+            core.add_handle(&core.file(FILE), false);
+            world.mtime_ns.set(1);
+            assert_eq!(mtime_ns().await, 1);
+            world.mtime_ns.set(2);
+            open(&core, FILE, libc::O_WRONLY).await;
+            assert_eq!(mtime_ns().await, 2);
+            world.mtime_ns.set(3);
+            assert_eq!(mtime_ns().await, 2, "what was read under the lease needs no further call");
+        });
     }
 }

@@ -48,6 +48,7 @@ pub(crate) struct World {
     is_borrowed: Cell<bool>,
     pending: RefCell<BTreeSet<SnapshotId>>,
     holder: Cell<Option<ClientId>>,
+    pub(crate) mtime_ns: Cell<u64>,
 }
 
 impl World {
@@ -139,6 +140,9 @@ impl Backend for Fake {
             MdsRequest::DirectorySnapshot(request) => {
                 let (step, reply) = self.0.answer(request);
                 (step, MdsReply::DirectorySnapshot(reply))
+            }
+            MdsRequest::GetAttr { inode } => {
+                (None, MdsReply::Attr(Attr { mtime_ns: self.0.mtime_ns.get(), ..attr(inode) }))
             }
             MdsRequest::SetAttr { inode, set } => {
                 (Some(if set.size.is_some() { "resize" } else { "report" }), MdsReply::Attr(attr(inode)))
