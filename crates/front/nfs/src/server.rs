@@ -167,9 +167,15 @@ impl Server {
             is_stateless: true,
             ..Settings::default()
         };
-        let small = cairn_vfs::small::Options { is_stateless: true, fail_on_no_space: true, ..Default::default() };
+        let log = Log::named("cairn-nfs");
+        let small = cairn_vfs::small::Options {
+            is_stateless: true,
+            fail_on_no_space: true,
+            log: log.clone(),
+            ..Default::default()
+        };
         let backend = Rc::clone(&backend).with_small_files(small).unwrap_or(backend);
-        let files = Core::new(backend, Log::default(), settings, std::sync::mpsc::channel().0);
+        let files = Core::new(backend, log, settings, std::sync::mpsc::channel().0);
         files.start_clock();
         let state = State::new(files, Some(handle.store()), port);
         state.reload().await?;

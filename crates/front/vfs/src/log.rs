@@ -14,6 +14,8 @@ pub struct Log {
     file: Option<Arc<Lines>>,
     repeats: Arc<Mutex<Repeats>>,
     silent: bool,
+    /// Who writes, if it is not a mount.
+    name: Option<&'static str>,
 }
 
 impl Log {
@@ -25,6 +27,11 @@ impl Log {
         let Some(path) = path else { return Ok(Self::default()) };
         let file = OpenOptions::new().create(true).append(true).open(path)?;
         Ok(Self { file: Some(Arc::new(Lines::to(file)?)), ..Self::default() })
+    }
+
+    /// Writes to standard error, under the name of a front end that is not a mount.
+    pub fn named(name: &'static str) -> Self {
+        Self { name: Some(name), ..Self::default() }
     }
 
     /// Says nothing.
@@ -45,11 +52,16 @@ impl Log {
         let ns = crate::convert::wall_ns();
         let mut repeats = self.repeats.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(text) = repeats.pass(ns, &text.to_string()) else { return };
-        let line = format!("{}.{:03} cairn-mount: {text}\n", ns / 1_000_000_000, ns / 1_000_000 % 1000);
+        let line = self.format(ns, &text);
         match &self.file {
             Some(file) => file.push(line),
             None => log::say(line),
         }
+    }
+
+    fn format(&self, ns: u64, text: &str) -> String {
+        let name = self.name.unwrap_or("cairn-mount");
+        format!("{}.{:03} {name}: {text}\n", ns / 1_000_000_000, ns / 1_000_000 % 1000)
     }
 
     /// Waits until everything is written, for a moment at most.
@@ -58,5 +70,16 @@ impl Log {
             Some(file) => file.drain(),
             None => log::drain(),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_line_names_its_front_end() {
+        assert_eq!(Log::default().format(1_002_000_000, "text"), "1.002 cairn-mount: text\n");
+        assert_eq!(Log::named("cairn-nfs").format(1_002_000_000, "text"), "1.002 cairn-nfs: text\n");
     }
 }

@@ -55,7 +55,9 @@ impl Access {
         let client = client.map_err(|error| Error::Waiting(format!("open a session for files: {error}")))?;
         let backend = Rc::new(ClientBackend::new(client.clone()));
         let local = Local { client: client.clone(), cluster: backend.cluster().clone() };
-        let options = small::Options { is_stateless: true, fail_on_no_space: true, ..Default::default() };
+        let log = Log::named("cairn-backup");
+        let options =
+            small::Options { is_stateless: true, fail_on_no_space: true, log: log.clone(), ..Default::default() };
         let backend: Rc<dyn Backend> = backend;
         let backend = Rc::clone(&backend).with_small_files(options).unwrap_or(backend);
         let settings = Settings {
@@ -64,7 +66,7 @@ impl Access {
             counts_blocks: true,
             ..Settings::default()
         };
-        let core = Core::new(backend, Log::default(), settings, std::sync::mpsc::channel().0);
+        let core = Core::new(backend, log, settings, std::sync::mpsc::channel().0);
         core.start_clock();
         let ((alive, dropped), closing) = (oneshot::channel::<()>(), Rc::clone(&core));
         cairn_env_real::spawn_local(async move {

@@ -1,6 +1,6 @@
 //! Clients, sessions, leases and the grace period (RFC 8881, sections 2.10 and 8). Nothing here does I/O.
 //!
-//! Time is the count of [`Registry::tick`], so no lease runs out while the server itself stands still.
+//! Time is the count of [`Registry::tick`], so no lease expires while the server itself is paused.
 
 mod files;
 mod locks;
