@@ -3,7 +3,7 @@
 
 use super::content::Content;
 use super::queries::{self, is_plain_name};
-use super::queue::{self, Change, Record, StepEnd};
+use super::queue::{self, Change, Record, SessionTie, StepEnd};
 use super::{Shared, leases, unexpected};
 use crate::backend::{Backend, CallDone};
 use cairn_env_real::clock::monotonic;
@@ -47,12 +47,16 @@ pub(super) fn make(shared: &Rc<Shared>, request: MdsRequest, done: CallDone) {
 }
 
 fn send_in_order(shared: &Rc<Shared>, request: MdsRequest, done: CallDone) {
-    let losses = shared.queue.borrow().losses;
+    let (losses, tie) = (shared.queue.borrow().losses, shared.queue.borrow().tie(&request));
     queue::after_commit(shared, move |shared| {
         // The name may be another client's by now, or its file may lack its content.
         let uses_name = request.takes_name() || matches!(request, MdsRequest::Rename { .. } | MdsRequest::Link { .. });
         if uses_name && shared.options.async_metadata && shared.queue.borrow().losses != losses {
             return done(Err(MdsError::Posix(libc::EIO)));
+        }
+        let refusal = shared.queue.borrow().refusal(tie);
+        if let Some(error) = refusal {
+            return done(Err(error));
         }
         let has_errors = shared.queue.borrow().has_errors();
         match request {
@@ -205,10 +209,11 @@ pub(super) fn set_attributes(
             }
             other => done(other.and_then(|other| Err(unexpected(other)))),
         });
+        let tie = shared.queue.borrow().tie(&MdsRequest::SetAttr { inode, set: set.clone() });
         let step = Step::SetAttr { inode, set, record: None };
         return match record {
             Some(_) => queue::push(shared, Change { at_ns, step, record, lease: None, end }),
-            None => queue::after_commit(shared, move |shared| send_step(shared, (at_ns, step), end)),
+            None => queue::after_commit(shared, move |shared| send_step(shared, (at_ns, step), tie, end)),
         };
     };
     let attr = Attr {
@@ -232,7 +237,11 @@ pub(super) fn set_attributes(
 }
 
 /// Sends a step in a batch of its own, for which the next one need not wait.
-fn send_step(shared: &Rc<Shared>, step: (u64, Step), end: StepEnd) {
+fn send_step(shared: &Rc<Shared>, step: (u64, Step), tie: SessionTie, end: StepEnd) {
+    let refusal = shared.queue.borrow().refusal(tie);
+    if let Some(error) = refusal {
+        return end(shared, Err(error));
+    }
     let owner = Rc::clone(shared);
     shared.send(SmallFileRequest::Batch(vec![step]), move |answer| {
         let outcome = answer.and_then(|reply| match reply {

@@ -11,8 +11,8 @@ use cairn_env_real::runtime;
 use cairn_export::packs::{NewRecord, Placed};
 use cairn_stdx::FixedMap;
 use cairn_types::{ClientId, Duration, InodeId, Instant};
-use cairn_wire::mds::MdsError;
 use cairn_wire::mds::small_files::{BATCH_MAX, SmallFileReply, SmallFileRequest, Step, StepDone, StorageClass};
+use cairn_wire::mds::{MdsError, MdsRequest};
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 
@@ -52,6 +52,12 @@ struct Sent {
     end: StepEnd,
 }
 
+/// The session in which a call was made, and its error if it must not go on in another.
+pub(super) struct SessionTie {
+    session_ends: u64,
+    refusal: Option<MdsError>,
+}
+
 type Waiter = Box<dyn FnOnce(&Rc<Shared>)>;
 
 /// See the module.
@@ -73,6 +79,8 @@ pub(super) struct Queue {
     pub losses: u64,
     /// The changes up to this number were made in a session that has ended.
     void_to: u64,
+    /// How many sessions have ended.
+    session_ends: u64,
     /// Since when records cannot be appended.
     failing_since: Option<Instant>,
     is_sending: bool,
@@ -126,6 +134,25 @@ impl Queue {
     /// True while a change that was deferred under the lease on this inode has not committed.
     pub fn rests_on(&self, inode: InodeId) -> bool {
         self.of_lease.contains_key(&inode)
+    }
+
+    /// Ties a call that begins to wait here to the present session.
+    pub fn tie(&self, request: &MdsRequest) -> SessionTie {
+        let refusal = match request.rests_on_session() {
+            true => Some(MdsError::SessionEnded(ClientId(0))),
+            false => request.takes_name().then_some(MdsError::NotSent(ClientId(0))),
+        };
+        SessionTie { session_ends: self.session_ends, refusal }
+    }
+
+    /// The error of a call whose session has ended while it waited, as if it had waited in the client.
+    pub fn refusal(&self, tie: SessionTie) -> Option<MdsError> {
+        tie.refusal.filter(|_| tie.session_ends != self.session_ends)
+    }
+
+    fn end_session(&mut self) {
+        self.void_to = self.queued;
+        self.session_ends += 1;
     }
 
     fn is_due(&self) -> bool {
@@ -191,9 +218,7 @@ pub(super) fn commit(shared: &Rc<Shared>, inode: InodeId, what: Commit, done: Do
 
 /// The session has ended, and with it the leases under which changes were deferred.
 pub(super) fn discard(shared: &Rc<Shared>) {
-    let mut queue = shared.queue.borrow_mut();
-    queue.void_to = queue.queued;
-    drop(queue);
+    shared.queue.borrow_mut().end_session();
     after_commit(shared, |_| ());
 }
 
@@ -321,5 +346,29 @@ fn finish(shared: &Rc<Shared>, sent: Vec<(Sent, Option<MdsError>)>, answer: Resu
         let Some((_, waiter)) = queue.waiters.pop_front_if(|(upto, _)| *upto <= ended) else { return };
         drop(queue);
         waiter(shared);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use cairn_wire::mds::SetAttr;
+
+    #[test]
+    fn a_truncation_or_unlink_that_waits_for_the_queue_ends_with_its_session() {
+        let set =
+            |size, mode| MdsRequest::SetAttr { inode: InodeId(5), set: SetAttr { size, mode, ..SetAttr::default() } };
+        let unlink = MdsRequest::UnlinkIn { parent: InodeId::ROOT, name: b"name".to_vec() };
+        let mut queue = Queue::default();
+        for (request, refusal) in [
+            (set(Some(0), None), Some(MdsError::SessionEnded(ClientId(0)))),
+            (unlink, Some(MdsError::NotSent(ClientId(0)))),
+            (set(None, Some(0o600)), None),
+        ] {
+            let old = queue.tie(&request);
+            queue.end_session();
+            assert_eq!(queue.refusal(old), refusal);
+            assert_eq!(queue.refusal(queue.tie(&request)), None);
+        }
     }
 }
