@@ -3,6 +3,9 @@
 //! A successor may have served the same calls since, and their locks may have passed on. So no write that began before
 //! goes on under a new lease. Its client is told to repeat it.
 
+#[cfg(test)]
+mod tests;
+
 use cairn_types::InodeId;
 use cairn_vfs::core::Core;
 use cairn_vfs::{Errno, completion};

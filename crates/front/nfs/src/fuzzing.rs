@@ -7,7 +7,7 @@ use cairn_types::InodeId;
 use cairn_vfs::core::Core;
 use std::rc::Rc;
 
-fn export() -> ExportRecord {
+pub(crate) fn export() -> ExportRecord {
     let (path, root, networks) = ("/".to_owned(), InodeId::ROOT.0, Vec::new());
     let (read_only, root_squash, privileged_ports) = (false, false, false);
     ExportRecord { id: 1, path, root, secret: [1; 16], networks, read_only, root_squash, privileged_ports }

@@ -302,6 +302,11 @@ impl Core {
         self.write_losses.set(self.write_losses.get() + 1);
     }
 
+    /// True when the successor of a stateless front end may have served a call that began at these `losses`.
+    pub(crate) fn may_be_superseded(&self, losses: u64) -> bool {
+        self.settings.is_stateless && self.write_losses.get() != losses
+    }
+
     /// Calls the metadata servers.
     pub fn call(
         self: &Rc<Self>,

@@ -139,10 +139,13 @@ fn send_again(core: &Rc<Core>, request: MdsRequest, retries: u32, done: CallDone
     if retries == 0 {
         return core.backend.call(request, done);
     }
-    let (owner, again) = (Rc::clone(core), request.clone());
+    let (owner, again, losses) = (Rc::clone(core), request.clone(), core.write_losses.get());
     let then = move |answer| match answer {
         Err(MdsError::Posix(libc::EDQUOT)) => cairn_env_real::runtime::spawn(async move {
             cairn_env_real::runtime::sleep(RETRY_PAUSE).await;
+            if owner.may_be_superseded(losses) {
+                return done(Err(MdsError::Posix(libc::EBUSY)));
+            }
             send_again(&owner, again, retries - 1, done);
         }),
         answer => done(answer),

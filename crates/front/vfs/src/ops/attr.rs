@@ -204,7 +204,7 @@ impl Core {
         let finish = move |core: &Rc<Self>, _, done| core.set_attributes(inode, rest, done);
         // The successor of a stateless front end may have carried it out, and later writes too.
         let losses = self.write_losses.get();
-        let is_late = move |core: &Self| core.settings.is_stateless && core.write_losses.get() != losses;
+        let is_late = move |core: &Self| core.may_be_superseded(losses);
         let again = move |core: &Rc<Self>, done: Done<Stat>| match is_late(core) {
             true => done(Err(Errno::EBUSY)),
             false => core.set_under(fences, inode, repeated, done),

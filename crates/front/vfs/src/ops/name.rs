@@ -263,7 +263,12 @@ impl Core {
 
     /// Makes a call that takes this name from whatever has it.
     fn remove(self: &Rc<Self>, (parent, name): (InodeId, Vec<u8>), request: MdsRequest, done: Done<()>) {
+        let losses = self.write_losses.get();
         self.guard(parent, name.clone(), move |core, guarded| {
+            // By now the name may belong to another file.
+            if core.may_be_superseded(losses) {
+                return done(Err(Errno::EBUSY));
+            }
             let (changes, tells_parent) = (core.changes.get(), matches!(request, MdsRequest::UnlinkIn { .. }));
             core.call(request.clone(), move |core, result| {
                 core.quotas.removed_at.set(Some(core.now_tick.get()));
@@ -283,6 +288,7 @@ impl Core {
                         core.lacks_unlink_in.set(true);
                         core.unlink(parent, name, done);
                     }
+                    Err(MdsError::NotSent(_)) if core.settings.is_stateless => done(Err(Errno::EBUSY)),
                     // The session that keeps the file has ended: the next one is to keep it first.
                     Err(MdsError::NotSent(_)) => core.remove((parent, name), request, done),
                     result => done(result.map(|_| ()).map_err(|error| core.refused(&error))),

@@ -1,0 +1,165 @@
+//! A server whose session ends in the middle of a call, before each of its requests to the metadata servers in turn.
+
+use crate::client::{Call, Client, Error, Reply, Transport, status};
+use crate::fuzzing::{export, handle};
+use crate::server::State;
+use crate::{Endpoint, Link};
+use cairn_types::{ClientId, InodeId, VolumeId};
+use cairn_vfs::backend::{Backend, CallDone, OpenDone, Volume};
+use cairn_vfs::core::{Core, Settings};
+use cairn_vfs::log::Log;
+use cairn_wire::mds::{Attr, InodeKind, LeaseGrant, LeaseMode, MdsError, MdsReply, MdsRequest};
+use nfs3_types::nfs3::{NFS_PROGRAM, PROGRAM};
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+
+const FILE: InodeId = InodeId(5);
+const OTHER_FILE: InodeId = InodeId(6);
+
+#[derive(Default)]
+struct Cluster {
+    /// The session ends after it has served so many more requests.
+    requests_left: Cell<Option<u32>>,
+    listeners: RefCell<Vec<Box<dyn Fn()>>>,
+    removal_count: Cell<u32>,
+    /// A quota refuses the next rename, and then the session ends.
+    is_over_quota: Cell<bool>,
+}
+
+impl Cluster {
+    fn end_session(&self) {
+        self.listeners.borrow().iter().for_each(|notify| notify());
+    }
+}
+
+fn attr(inode: InodeId) -> MdsReply {
+    MdsReply::Attr(Attr {
+        inode,
+        kind: if inode == InodeId::ROOT { InodeKind::Directory } else { InodeKind::File },
+        mode: 0o755,
+        uid: 0,
+        gid: 0,
+        nlink: 1,
+        size: 0,
+        allocated: 0,
+        rdev: 0,
+        atime_ns: 1,
+        mtime_ns: 1,
+        ctime_ns: 1,
+    })
+}
+
+impl Backend for Cluster {
+    fn call(&self, request: MdsRequest, done: CallDone) {
+        let has_ended = self.requests_left.get() == Some(0);
+        self.requests_left.update(|left| left?.checked_sub(1));
+        if has_ended {
+            self.end_session();
+        }
+        if matches!(request, MdsRequest::Rename { .. }) && self.is_over_quota.take() {
+            done(Err(MdsError::Posix(libc::EDQUOT)));
+            return self.end_session();
+        }
+        // As with the real client, a read goes on in the next session, and a removal returns to its caller.
+        done(match request {
+            MdsRequest::GetAttr { inode } => Ok(attr(inode)),
+            MdsRequest::Lookup { .. } => Ok(attr(FILE)),
+            MdsRequest::OpenHandle { .. } => Ok(MdsReply::Done),
+            _ if request.takes_name() && has_ended => Err(MdsError::NotSent(ClientId(1))),
+            _ if request.takes_name() => {
+                self.removal_count.update(|count| count + 1);
+                // An end of the session after the removal is of no interest.
+                self.requests_left.update(|left| left.map(|_| u32::MAX));
+                Ok(MdsReply::Done)
+            }
+            other => panic!("{other:?}"),
+        });
+    }
+
+    fn open(&self, _: VolumeId, _: LeaseMode, _: OpenDone) {
+        unreachable!("no content is used")
+    }
+
+    fn adopt(&self, _: LeaseGrant) -> Rc<dyn Volume> {
+        unreachable!("nothing is created")
+    }
+
+    fn on_session_end(&self, notify: Box<dyn Fn()>) {
+        self.listeners.borrow_mut().push(notify);
+    }
+}
+
+impl Transport for Link {
+    async fn call(&self, record: &[u8]) -> Option<Vec<u8>> {
+        Some(Link::call(self, record.to_vec()).await)
+    }
+}
+
+async fn connect(cluster: Rc<Cluster>) -> Client<Link> {
+    let settings = Settings { is_stateless: true, ..Settings::default() };
+    let files = Core::new(cluster, Log::silent(), settings, std::sync::mpsc::channel().0);
+    // While any file is open, the file logic makes a lookup of its own before a removal.
+    files.add_handle(&files.file(OTHER_FILE), false);
+    let state = State::new(files, None, crate::PORT_DEFAULT);
+    state.exports.borrow_mut().insert(export().id, Rc::new(export()));
+    let client = Client::new(Endpoint(Rc::new(state)).connect(([127, 0, 0, 1], 700).into()), "client", 1);
+    client.connect().await.unwrap();
+    client.reclaim_complete().await.unwrap();
+    client
+}
+
+fn check(remove: impl AsyncFn(&Client<Link>) -> Result<(), Error>) {
+    let test = async {
+        for served in 0.. {
+            let cluster = Rc::new(Cluster::default());
+            let client = connect(Rc::clone(&cluster)).await;
+            cluster.requests_left.set(Some(served));
+            let outcome = async || (remove(&client).await, cluster.removal_count.get());
+            let first = outcome().await;
+            if cluster.requests_left.get().is_some() {
+                assert_eq!(first, (Ok(()), 1));
+                assert!(served >= 3, "the session has ended at both lookups and at the removal");
+                return;
+            }
+            // NFS3ERR_JUKEBOX has the same number.
+            assert_eq!(first, (Err(Error::Status(status::DELAY)), 0), "after {served} requests");
+            assert_eq!(outcome().await, (Ok(()), 1), "repeated after {served} requests");
+        }
+    };
+    cairn_env_real::block_on_local(test).unwrap();
+}
+
+/// A call of version 3 whose arguments are names in the root.
+async fn call(client: &Client<Link>, procedure: NFS_PROGRAM, names: &[&str]) -> Result<(), Error> {
+    let call = Call::new(1, [PROGRAM, 3, procedure as u32], 0);
+    let call = names.iter().fold(call, |call, name| call.with(&[&handle(InodeId::ROOT), name]));
+    match Reply::accepted(client.transport.call(call.0).await)?.u32()? {
+        0 => Ok(()),
+        status => Err(Error::Status(status)),
+    }
+}
+
+#[test]
+fn an_unlink_does_not_go_on_in_the_next_session() {
+    check(async |client| call(client, NFS_PROGRAM::NFSPROC3_REMOVE, &["old"]).await);
+    check(async |client| client.remove(&handle(InodeId::ROOT), "old").await);
+}
+
+#[test]
+fn a_rename_does_not_go_on_in_the_next_session() {
+    check(async |client| call(client, NFS_PROGRAM::NFSPROC3_RENAME, &["old", "new"]).await);
+}
+
+#[test]
+fn a_rename_that_a_quota_refused_is_not_repeated_in_the_next_session() {
+    let test = async {
+        let cluster = Rc::new(Cluster::default());
+        let client = connect(Rc::clone(&cluster)).await;
+        // Only a call that follows a removal is repeated.
+        call(&client, NFS_PROGRAM::NFSPROC3_REMOVE, &["other"]).await.unwrap();
+        cluster.is_over_quota.set(true);
+        let outcome = call(&client, NFS_PROGRAM::NFSPROC3_RENAME, &["old", "new"]).await;
+        assert_eq!((outcome, cluster.removal_count.get()), (Err(Error::Status(status::DELAY)), 1));
+    };
+    cairn_env_real::block_on_local(test).unwrap();
+}
