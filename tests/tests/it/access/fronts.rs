@@ -219,6 +219,17 @@ impl Server {
         }
     }
 
+    /// Stops a front end that has lost volumes to another writer. A vhost server must end with an error exactly if it
+    /// had unflushed writes then, which depends on whether it was idle before the pause.
+    pub fn stop_after_loss(&mut self) {
+        let (Front::Vhost, Processes::One(daemon)) = (self.front, &mut self.processes) else { return self.stop() };
+        self.disks.clear();
+        process::signal(daemon.child.id(), libc::SIGTERM);
+        let (code, log) = (daemon.wait(), daemon.log());
+        assert_eq!(code, Some(log.contains("with unflushed writes lost their lease").into()), "{log}");
+        self.processes = Processes::Stopped;
+    }
+
     pub fn stop(&mut self) {
         if let Processes::Remote(remote) = &self.processes {
             return remote.call(Call::Stop);

@@ -135,7 +135,7 @@ impl<'a> Row<'a> {
         if front == Front::Nbd {
             self.server.connect();
         } else if events.iter().any(must_fail) {
-            self.server.stop();
+            self.server.stop_after_loss();
             self.server.run();
         }
         // Writes that are not repeated are in doubt once another client has had the lease, so one flush may fail.
