@@ -15,8 +15,17 @@ const READY: &str = "mounted";
 /// The control group of the mounts, below the root of the unified hierarchy.
 const CGROUP: &str = "cairn-csi-mounts";
 /// The mount options of a class that apply to a file volume. The others are those of ext4 and XFS.
-const OPTIONS: [&str; 8] =
-    ["async-metadata", "context", "fail-on-nospace", "lease-wait", "local-locks", "noexec", "sync", "threads"];
+const OPTIONS: [&str; 9] = [
+    "async-metadata",
+    "context",
+    "fail-on-nospace",
+    "lease-wait",
+    "local-locks",
+    "noexec",
+    "ro-on-lost-lock",
+    "sync",
+    "threads",
+];
 
 /// Starts and ends mounts.
 #[derive(Debug)]
