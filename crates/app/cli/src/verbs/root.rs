@@ -40,8 +40,8 @@ pub enum Verb {
     /// Manages snapshots of block volumes.
     #[command(subcommand, add = Heading::Common("Manages snapshots of volumes"))]
     Snapshot(snapshot::SnapshotVerb),
-    /// Backs volumes up to S3 buckets and directories, and restores them.
-    #[command(subcommand, add = Heading::Common("Backs volumes up, and restores them"))]
+    /// Backs up volumes, directories and buckets to S3 or a directory, and restores them.
+    #[command(subcommand, add = Heading::Common("Backs up volumes, directories and buckets"))]
     Backup(backups::BackupCommand),
     /// Mounts the cluster's file system.
     #[command(add = Heading::Common("Mounts the cluster's file system"))]
@@ -138,7 +138,7 @@ pub enum Verb {
     /// Places the console, gateways and bridges on hosts.
     #[command(subcommand, add = CLUSTER)]
     Service(hosts::service::ServiceCommand),
-    /// Keeps virtual machines, portals, addresses and scripts running when a host fails.
+    /// Keeps virtual machines, portals, addresses, units and scripts running when a host fails.
     #[command(subcommand, add = CLUSTER)]
     Ha(ha::Ha),
     /// Shows the release level of the cluster and of each node, restarts the hosts in turn, or completes an upgrade.
