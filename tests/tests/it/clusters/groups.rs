@@ -11,7 +11,10 @@ const B: &str = "quickstart2";
 /// Writes rising numbers to two disks, always to `root` first, until `is_over`.
 fn count_on_both_disks(site: &Site<'_>, is_over: impl Fn() -> bool) {
     let mut disks = ["root", "data"].map(|name| site.attach(name));
-    for number in (1u64..).take_while(|_| !is_over()) {
+    // An earlier writer's count goes on, or a point between the first two writes would look torn.
+    let mut last = [0; 8];
+    disks[1].nbd.read_at(&mut last, 0).expect("read");
+    for number in (u64::from_le_bytes(last) + 1..).take_while(|_| !is_over()) {
         disks.iter_mut().for_each(|disk| disk.nbd.write_durable_at(&number.to_le_bytes(), 0).expect("write"));
         process::pause();
     }
