@@ -18,6 +18,8 @@ pub const PROFILE: &str = "tested";
 pub const FEATURES: &str = "cairn-sim/planted,cairn-nbd/planted";
 /// Tests that run in addition to one per core. Most system tests spend their time waiting for timeouts and leases.
 const WAITING_TESTS: usize = 7;
+/// The same at full size, where tests wait less, and one with several clusters takes up to 8 GiB of disk.
+const WAITING_SOAK_TESTS: usize = 2;
 
 /// The steps that have ended, with their seconds.
 static TIMES: Mutex<Vec<(String, f64)>> = Mutex::new(Vec::new());
@@ -150,7 +152,8 @@ fn require_nextest() -> Outcome {
 
 /// `cargo nextest run` on what has been built, with a profile of `.config/nextest.toml`.
 pub fn nextest(root: &Path, profile: &str, limits: HangLimits) -> Result<Command, String> {
-    let threads = std::thread::available_parallelism().map_or(1, usize::from) + WAITING_TESTS;
+    let waiting = if profile == "soak" { WAITING_SOAK_TESTS } else { WAITING_TESTS };
+    let threads = std::thread::available_parallelism().map_or(1, usize::from) + waiting;
     let mut command = plain_cargo();
     command.args(["nextest", "run", "--cargo-profile", PROFILE, "--workspace", "--tests", "--features", FEATURES]);
     command.arg("--config-file").arg(crate::order::config(root, limits)?);
