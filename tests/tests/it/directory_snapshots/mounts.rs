@@ -373,6 +373,8 @@ fn a_mount_defers_creates_in_a_root_but_not_its_removal() {
     let deferring = Mount::new(&mut cluster, "root-deferring", "async-metadata");
     let (root, beside) = (deferring.dir.join("root"), cluster.work_dir().join("beside"));
     [&root, &beside].into_iter().for_each(|dir| fs::create_dir(dir).expect("mkdir"));
+    // Others do not see a deferred `mkdir` whose lease has run out.
+    File::open(&deferring.dir).and_then(|dir| dir.sync_all()).expect("fsync");
     snapshot(&cluster, "create", "s");
     let next_inode = |dir: &Path| {
         let number = File::create_new(dir.join("f")).and_then(|file| file.metadata()).expect("create").ino();
