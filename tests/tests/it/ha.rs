@@ -244,7 +244,7 @@ fn the_api_manages_resources_of_a_quickstart_which_touches_no_watchdog_or_interf
     admin.post("/ha/resources", json!({"name": "x", "kind": {"type": "script", "script": "/bin/sh"}})).expect(400);
     admin.post("/ha/resources", new).expect(201);
     wait_for("groups", "running");
-    let page = viewer.get_root("/metrics").text;
+    let page = crate::metrics::page_with(&viewer, "cairn_cluster_ha_groups");
     assert!(page.contains("cairn_cluster_ha_groups{state=\"running\"} 1"), "{page}");
     operator.post("/ha/resources/idle/move", json!({})).expect(409);
     operator.post("/ha/resources/idle/stop", json!({})).expect(200);

@@ -6,6 +6,7 @@ mod prometheus;
 
 use cairn_metrics::{Counter, Report, Source, gauge};
 use cairn_service::Handle;
+use cairn_tests::api::Api;
 use cairn_tests::cluster::Cluster;
 use cairn_tests::process::{HANGS, poll};
 use cairn_wire::mds::services::{ServiceReply, ServiceRequest};
@@ -18,6 +19,17 @@ pub fn reports(handle: &Handle) -> BTreeMap<Source, Report> {
     let decode =
         |it: &cairn_wire::mds::services::Report| Some((Source::parse(&it.source)?, Report::decode(&it.body).ok()?));
     reports.iter().map(|it| decode(it).expect("a report of this release")).collect()
+}
+
+/// The first page of `/metrics` that has a sample of `family`, whatever its value. A page leaves out the sources that
+/// answer late, and nearly all of them while the last collection in the background was late.
+#[track_caller]
+pub fn page_with(api: &Api, family: &str) -> String {
+    poll(&format!("{family} has a sample"), HANGS, || {
+        let reply = api.get_root("/metrics");
+        assert_eq!(reply.status, 200, "{}", reply.text);
+        Some(reply.text).filter(|page| page.lines().any(|line| line.split(['{', ' ']).next() == Some(family)))
+    })
 }
 
 #[test]

@@ -41,7 +41,7 @@ fn a_dead_gateway_among_several_raises_an_alert_until_it_returns_or_is_forgotten
     gateways.iter().for_each(|(kind, _)| assert!(cluster.stop_by_hand(kind).success()));
     gateways.into_iter().for_each(|gateway| drop(wait_for_alert(&api, &id(gateway))));
     assert_eq!(api.list("/alerts").len(), gateways.len());
-    let page = api.get_root("/metrics").text;
+    let page = crate::metrics::page_with(&api, "cairn_alerts");
     assert!(
         page.contains(&format!("cairn_alert_active{{alert=\"{}\",rule=\"gateway-down\"", id(gateways[0]))),
         "{page}"

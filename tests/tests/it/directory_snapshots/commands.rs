@@ -160,7 +160,7 @@ fn browse_and_restore(admin: &Api, dir: &Path, root: &str) {
     assert!(viewer.get(&route("")).expect(200)["kept_files"].as_u64() > Some(0));
     assert!(viewer.list("/directory-snapshots").iter().any(|it| it["path"] == root && it["kept_bytes"].is_null()));
     viewer.get(&route("/files")).expect_problem(403, "forbidden");
-    let page = admin.get_root("/metrics").text;
+    let page = crate::metrics::page_with(admin, "cairn_directory_snapshots");
     let count = page.lines().find_map(|line| line.strip_prefix("cairn_directory_snapshots ")?.parse::<f64>().ok());
     assert!(count >= Some(1.0), "{page}");
 

@@ -197,7 +197,7 @@ fn directories_and_quotas_are_managed_through_the_api() {
     let expected = json!({"path": path, "quota_bytes": MIB, "quota_files": 5, "used_bytes": BLOCK, "used_files": 1, "counting": false});
     assert_eq!(quota, expected);
     assert!(api.list("/quotas").contains(&expected));
-    let page = Api::of(&cluster).get_root("/metrics").text;
+    let page = crate::metrics::page_with(&Api::of(&cluster), "cairn_directory_quotas");
     assert!(page.contains(&format!("cairn_directory_used_bytes{{path=\"{path}\"}} 4096")), "{page}");
 
     let viewer = Api::of(&cluster).with_role("viewer");

@@ -86,11 +86,16 @@ fn another_instance_stores_what_a_killed_writer_had_not() {
 fn figures_are_streamed_and_bad_queries_are_refused() {
     let cluster = Cluster::shared();
     let api = Api::of(&cluster).with_role("viewer");
-    let disks = api.get("/metrics/current?scope=disk").expect(200);
+    // There are no figures while the last collection in the background was late.
+    let current = |query: &str| {
+        let route = format!("/metrics/current?{query}");
+        poll("figures are collected", HANGS, || Some(api.get(&route)).filter(|reply| reply.status != 503))
+    };
+    let disks = current("scope=disk").expect(200);
     assert_eq!(disks["items"].as_array().map(Vec::len), Some(4), "{disks}");
     assert_eq!(disks["items"][0]["take_overs"], Value::Null);
     poll("a metadata server reports its take-overs", HANGS, || {
-        api.get("/metrics/current?scope=mds").expect(200)["items"][0]["take_overs"].as_u64()
+        current("scope=mds").expect(200)["items"][0]["take_overs"].as_u64()
     });
     let id = disks["items"][0]["id"].as_str().expect("an id");
     let mut stream = api.stream(&format!("/metrics/stream?scope=disk&id={id}"));
@@ -99,9 +104,9 @@ fn figures_are_streamed_and_bad_queries_are_refused() {
         (&first["id"], &second["capacity_bytes"]),
         (&disks["items"][0]["id"], &disks["items"][0]["capacity_bytes"])
     );
+    current("scope=disk&id=7").expect(404);
     for (query, status) in [
         ("current?scope=rack", 400),
-        ("current?scope=disk&id=7", 404),
         ("stream?scope=volume&id=none", 404),
         ("history?scope=disk", 400),
         ("history?scope=disk&id=x", 400),

@@ -346,7 +346,8 @@ fn a_policy_keeps_its_count_and_alerts_tell_of_late_and_damaged_backups() {
     done(&cluster, "job wait");
     let ids = Vec::from_iter(operator.list("/backup-targets/nas/backups").iter().map(|it| text(&it["id"])));
     assert!(ids.len() == 3 && ids[2] == manual && !ids.contains(&oldest), "{ids:?}");
-    assert!(admin.get_root("/metrics").text.contains(r#"cairn_backup_failing{target="nas",volume="a"} 0"#));
+    let page = crate::metrics::page_with(&admin, "cairn_backup_failing");
+    assert!(page.contains(r#"cairn_backup_failing{target="nas",volume="a"} 0"#), "{page}");
     refused(&cluster, "backup target remove nas", 1, "backup policy p uses");
 
     let alert = |rule: &str| admin.list("/alerts").into_iter().find(|it| it["rule"] == rule);
