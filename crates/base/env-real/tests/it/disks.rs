@@ -124,6 +124,8 @@ fn a_block_device_that_somebody_uses_is_refused_by_name_of_its_user() {
     }
     let refused = open().map(drop).map_err(|error| error.to_string());
     assert!(works(Command::new("umount").arg(&place)));
+    // Another test may have copied the mount into a new namespace. Removing the mount point detaches every copy.
+    std::fs::remove_dir(&place).unwrap();
     let refused = refused.unwrap_err();
     assert!(refused.contains(&format!("is mounted on {}", place.display())), "{refused}");
     let mine = open().unwrap();
