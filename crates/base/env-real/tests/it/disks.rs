@@ -74,9 +74,12 @@ fn disks_can_be_added_to_a_running_process() {
 fn a_disk_is_free_again_when_its_reactor_is_gone() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("disk");
+    // A zero fill that the disk stalls would keep the lock beyond the reactor's end, by design.
+    let options = DiskOptions { create_size: Some(SIZE), fill_ahead: 0, ..DiskOptions::default() };
     for round in 0..3u8 {
         run(async {
-            let host = Host::start(identity(CLIENT), ReactorOptions::default(), vec![open(&path)], Echo::default());
+            let disk = Disk::open_file(&path, options.clone()).unwrap();
+            let host = Host::start(identity(CLIENT), ReactorOptions::default(), vec![disk], Echo::default());
             ask(&host, 0, 1, DiskOp::Read { offset: 0, len: 4096 });
             assert_eq!(answer(&host).await.unwrap()[0], round);
             ask(&host, 0, 2, DiskOp::Write { offset: 0, bufs: vec![Buf::copy_from(&[round + 1; 4096])] });
