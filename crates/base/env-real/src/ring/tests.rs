@@ -264,6 +264,11 @@ fn conformance(ring_over: fn(Disk) -> Ring, options: DiskOptions, path: &Path) {
         }
         // Fills of the background may still be under way; nothing else is.
         ring.slots.iter().filter_map(|slot| slot.op.as_ref()).for_each(|op| assert!(matches!(op.work, Work::Fill)));
+        // Dropping the ring waits for them only briefly, and then keeps the lock.
+        while ring.disks[0].in_flight > 0 {
+            ring.wait();
+            assert!(ring.collect().is_empty());
+        }
     }
     let mut bytes = Vec::new();
     File::open(path).unwrap().read_to_end(&mut bytes).unwrap();
