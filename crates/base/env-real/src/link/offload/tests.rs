@@ -365,6 +365,8 @@ fn only_a_deep_queue_starts_a_measurement_and_a_link_returns_when_its_traffic_en
         while !near.is_offloaded() {
             exchange(DEPTH_MIN).await;
         }
+        // The signal of the last deep queue would start another measurement, which would count the shallow one.
+        is_loaded();
         until(|| !near.is_offloaded()).await;
         exchange(DEPTH_MIN - 1).await;
         assert!(!near.is_offloaded());
