@@ -161,8 +161,10 @@ fn a_real_cluster_behaves_as_posix() {
 #[test]
 fn a_real_cluster_keeps_what_random_operations_leave() {
     let cluster = RealCluster::start();
-    fsx::run_on(31, || cluster.mount(""), 0, 900);
-    fsx::run_on(32, || cluster.mount(""), libc::O_DIRECT, 300);
+    // An unmount does not wait out a stalled disk. Its lease then stays until its session expires.
+    let mount = || cluster.mount("lease-wait=600");
+    fsx::run_on(31, mount, 0, 900);
+    fsx::run_on(32, mount, libc::O_DIRECT, 300);
 }
 
 #[test]
