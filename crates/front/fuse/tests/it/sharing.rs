@@ -573,7 +573,9 @@ fn many_files_open_since_an_earlier_session_are_kept_a_few_at_a_time() {
 
 #[test]
 fn a_removed_file_is_freed_although_it_was_closed_during_an_open_that_failed() {
-    let Some((cluster, a, b)) = two("lease-wait=1,threads=1") else { return };
+    let cluster = Cluster::start(11);
+    let Some(a) = TestMount::new(&cluster, "lease-wait=1,threads=1") else { return };
+    let b = TestMount::new(&cluster, "lease-wait=600,threads=1").expect("a second mount");
     let (here, there) = (a.path().join("f"), b.path().join("f"));
     let inodes = cluster.inodes();
     fs::write(&here, b"text").expect("write");
