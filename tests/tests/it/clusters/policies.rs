@@ -23,7 +23,7 @@ fn a_missing_directory_fails_alone(site: &Site<'_>) {
     let left = site.done("directory snapshot list /srv/a,b");
     let newest = run["created"][0].as_str().and_then(|it| it.strip_prefix("/srv/a,b@")).expect("a new snapshot");
     assert!(left.contains("mine") && left.contains(newest) && left.matches("auto-files-").count() == 1, "{left}");
-    let metrics = api.get_root("/metrics").text;
+    let metrics = crate::metrics::page_with(&api, "cairn_policy_failing");
     assert!(metrics.contains("cairn_policy_failing{policy=\"files\"} 1"));
     assert!(metrics.contains("cairn_policy_directory_failing{policy=\"files\",path=\"/srv/a,b\"} 0"));
     site.refused("policy create nested --keep daily=1 --directory /srv", "only one of them can have snapshots");
@@ -90,7 +90,9 @@ fn a_policy_cuts_groups_keeps_its_count_and_copies_to_a_tier_and_a_peer() {
     assert_eq!(a.json("volume info other.tier1")["tier"], 1);
     a.assert_content(&format!("other.tier1@{}", copies[1]), &small);
     a.assert_locked("other.tier1");
-    assert!(api.get_root("/metrics").text.contains("cairn_policy_volumes{policy=\"gold\"} 2"));
+    assert!(
+        crate::metrics::page_with(&api, "cairn_policy_volumes").contains("cairn_policy_volumes{policy=\"gold\"} 2")
+    );
 
     a_missing_directory_fails_alone(&a);
 

@@ -29,7 +29,8 @@ fn a_virtual_machine_is_replicated_tested_failed_over_by_force_and_failed_back()
     assert_eq!((b.snapshots("root").len(), a.snapshots("root").len()), (2, 1));
     assert_eq!(b.snapshots("root").last(), b.snapshots("data").last());
     assert_eq!(b.json("volume info root")["global_id"], a.json("volume info root")["global_id"]);
-    assert!(b.api().get_root("/metrics").text.contains("cairn_replication_age_seconds{volume=\"root\""));
+    let metrics = crate::metrics::page_with(&b.api(), "cairn_replication_age_seconds");
+    assert!(metrics.contains("cairn_replication_age_seconds{volume=\"root\""));
     b.assert_locked("root");
     b.refused("snapshot create root mine", "is locked");
 
