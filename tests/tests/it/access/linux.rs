@@ -36,11 +36,13 @@ fn kernel_devices_keep_every_kind_of_volume_through_every_event() {
         listener.local_addr().expect("an address").port()
     );
     let mut command = Command::new(program);
+    command.env("GUEST_MEBIBYTES", "3072");
     command.env("GUEST_SECONDS", limit.as_secs().to_string()).arg("--share").arg(share).arg("--").arg(commands);
     std::thread::scope(|scope| {
         scope.spawn(|| command.status().expect("run the guest"));
         let sites = Sites { guest: Some(listener), ..Sites::at(share) };
         meet_first_bridge(&sites, &selected(&Front::WITH_KERNEL), || servers.start_bridges());
-        run_table(&sites, &Front::WITH_KERNEL);
+        // One row at a time: an emulated guest with all their servers can be too slow to keep its sessions.
+        selected(&Front::WITH_KERNEL).into_iter().for_each(|front| run_table(&sites, &[front]));
     });
 }
