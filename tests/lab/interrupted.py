@@ -25,7 +25,11 @@ UPGRADE_POINTS = [
     ": restart cairn-mgmt@",
     ": restart cairn-ha-agent@",
 ]
-RUNNING = "systemctl list-units --plain --no-legend --state=running,mounted,failed 'cairn-*' 'mnt-*' | cut -d' ' -f1"
+# Timers are left out: one counts as running whenever it has just fired.
+RUNNING = (
+    "systemctl list-units --plain --no-legend --type=service,mount --state=running,mounted,failed 'cairn-*' 'mnt-*'"
+    " | cut -d' ' -f1"
+)
 
 
 def state(site: Site) -> list[object]:
