@@ -264,6 +264,12 @@ fn is_restored(release: Release, name: &str) {
     needs!("tar", "xz");
     needs_fuse!();
     let mut fixture = Fixture::unpack(&release.file(name));
+    // Release 0.3.0 counted the headers of layers as used. These are the chunks that the fixture has written to.
+    for (volume, chunk_count) in [("clone", 0), ("layered", 5)] {
+        if let Some(used) = fixture.expected.pointer_mut(&format!("/commands/volume info {volume}/used")) {
+            *used = json!(chunk_count << 20);
+        }
+    }
     let words = ["recover-metadata", "-r", "restored", "-a", &fixture.addrs[0], "--from-backup", "metadata.backup"];
     fixture.node.done(&[&words[..], &["cs1", "cs2", "cs3.scan"]].concat());
     fixture.mds = vec!["restored"];
