@@ -63,7 +63,15 @@ fn front_ends_told_to_stop_without_a_cluster_end_and_say_what_was_left() {
     assert!(log.contains("could not be released in time"), "{log}");
 }
 
-/// The lease is lost while a read waits, so an invalidation waits for that read's page.
+fn wait_until_blocked(pid: u32, thread_name: &str) {
+    poll(&format!("the thread {thread_name} waits in the kernel"), HANGS, || {
+        let mut threads = fs::read_dir(format!("/proc/{pid}/task")).ok()?.flatten();
+        let stat = |thread: fs::DirEntry| fs::read_to_string(thread.path().join("stat")).unwrap_or_default();
+        threads.any(|thread| stat(thread).contains(&format!("({thread_name}) D"))).then_some(())
+    });
+}
+
+/// A writer recalls the lease while a read waits, so an invalidation waits for that read's page.
 #[test]
 #[ignore = "soak"]
 fn a_mount_that_is_killed_during_an_outage_frees_its_readers() {
@@ -76,15 +84,14 @@ fn a_mount_that_is_killed_during_an_outage_frees_its_readers() {
     let file = poll("the mount is there", HANGS, || fs::File::open(dir.0.join("f")).ok());
     file.read_exact_at(&mut [0; BLOCK], 0).expect("read");
     let processes = cluster.processes();
-    let servers = processes.iter().filter(|(label, _)| label.starts_with("cs") || label.starts_with("mds"));
+    let servers = processes.iter().filter(|(label, _)| label.starts_with("cs"));
     servers.for_each(|(_, pid)| process::signal(*pid, libc::SIGSTOP));
-    let reader = std::thread::Builder::new().spawn(move || file.read_exact_at(&mut [0; BLOCK], 20 << 20));
-    let (reader, pid) = (reader.expect("start a thread"), processes["second"]);
-    poll("an invalidation waits in the kernel", HANGS, || {
-        let mut threads = fs::read_dir(format!("/proc/{pid}/task")).ok()?.flatten();
-        let stat = |thread: fs::DirEntry| fs::read_to_string(thread.path().join("stat")).unwrap_or_default();
-        threads.any(|thread| stat(thread).contains("(cairn-fuse-tell) D")).then_some(())
-    });
+    let reader = std::thread::Builder::new().name("reader".to_owned());
+    let reader = reader.spawn(move || file.read_exact_at(&mut [0; BLOCK], 20 << 20)).expect("start a thread");
+    wait_until_blocked(std::process::id(), "reader");
+    let (path, pid) = (cluster.mount().join("f"), processes["second"]);
+    std::thread::Builder::new().spawn(move || fs::File::options().write(true).open(path)).expect("start a thread");
+    wait_until_blocked(pid, "cairn-fuse-tell");
     process::signal(pid, libc::SIGKILL);
     poll("the reader is free", HANGS, || reader.is_finished().then_some(()));
     reader.join().expect("it has ended").expect_err("the mount is dead");
