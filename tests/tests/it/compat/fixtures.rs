@@ -178,6 +178,12 @@ impl Fixture {
         let finalize = || Some(self.node.cairn(&["upgrade", "--finalize", "-o", "json"])).filter(|it| it.code == 0);
         let answer: Value = poll("the upgrade is finalized", HANGS, finalize).stdout.parse().expect("JSON");
         assert_eq!(answer["level"], Level::CURRENT.0);
+        // From level 5 the headers of layers are not used space. These are the chunks that were written to.
+        for (volume, chunk_count) in [("clone", 0), ("layered", 5)] {
+            if let Some(used) = self.expected.pointer_mut(&format!("/commands/volume info {volume}/used")) {
+                *used = json!(chunk_count << 20);
+            }
+        }
         self.write(1);
         self.stop();
         self.start();
@@ -264,12 +270,6 @@ fn is_restored(release: Release, name: &str) {
     needs!("tar", "xz");
     needs_fuse!();
     let mut fixture = Fixture::unpack(&release.file(name));
-    // Release 0.3.0 counted the headers of layers as used. These are the chunks that the fixture has written to.
-    for (volume, chunk_count) in [("clone", 0), ("layered", 5)] {
-        if let Some(used) = fixture.expected.pointer_mut(&format!("/commands/volume info {volume}/used")) {
-            *used = json!(chunk_count << 20);
-        }
-    }
     let words = ["recover-metadata", "-r", "restored", "-a", &fixture.addrs[0], "--from-backup", "metadata.backup"];
     fixture.node.done(&[&words[..], &["cs1", "cs2", "cs3.scan"]].concat());
     fixture.mds = vec!["restored"];
