@@ -178,10 +178,10 @@ impl Fixture {
         let finalize = || Some(self.node.cairn(&["upgrade", "--finalize", "-o", "json"])).filter(|it| it.code == 0);
         let answer: Value = poll("the upgrade is finalized", HANGS, finalize).stdout.parse().expect("JSON");
         assert_eq!(answer["level"], Level::CURRENT.0);
-        // From level 5 the headers of layers are not used space. These are the chunks that were written to.
-        for (volume, chunk_count) in [("clone", 0), ("layered", 5)] {
+        // From level 5 the chunk of 1 MiB with the header of each layer is not used space.
+        for (volume, layer_count) in [("clone", 1), ("layered", 4)] {
             if let Some(used) = self.expected.pointer_mut(&format!("/commands/volume info {volume}/used")) {
-                *used = json!(chunk_count << 20);
+                *used = json!(used.as_u64().expect("bytes") - (layer_count << 20));
             }
         }
         self.write(1);
