@@ -41,7 +41,7 @@ impl Level {
     pub const PROBATION: Self = Self(5);
     /// The events and refusals that programs act on have fields beside their text.
     pub const FACTS: Self = Self(5);
-    /// Replicas are mended in place, lost ranges are recorded, and a store that dropped its log's end is no witness.
+    /// Replicas are repaired in place, lost ranges are recorded, and a store that dropped its log's end is no witness.
     pub const DAMAGE: Self = Self(5);
     /// The leader honors names that a kernel has cached, and a deferred unlink spares a file that has changed.
     pub const CURRENT_NAMES: Self = Self(5);

@@ -4,7 +4,7 @@
 //! path of reads and writes; [`flush`] what makes them durable; [`calls`] the rare calls; [`control`] operations that
 //! change a chunk's or volume's rules and therefore wait for its writes; [`rebuild`] and [`peers`] the copying of
 //! chunks from other servers; [`mds`] the link to the metadata servers; [`orders`] what they order; [`scrub`] the
-//! background check; [`check`] and [`mend`] damaged replicas; [`stall`] disks that do not answer.
+//! background check; [`check`] and [`repair`] damaged replicas; [`stall`] disks that do not answer.
 //! The whole is described in `docs/design/chunk-server.md`.
 
 mod busy;
@@ -17,11 +17,11 @@ mod data;
 mod flush;
 mod frozen;
 mod mds;
-mod mend;
 mod orders;
 mod pacing;
 mod peers;
 mod rebuild;
+mod repair;
 mod scrub;
 mod stall;
 mod volume;

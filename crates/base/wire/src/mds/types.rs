@@ -622,7 +622,7 @@ pub enum CsOrder {
         chunk: ChunkId,
     },
     /// As [`CsOrder::Check`], and fetch each damaged block from a replica that has it. Of [`Level::DAMAGE`].
-    Mend {
+    Repair {
         /// The chunk.
         chunk: ChunkId,
         /// The other current replicas that can be reached.

@@ -1,8 +1,8 @@
 //! Reads a replica through that the metadata servers know as damaged, one replica at a time. A plain check ends at the
-//! first damaged block. One with sources has each damaged piece [mended](super::mend), reads it again, and reports
+//! first damaged block. One with sources has each damaged piece [repaired](super::repair), reads it again, and reports
 //! what is still unreadable.
 
-use super::mend::Fetch;
+use super::repair::Fetch;
 use super::scrub::{YIELD, YIELDS_MAX};
 use super::{BUSY_DEPTH, CsCore, Pending};
 use crate::blocks::{is_in_runs, merge_runs, widen_runs};
@@ -33,8 +33,8 @@ pub(super) struct Pass {
     halved: u32,
     is_reading: bool,
     pub fetch: Option<Fetch>,
-    /// The present piece has had its turn to be mended.
-    pub is_mended: bool,
+    /// The present piece has had its turn to be repaired.
+    pub is_repaired: bool,
     /// Runs before the present piece that nobody could give.
     lost: Vec<(u32, u32)>,
     /// Sources that did not answer, and why the last of them did not.
@@ -80,14 +80,14 @@ impl Checks {
         self.next_at.filter(|_| !self.pass.is_reading && !self.queue.is_empty())
     }
 
-    fn is_mending(&self, chunk: ChunkId) -> bool {
+    fn is_repairing(&self, chunk: ChunkId) -> bool {
         self.queue.front().is_some_and(|(first, sources)| *first == chunk && sources.is_some())
     }
 
     /// True for a damaged block that was reported, or that the check under way is about to report.
     pub fn knows(&self, chunk: ChunkId, block: u32) -> bool {
         let Pass { from, lost, .. } = &self.pass;
-        match self.is_mending(chunk) {
+        match self.is_repairing(chunk) {
             true => block >= *from || is_in_runs(lost, block),
             false => self.known.get(&chunk).is_some_and(|runs| is_in_runs(runs, block)),
         }
@@ -96,15 +96,16 @@ impl Checks {
     /// A block was found damaged. False when the metadata servers need not hear of it.
     pub fn is_news(&mut self, chunk: ChunkId, block: u32) -> bool {
         let is_news = !self.knows(chunk, block);
-        self.pass.is_outdated |= is_news && self.is_mending(chunk);
+        self.pass.is_outdated |= is_news && self.is_repairing(chunk);
         is_news
     }
 
     /// Blocks were written. Returns one of them if that may have ended a loss.
     pub fn written(&mut self, chunk: ChunkId, first: u32, count: u32) -> Option<u32> {
-        if self.is_mending(chunk) {
+        if self.is_repairing(chunk) {
             let is_being_read = self.pass.is_reading && overlaps(&[(self.pass.from, REQUEST_BLOCKS_MAX)], first, count);
-            self.pass.is_outdated |= overlaps(&self.pass.lost, first, count) || (is_being_read && self.pass.is_mended);
+            self.pass.is_outdated |=
+                overlaps(&self.pass.lost, first, count) || (is_being_read && self.pass.is_repaired);
             return None;
         }
         let first_lost = self.known.get(&chunk).filter(|runs| overlaps(runs, first, count))?[0].0;
@@ -160,7 +161,7 @@ impl CsCore {
     pub(super) fn on_checked(&mut self, now: Now, chunk: ChunkId, first: u32, result: Result<StoreReply, StoreError>) {
         // Otherwise the disk was out of use meanwhile.
         let Some((_, sources)) = self.checks.queue.front().filter(|check| check.0 == chunk) else { return };
-        let (mends, pass) = (sources.is_some(), &mut self.checks.pass);
+        let (repairs, pass) = (sources.is_some(), &mut self.checks.pass);
         pass.is_reading = false;
         let Some((version, end)) = self.store.chunk(chunk).map(|info| (info.version, info.block_count)) else {
             return self.check_missing(chunk);
@@ -176,11 +177,11 @@ impl CsCore {
             Err(StoreError::Io(error)) if error.kind == DiskErrorKind::Io => vec![first],
             Err(error) => return self.end_check(chunk, version, None, Some(error.to_string())),
         };
-        if !bad.is_empty() && !mends {
+        if !bad.is_empty() && !repairs {
             return self.end_check(chunk, version, Some(bad[0]), None);
         }
         let runs = merge_runs(bad.iter().map(|block| (*block, 1)).collect());
-        if !std::mem::take(&mut pass.is_mended) && !runs.is_empty() {
+        if !std::mem::take(&mut pass.is_repaired) && !runs.is_empty() {
             pass.fetch = Some(Fetch::new(now.mono, runs));
             self.checks.next_at = Some(now.mono);
             return;

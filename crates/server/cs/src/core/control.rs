@@ -63,7 +63,7 @@ pub(super) enum Control {
         attempt: u64,
     },
     /// Blocks for a damaged replica.
-    Mend(Box<super::mend::Fetched>),
+    Repair(Box<super::repair::Fetched>),
     /// The volume was deleted.
     Forget,
 }
@@ -97,7 +97,7 @@ pub(super) enum Done {
         chunk: ChunkId,
         attempt: u64,
     },
-    Mended,
+    Repaired,
     Forget,
 }
 
@@ -263,7 +263,7 @@ impl CsCore {
                 };
                 self.mds.order_done(OrderDone::new(chunk, version, OrderKind::Delete, error));
             }
-            Control::Mend(fetched) => self.store_fetched(id, &fetched),
+            Control::Repair(fetched) => self.store_fetched(id, &fetched),
             Control::Rebuild(order) => self.begin_rebuild(id, *order, out),
             Control::EndRebuild { chunk, attempt } => {
                 if let Some(tag) = self.rebuilt_tag(now, chunk, attempt, out) {
@@ -287,7 +287,7 @@ impl CsCore {
             Control::Delete { .. }
             | Control::Rebuild(_)
             | Control::EndRebuild { .. }
-            | Control::Mend(_)
+            | Control::Repair(_)
             | Control::Forget => {}
         }
     }
@@ -474,7 +474,7 @@ impl CsCore {
         });
         match done {
             Done::Step => {}
-            Done::Mended => self.on_mended(result.err().map(|error| error.to_string())),
+            Done::Repaired => self.on_fetched_stored(result.err().map(|error| error.to_string())),
             Done::Fence { epoch, caller } => match result {
                 Ok(()) => {
                     self.on_fenced(id, epoch);

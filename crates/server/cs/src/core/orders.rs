@@ -27,7 +27,7 @@ impl CsCore {
                 }
                 CsOrder::VerifyRate { chunks_per_minute } => self.set_scrub_rate(now, chunks_per_minute),
                 CsOrder::Check { chunk } => self.checks.order(now.mono, chunk, None),
-                CsOrder::Mend { chunk, sources } => self.checks.order(now.mono, chunk, Some(sources)),
+                CsOrder::Repair { chunk, sources } => self.checks.order(now.mono, chunk, Some(sources)),
                 CsOrder::KeepOwn { chunk } => self.rebuilds.keep_own(chunk),
                 CsOrder::Level(level) if level > self.config.level => {
                     let reason = format!(

@@ -32,8 +32,8 @@ pub(super) enum Asked {
     Call,
     /// These blocks.
     Blocks { first_block: u32, block_count: u32 },
-    /// Blocks to mend a replica with.
-    Mend,
+    /// Blocks to repair a replica with.
+    Repair,
 }
 
 struct Peer {
@@ -196,7 +196,7 @@ impl CsCore {
                     .map(|reply| self.on_blocks(now, chunk, attempt, blocks, reply, frame.payload, out))
                     .map_err(|error| error.to_string())
             }
-            (Some((_, number, Asked::Mend)), FrameKind::DataReply) => {
+            (Some((_, number, Asked::Repair)), FrameKind::DataReply) => {
                 let reply = cairn_wire::data::DataReply::decode(&frame.prefix, frame.payload.len());
                 reply.map(|reply| self.on_fetched(now, number, reply, frame.payload, out)).map_err(|it| it.to_string())
             }

@@ -708,7 +708,9 @@ fn is_about(order: &CsOrder, done: &OrderDone) -> bool {
         CsOrder::Delete { chunk, version } => {
             (*chunk, *version, OrderKind::Delete) == (done.chunk, done.version, done.kind)
         }
-        CsOrder::Check { chunk } | CsOrder::Mend { chunk, .. } => (*chunk, OrderKind::Check) == (done.chunk, done.kind),
+        CsOrder::Check { chunk } | CsOrder::Repair { chunk, .. } => {
+            (*chunk, OrderKind::Check) == (done.chunk, done.kind)
+        }
     }
 }
 

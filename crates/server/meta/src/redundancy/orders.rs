@@ -161,7 +161,7 @@ fn urgent_order<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, cs: CsId, id:
         }
         OrderKindRecord::Check if losses::is_repaired_in_place(tx, (order.volume, order.index), &chunk) => {
             let others = chunk.currents().filter(|other| *other != cs && repair::standing(fleet, *other).answers());
-            Some(CsOrder::Mend { chunk: id, sources: others.map(|cs| (cs, fleet.servers[&cs].addr)).collect() })
+            Some(CsOrder::Repair { chunk: id, sources: others.map(|cs| (cs, fleet.servers[&cs].addr)).collect() })
         }
         OrderKindRecord::Check => Some(CsOrder::Check { chunk: id }),
         _ => rebuild_order(tx, fleet, upkeep, cs, order, &chunk),

@@ -243,7 +243,7 @@ impl Cluster {
                 let sources = sources.iter().map(|(from, _)| *from).collect();
                 done.map(|done| OrderDone { lost, sources, ..done })
             }
-            CsOrder::Check { chunk } | CsOrder::Mend { chunk, .. } => {
+            CsOrder::Check { chunk } | CsOrder::Repair { chunk, .. } => {
                 let version = copies.get(&chunk)?.version;
                 let lost = self.lacking.contains(&(cs, chunk)).then_some(3);
                 done(chunk, version, OrderKind::Check, None).map(|done| OrderDone { lost, ..done })

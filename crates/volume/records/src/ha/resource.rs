@@ -76,7 +76,7 @@ pub enum Protocol {
     Nvme,
     /// S3.
     S3,
-    /// NFSv3.
+    /// NFS.
     Nfs,
 }
 

@@ -156,7 +156,7 @@ impl Model {
                 }
                 Some(OrderDone::new(chunk, version, OrderKind::Delete, error))
             }
-            CsOrder::Check { chunk } | CsOrder::Mend { chunk, .. } => {
+            CsOrder::Check { chunk } | CsOrder::Repair { chunk, .. } => {
                 let copy = copy.filter(|copy| copy.joined.is_none())?;
                 let lost = copy.blocks.iter().position(|block| !block.readable).map(|block| block as u32);
                 Some(OrderDone { lost, ..OrderDone::new(chunk, copy.version, OrderKind::Check, None) })

@@ -1,4 +1,4 @@
-//! Mends a current replica in place: its damaged blocks are fetched from the other replicas, while it goes on serving.
+//! Repairs a current replica in place: its damaged blocks are fetched from the other replicas while it serves.
 //!
 //! A fetched block is stored only if it has the checksum that the index keeps for it. It then changes no content,
 //! whatever clients do meanwhile. If the checksum is lost too, the source must be at the same version and have the
@@ -72,7 +72,7 @@ impl CsCore {
             return;
         }
         let (Some(&(_, addr)), Some(info)) = (sources.get(fetch.source), info) else {
-            (pass.fetch, pass.is_mended) = (None, true);
+            (pass.fetch, pass.is_repaired) = (None, true);
             return self.check_piece(chunk);
         };
         let waited = now.mono.saturating_since(fetch.since);
@@ -91,7 +91,7 @@ impl CsCore {
             (fetch.asked, fetch.since) = (Some((self.checks.asked, version)), now.mono);
         }
         let request = repair_read(volume, chunk, version, (first_block, block_count));
-        self.ask_blocks(now, link, (self.checks.asked, Asked::Mend), &request, out);
+        self.ask_blocks(now, link, (self.checks.asked, Asked::Repair), &request, out);
     }
 
     fn pass_source_over(&mut self, now: Now, why: &str) {
@@ -118,7 +118,7 @@ impl CsCore {
                 if let Some(volume) = self.store.chunk(chunk).map(|info| info.volume) {
                     fetch.storing += 1;
                     let fetched = Fetched { chunk, version, first_block: first, reply, data };
-                    self.control(now, volume, Control::Mend(Box::new(fetched)), out);
+                    self.control(now, volume, Control::Repair(Box::new(fetched)), out);
                 }
             }
             DataStatus::Corrupt if reply.detail == BLOCK_UNKNOWN && count > 1 => {
@@ -176,7 +176,7 @@ impl CsCore {
                 StoreRequest::Write { chunk, version, epoch, sequence, first_block, checksums, data, durable, copied }
             };
             writes += 1;
-            self.submit_control(id, Done::Mended, request);
+            self.submit_control(id, Done::Repaired, request);
         }
         if !refused.is_empty() {
             let why = match is_evicted {
@@ -191,7 +191,7 @@ impl CsCore {
         }
     }
 
-    pub(super) fn on_mended(&mut self, error: Option<String>) {
+    pub(super) fn on_fetched_stored(&mut self, error: Option<String>) {
         let pass = &mut self.checks.pass;
         pass.trouble = error.or(pass.trouble.take());
         pass.fetch.iter_mut().for_each(|fetch| fetch.storing -= 1);
