@@ -1,7 +1,7 @@
 //! Stops the changes in progress when the server's session with the cluster ends.
 //!
-//! A successor may have served the same calls since, and their locks may have passed on. So no write that began before
-//! goes on under a new lease. Its client is told to repeat it.
+//! A successor may have served the same calls since, and their locks may have passed on. So no change that began before
+//! goes on in a new session. Its client is told to repeat it.
 
 #[cfg(test)]
 mod tests;
@@ -27,6 +27,7 @@ impl Fence {
     pub fn new(files: &Rc<Core>) -> Rc<Self> {
         let fence = Rc::new(Self { files: Rc::clone(files), count: Cell::new(0) });
         let told = Rc::downgrade(&fence);
+        files.backend.bind_changes_to_session();
         files.backend.on_session_end(Box::new(move || told.upgrade().iter().for_each(|fence| fence.raise())));
         fence
     }

@@ -178,6 +178,9 @@ pub trait Backend {
     /// [`MdsRequest::OpenHandle`]; before the calls are answered that ended with it.
     fn on_session_end(&self, notify: Box<dyn Fn()>);
 
+    /// See [`cairn_client::ClientCore::bind_changes_to_session`].
+    fn bind_changes_to_session(&self) {}
+
     /// Calls `notify` with what the metadata servers say about quotas.
     fn on_quota_news(&self, _notify: Box<dyn Fn(QuotaNews)>) {}
 

@@ -126,6 +126,10 @@ impl Backend for ClientBackend {
         self.client.on_session_end(notify);
     }
 
+    fn bind_changes_to_session(&self) {
+        self.client.bind_changes_to_session();
+    }
+
     fn on_quota_news(&self, notify: Box<dyn Fn(QuotaNews)>) {
         self.client.on_push(move |push| {
             if let Push::Quota(news) = push {

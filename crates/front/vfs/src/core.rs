@@ -313,7 +313,7 @@ impl Core {
         request: MdsRequest,
         then: impl FnOnce(&Rc<Self>, Result<MdsReply, MdsError>) + 'static,
     ) {
-        if self.locks.forbids_changes() && crate::locks::changes_files(&request) {
+        if self.locks.forbids_changes() && request.changes_files() {
             return then(self, Err(MdsError::Posix(libc::EROFS)));
         }
         let core = Rc::clone(self);
@@ -383,6 +383,9 @@ impl Core {
 
     /// Errno of a refused call; what no program can explain from its errno goes to the log.
     pub fn refused(&self, error: &MdsError) -> Errno {
+        if self.settings.is_stateless && matches!(error, MdsError::NotSent(_)) {
+            return Errno::EBUSY;
+        }
         let errno = mds_errno(error);
         if errno == Errno::EIO || matches!(error, MdsError::NoSpace(_) | MdsError::Refused(_)) {
             self.log.line(format_args!("the metadata servers refused a request: {error}"));

@@ -397,6 +397,12 @@ impl ClientCore {
 
     // What users ask.
 
+    /// From now on, a change of a name or an attribute that was not sent in its session fails with
+    /// [`MdsError::NotSent`]. This is for a server whose successor may have served the same request since.
+    pub fn bind_changes_to_session(&mut self) {
+        self.session.binds_changes = true;
+    }
+
     /// Calls the metadata servers. Retried, taking effect once, until it is answered or the deadline has passed.
     pub fn call(&mut self, now: Now, request: MdsRequest, done: CallDone, out: &mut Effects) {
         self.call_until(now, request, Some(now.mono + CALL_DEADLINE), done, out);

@@ -117,14 +117,6 @@ fn is_of_session(request: &MdsRequest) -> bool {
     matches!(request, MdsRequest::SessionOpen { .. } | MdsRequest::SessionRenew)
 }
 
-/// How a call ends that was made for this session and not sent in it. None when it goes on in the next one.
-fn end_of_unsent(request: &MdsRequest, client: ClientId) -> Option<MdsError> {
-    if request.rests_on_session() {
-        return Some(MdsError::SessionEnded(client));
-    }
-    request.takes_name().then_some(MdsError::NotSent(client))
-}
-
 /// See the module.
 pub(crate) struct Session {
     /// All that are tried in turn: those in `servers`, those configured, and leaders that were named.
@@ -179,6 +171,8 @@ pub(crate) struct Session {
     has_timed_out: bool,
     /// Why the session could not be opened, when a server said so.
     pub(crate) refused: Option<MdsError>,
+    /// See [`crate::ClientCore::bind_changes_to_session`].
+    pub(crate) binds_changes: bool,
 }
 
 impl Session {
@@ -227,6 +221,7 @@ impl Session {
             failed_attempts: 0,
             has_timed_out: false,
             refused: None,
+            binds_changes: false,
         }
     }
 
@@ -322,7 +317,7 @@ impl Session {
             return self.call(io, MdsRequest::Levels, waiter, deadline);
         }
         // Whoever asks believes that the session stands.
-        if let Some(error) = self.unheard.and_then(|(client, _)| end_of_unsent(&request, client)) {
+        if let Some(error) = self.unheard.and_then(|(client, _)| self.end_of_unsent(&request, client)) {
             return self.answers.push_back((waiter, Err(error)));
         }
         self.wanted |= !request.is_read();
@@ -813,6 +808,14 @@ impl Session {
         }
     }
 
+    /// How a call ends that was made for this session and not sent in it. None when it goes on in the next one.
+    fn end_of_unsent(&self, request: &MdsRequest, client: ClientId) -> Option<MdsError> {
+        if request.rests_on_session() {
+            return Some(MdsError::SessionEnded(client));
+        }
+        (request.takes_name() || (self.binds_changes && request.changes_files())).then_some(MdsError::NotSent(client))
+    }
+
     /// The session is over: leases are lost; calls of unknown outcome end, and those that count on what it kept; the
     /// others go on in a new session.
     fn lost_session(&mut self, io: &mut Io<'_>) {
@@ -826,7 +829,7 @@ impl Session {
             let of_session = matches!(call.waiter, Waiter::Volume(..) | Waiter::Released(_));
             if call.ever_sent || of_session {
                 over.push((*id, MdsError::SessionEnded(client)));
-            } else if let Some(error) = end_of_unsent(&call.request, client) {
+            } else if let Some(error) = self.end_of_unsent(&call.request, client) {
                 over.push((*id, error));
             }
         }

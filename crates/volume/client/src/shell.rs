@@ -479,6 +479,11 @@ impl LocalClient {
         self.0.reactor.with(|core, _, _| core.take_doubt(volume))
     }
 
+    /// See [`ClientCore::bind_changes_to_session`].
+    pub fn bind_changes_to_session(&self) {
+        self.0.reactor.peek_mut(ClientCore::bind_changes_to_session);
+    }
+
     /// See [`ClientCore::promise_to_preserve_files`].
     pub fn promise_to_preserve_files(&self) {
         self.0.reactor.peek_mut(ClientCore::promise_to_preserve_files);

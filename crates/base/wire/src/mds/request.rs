@@ -784,6 +784,14 @@ impl MdsRequest {
         matches!(self, Self::Unlink { .. } | Self::UnlinkIn { .. } | Self::Rename { mode: RenameMode::Replace, .. })
     }
 
+    /// True when the call changes a name or an attribute.
+    pub fn changes_files(&self) -> bool {
+        use MdsRequest::*;
+        let adds = matches!(self, Create { .. } | CreateUnnamed(_) | Symlink { .. } | Link { .. } | Rename { .. });
+        let removes = matches!(self, Unlink { .. } | UnlinkIn { .. } | Rmdir { .. });
+        adds || removes || matches!(self, SetAttr { .. } | SetXattr { .. } | RemoveXattr { .. })
+    }
+
     /// True when the call changes nothing: it needs no call number and any server may answer it after a read index.
     pub fn is_read(&self) -> bool {
         use MdsRequest::*;

@@ -21,7 +21,8 @@ struct Cluster {
     /// The session ends after it has served so many more requests.
     requests_left: Cell<Option<u32>>,
     listeners: RefCell<Vec<Box<dyn Fn()>>>,
-    removal_count: Cell<u32>,
+    change_count: Cell<u32>,
+    binds_changes: Cell<bool>,
     /// A quota refuses the next rename, and then the session ends.
     is_over_quota: Cell<bool>,
 }
@@ -60,17 +61,19 @@ impl Backend for Cluster {
             done(Err(MdsError::Posix(libc::EDQUOT)));
             return self.end_session();
         }
-        // As with the real client, a read goes on in the next session, and a removal returns to its caller.
+        // As with the real client, such a call returns to its caller, and others go on in the next session.
+        let is_bound = request.takes_name() || (self.binds_changes.get() && request.changes_files());
         done(match request {
             MdsRequest::GetAttr { inode } => Ok(attr(inode)),
             MdsRequest::Lookup { .. } => Ok(attr(FILE)),
             MdsRequest::OpenHandle { .. } => Ok(MdsReply::Done),
-            _ if request.takes_name() && has_ended => Err(MdsError::NotSent(ClientId(1))),
-            _ if request.takes_name() => {
-                self.removal_count.update(|count| count + 1);
-                // An end of the session after the removal is of no interest.
+            MdsRequest::GetXattr { .. } => Err(MdsError::Posix(libc::ENODATA)),
+            _ if is_bound && has_ended => Err(MdsError::NotSent(ClientId(1))),
+            _ if request.changes_files() => {
+                self.change_count.update(|count| count + 1);
+                // An end of the session after the change is of no interest.
                 self.requests_left.update(|left| left.map(|_| u32::MAX));
-                Ok(MdsReply::Done)
+                Ok(if request.takes_name() { MdsReply::Done } else { attr(FILE) })
             }
             other => panic!("{other:?}"),
         });
@@ -82,6 +85,10 @@ impl Backend for Cluster {
 
     fn adopt(&self, _: LeaseGrant) -> Rc<dyn Volume> {
         unreachable!("nothing is created")
+    }
+
+    fn bind_changes_to_session(&self) {
+        self.binds_changes.set(true);
     }
 
     fn on_session_end(&self, notify: Box<dyn Fn()>) {
@@ -108,17 +115,17 @@ async fn connect(cluster: Rc<Cluster>) -> Client<Link> {
     client
 }
 
-fn check(remove: impl AsyncFn(&Client<Link>) -> Result<(), Error>) {
+fn check(change: impl AsyncFn(&Client<Link>) -> Result<(), Error>) {
     let test = async {
         for served in 0.. {
             let cluster = Rc::new(Cluster::default());
             let client = connect(Rc::clone(&cluster)).await;
             cluster.requests_left.set(Some(served));
-            let outcome = async || (remove(&client).await, cluster.removal_count.get());
+            let outcome = async || (change(&client).await, cluster.change_count.get());
             let first = outcome().await;
             if cluster.requests_left.get().is_some() {
                 assert_eq!(first, (Ok(()), 1));
-                assert!(served >= 3, "the session has ended at both lookups and at the removal");
+                assert!(served >= 3, "the session has ended at two reads and at the change");
                 return;
             }
             // NFS3ERR_JUKEBOX has the same number.
@@ -132,7 +139,10 @@ fn check(remove: impl AsyncFn(&Client<Link>) -> Result<(), Error>) {
 /// A call of version 3 whose arguments are names in the root.
 async fn call(client: &Client<Link>, procedure: NFS_PROGRAM, names: &[&str]) -> Result<(), Error> {
     let call = Call::new(1, [PROGRAM, 3, procedure as u32], 0);
-    let call = names.iter().fold(call, |call, name| call.with(&[&handle(InodeId::ROOT), name]));
+    send(client, names.iter().fold(call, |call, name| call.with(&[&handle(InodeId::ROOT), name]))).await
+}
+
+async fn send(client: &Client<Link>, call: Call) -> Result<(), Error> {
     match Reply::accepted(client.transport.call(call.0).await)?.u32()? {
         0 => Ok(()),
         status => Err(Error::Status(status)),
@@ -151,6 +161,18 @@ fn a_rename_does_not_go_on_in_the_next_session() {
 }
 
 #[test]
+fn no_other_change_goes_on_in_the_next_session() {
+    let (root, file) = (handle(InodeId::ROOT), handle(FILE));
+    let new = |procedure: NFS_PROGRAM| Call::new(1, [PROGRAM, 3, procedure as u32], 0);
+    // Mode, owner, group, size and both times, each behind a flag.
+    let (no_attributes, new_owner) = ([0u32; 6], [0u32, 1, 1000, 0, 0, 0, 0]);
+    check(async |client| call(client, NFS_PROGRAM::NFSPROC3_RMDIR, &["lock"]).await);
+    check(async |client| send(client, new(NFS_PROGRAM::NFSPROC3_MKDIR).with(&[&root, &"lock", &no_attributes])).await);
+    check(async |client| send(client, new(NFS_PROGRAM::NFSPROC3_LINK).with(&[&file, &root, &"lock"])).await);
+    check(async |client| send(client, new(NFS_PROGRAM::NFSPROC3_SETATTR).with(&[&file, &new_owner, &false])).await);
+}
+
+#[test]
 fn a_rename_that_a_quota_refused_is_not_repeated_in_the_next_session() {
     let test = async {
         let cluster = Rc::new(Cluster::default());
@@ -159,7 +181,7 @@ fn a_rename_that_a_quota_refused_is_not_repeated_in_the_next_session() {
         call(&client, NFS_PROGRAM::NFSPROC3_REMOVE, &["other"]).await.unwrap();
         cluster.is_over_quota.set(true);
         let outcome = call(&client, NFS_PROGRAM::NFSPROC3_RENAME, &["old", "new"]).await;
-        assert_eq!((outcome, cluster.removal_count.get()), (Err(Error::Status(status::DELAY)), 1));
+        assert_eq!((outcome, cluster.change_count.get()), (Err(Error::Status(status::DELAY)), 1));
     };
     cairn_env_real::block_on_local(test).unwrap();
 }

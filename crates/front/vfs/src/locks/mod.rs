@@ -13,7 +13,6 @@ use crate::core::{Core, Done};
 use crate::kernel::interrupts::Signals;
 use crate::{Errno, completion};
 use cairn_types::InodeId;
-use cairn_wire::mds::MdsRequest;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -45,14 +44,6 @@ impl Locks {
     pub fn forbids_changes(&self) -> bool {
         self.forbids_changes.get()
     }
-}
-
-/// True for a call that changes a name or an attribute.
-pub(crate) fn changes_files(request: &MdsRequest) -> bool {
-    use MdsRequest::*;
-    let adds = matches!(request, Create { .. } | CreateUnnamed(_) | Symlink { .. } | Link { .. } | Rename { .. });
-    let removes = matches!(request, Unlink { .. } | UnlinkIn { .. } | Rmdir { .. });
-    adds || removes || matches!(request, SetAttr { .. } | SetXattr { .. } | RemoveXattr { .. })
 }
 
 #[derive(Default)]

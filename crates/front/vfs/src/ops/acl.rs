@@ -176,8 +176,12 @@ impl Core {
         (mut node, umask): (NewNode, u32),
         done: Done<Stat>,
     ) {
+        let losses = self.write_losses.get();
         self.spawn(done, async move |core: Rc<Self>| {
             let inherited = core.prepare(parent, &mut node, umask).await?;
+            if core.may_be_superseded(losses) {
+                return Err(Errno::EBUSY);
+            }
             let new = completion(|done| core.make_node(parent, name, node, done)).await?;
             core.inherit(new, inherited).await
         });
@@ -191,8 +195,12 @@ impl Core {
         flags: i32,
         done: Done<(Stat, Opened)>,
     ) {
+        let losses = self.write_losses.get();
         self.spawn(done, async move |core: Rc<Self>| {
             let inherited = core.prepare(parent, &mut node, umask).await?;
+            if core.may_be_superseded(losses) {
+                return Err(Errno::EBUSY);
+            }
             let (new, opened) = completion(|done| core.create(parent, name, node, flags, done)).await?;
             let stat = core.inherit(new, inherited).await.inspect_err(|_| core.release(opened.handle))?;
             Ok((stat, opened))

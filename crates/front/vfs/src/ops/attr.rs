@@ -88,8 +88,10 @@ impl Core {
         if !clears {
             return self.set_under(fences, inode, set, done);
         }
+        let losses = self.write_losses.get();
         // The kernel leaves it to us to take privileges from a file whose owner or content changes.
         self.call_attr(MdsRequest::GetAttr { inode }, move |core, result| match result {
+            Ok(_) if core.may_be_superseded(losses) => done(Err(Errno::EBUSY)),
             Ok(attr) => {
                 let mut set = set;
                 let cleared = mode_without_privileges(attr.mode);
@@ -146,10 +148,14 @@ impl Core {
                 done(result.map(|attr| core.stat(attr)));
             });
         };
-        let changed = Rc::clone(&file);
+        let (changed, losses) = (Rc::clone(&file), self.write_losses.get());
         self.enter_attr(
             &file,
             Box::new(move |core| {
+                if core.may_be_superseded(losses) {
+                    done(Err(Errno::EBUSY));
+                    return core.leave_attr(&changed);
+                }
                 // What is dirty goes along, so that no later report overwrites a time set by hand.
                 let dirty = core.take_dirty(&changed);
                 let set = SetAttr {

@@ -288,9 +288,10 @@ impl Core {
                         core.lacks_unlink_in.set(true);
                         core.unlink(parent, name, done);
                     }
-                    Err(MdsError::NotSent(_)) if core.settings.is_stateless => done(Err(Errno::EBUSY)),
                     // The session that keeps the file has ended: the next one is to keep it first.
-                    Err(MdsError::NotSent(_)) => core.remove((parent, name), request, done),
+                    Err(MdsError::NotSent(_)) if !core.settings.is_stateless => {
+                        core.remove((parent, name), request, done)
+                    }
                     result => done(result.map(|_| ()).map_err(|error| core.refused(&error))),
                 }
             });

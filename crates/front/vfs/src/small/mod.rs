@@ -254,6 +254,11 @@ impl Backend for SmallFiles {
         self.0.inner.on_session_end(notify);
     }
 
+    fn bind_changes_to_session(&self) {
+        self.0.queue.borrow_mut().binds_changes = true;
+        self.0.inner.bind_changes_to_session();
+    }
+
     fn on_quota_news(&self, notify: Box<dyn Fn(QuotaNews)>) {
         let shared = Rc::downgrade(&self.0);
         self.0.inner.on_quota_news(Box::new(move |news| match news {

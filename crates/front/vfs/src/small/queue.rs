@@ -81,6 +81,8 @@ pub(super) struct Queue {
     void_to: u64,
     /// How many sessions have ended.
     session_ends: u64,
+    /// No change of a name or an attribute goes on in another session.
+    pub binds_changes: bool,
     /// Since when records cannot be appended.
     failing_since: Option<Instant>,
     is_sending: bool,
@@ -138,9 +140,10 @@ impl Queue {
 
     /// Ties a call that begins to wait here to the present session.
     pub fn tie(&self, request: &MdsRequest) -> SessionTie {
+        let is_bound = request.takes_name() || (self.binds_changes && request.changes_files());
         let refusal = match request.rests_on_session() {
             true => Some(MdsError::SessionEnded(ClientId(0))),
-            false => request.takes_name().then_some(MdsError::NotSent(ClientId(0))),
+            false => is_bound.then_some(MdsError::NotSent(ClientId(0))),
         };
         SessionTie { session_ends: self.session_ends, refusal }
     }
@@ -370,5 +373,9 @@ mod tests {
             assert_eq!(queue.refusal(old), refusal);
             assert_eq!(queue.refusal(queue.tie(&request)), None);
         }
+        queue.binds_changes = true;
+        let old = queue.tie(&set(None, Some(0o600)));
+        queue.end_session();
+        assert_eq!(queue.refusal(old), Some(MdsError::NotSent(ClientId(0))));
     }
 }

@@ -75,9 +75,14 @@ fn a_flush_does_not_vouch_for_a_copy_that_was_made_anew() {
 }
 
 /// What becomes of calls that a client could not send before its session ended; and that session.
-fn calls_not_sent<const N: usize>(seed: u64, requests: [MdsRequest; N]) -> (ClientId, [Result<MdsReply, MdsError>; N]) {
+fn calls_not_sent<const N: usize>(
+    seed: u64,
+    set_up: fn(&mut ClientCore),
+    requests: [MdsRequest; N],
+) -> (ClientId, [Result<MdsReply, MdsError>; N]) {
     let mut world = World::new(seed, 1);
     let client = world.add_client();
+    world.client(client, set_up);
     let lost = world.client(client, |core| core.session()).expect("a session");
     world.partition(client, 0, true);
     world.run_for(5 * SECOND);
@@ -100,7 +105,7 @@ fn what_rests_on_a_session_does_not_go_on_in_the_next_one() {
     let change = set(SetAttr { mode: Some(0o700), ..SetAttr::default() });
     let close = MdsRequest::CloseHandle { inode: InodeId::ROOT };
     let cut = MdsRequest::VolumeResize { volume: VolumeId(1 << 40), size: 4096, shrink: true };
-    let (lost, [report, change, close, cut]) = calls_not_sent(110, [report, change, close, cut]);
+    let (lost, [report, change, close, cut]) = calls_not_sent(110, |_| (), [report, change, close, cut]);
     assert_eq!(report, Err(MdsError::SessionEnded(lost)));
     assert_eq!(close, Err(MdsError::SessionEnded(lost)));
     assert_eq!(cut, Err(MdsError::SessionEnded(lost)));
@@ -115,10 +120,20 @@ fn a_name_is_not_taken_in_the_next_session_by_itself() {
     let unlink = MdsRequest::Unlink { parent, name: name.clone() };
     let rename = |mode| MdsRequest::Rename { parent, name: name.clone(), new_parent, new_name: new_name.clone(), mode };
     let requests = [unlink, rename(RenameMode::Replace), rename(RenameMode::NoReplace)];
-    let (lost, [unlink, replacing, other]) = calls_not_sent(111, requests);
+    let (lost, [unlink, replacing, other]) = calls_not_sent(111, |_| (), requests);
     assert_eq!(unlink, Err(MdsError::NotSent(lost)));
     assert_eq!(replacing, Err(MdsError::NotSent(lost)));
     assert_eq!(other, Err(MdsError::Posix(2)), "there is no such file");
+}
+
+#[test]
+fn changes_that_are_bound_to_their_session_end_with_it_and_reads_go_on() {
+    let chmod = MdsRequest::SetAttr { inode: InodeId::ROOT, set: SetAttr { mode: Some(0o700), ..SetAttr::default() } };
+    let rmdir = MdsRequest::Rmdir { parent: InodeId::ROOT, name: b"lock".to_vec() };
+    let requests = [chmod, rmdir, MdsRequest::GetAttr { inode: InodeId::ROOT }];
+    let (lost, [chmod, rmdir, read]) = calls_not_sent(113, ClientCore::bind_changes_to_session, requests);
+    assert_eq!([chmod, rmdir], [Err(MdsError::NotSent(lost)), Err(MdsError::NotSent(lost))]);
+    assert!(matches!(&read, Ok(MdsReply::Attr(attr)) if attr.mode != 0o700), "{read:?}");
 }
 
 /// The callback of an answer that came just before the session ended runs before the one that tells of it. What it asks

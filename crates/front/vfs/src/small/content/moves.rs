@@ -123,7 +123,14 @@ impl Content {
         if self.is_idle() && (self.is_plain() || set.size.or(set.grow_to).is_none()) {
             return changes::set_attributes(&self.shared, self.inode, set, None, done);
         }
-        self.in_turn(async move |content| done(content.change(set).await));
+        let tie = self.shared.queue.borrow().tie(&MdsRequest::SetAttr { inode: self.inode, set: set.clone() });
+        self.in_turn(async move |content| {
+            let refusal = content.shared.queue.borrow().refusal(tie);
+            match refusal {
+                Some(error) => done(Err(error)),
+                None => done(content.change(set).await),
+            }
+        });
     }
 
     async fn commit(&self, set: SetAttr, record: Option<Record>) -> Result<MdsReply, MdsError> {
