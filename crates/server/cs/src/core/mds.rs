@@ -266,7 +266,13 @@ impl MdsLink {
     }
 
     /// The address to try next: those the metadata servers told in turn, and one of the others after each round.
+    /// The one that has just failed loses its turn: two timeouts in a row outlast the patience of a new leader.
     fn next_address(&mut self, configured: &[SocketAddr]) -> Option<SocketAddr> {
+        let next = self.take_turn(configured);
+        if next == self.addr { self.take_turn(configured) } else { next }
+    }
+
+    fn take_turn(&mut self, configured: &[SocketAddr]) -> Option<SocketAddr> {
         let others: Vec<SocketAddr> = configured.iter().copied().filter(|addr| !self.servers.contains(addr)).collect();
         let round = self.servers.len() + usize::from(!others.is_empty());
         let nth = self.target;
@@ -749,9 +755,11 @@ impl CsCore {
         // An attempt that hung was pause enough.
         let since = match self.mds.phase {
             Phase::Connecting { since, .. } => since,
+            Phase::Up { .. } if self.mds.outstanding.is_some() => self.mds.heard,
             _ => now.mono,
         };
         self.mds.phase = Phase::Pause { until: now.mono.max(since + self.mds.backoff + jitter) };
+        self.mds.hops = 0;
         self.mds.backoff = (self.mds.backoff * 2).min(BACKOFF[1]);
         self.mds.registered = false;
         self.mds.outstanding = None;
@@ -779,10 +787,11 @@ impl CsCore {
         // Being sent on to the leader is no trouble, so it gets no line in the log.
         const REASON: &str = "asked a follower";
         REASON.clone_into(&mut self.mds.last_trouble);
+        let hops = self.mds.hops + 1;
         self.mds_pause(now, REASON, out);
-        self.mds.hops += 1;
         self.mds.leader = leader;
-        if leader.is_some() && self.mds.hops <= HOPS_MAX {
+        if leader.is_some() && hops <= HOPS_MAX {
+            self.mds.hops = hops;
             self.mds.phase = Phase::Pause { until: now.mono };
             self.mds_connect(now, out);
         }

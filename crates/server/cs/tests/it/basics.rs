@@ -478,6 +478,21 @@ fn it_registers_reports_beats_and_finds_the_leader() {
     assert!(world.nodes[0].heartbeats > before);
 }
 
+/// A new leader waits 8 s for it.
+#[test]
+fn a_leader_that_is_cut_off_costs_one_timeout_wherever_it_is_in_the_list() {
+    for index in 0..3 {
+        let (mut world, _) = ready(14);
+        world.change_group((0..3).map(mds_addr).collect());
+        world.pass(Duration::from_secs(3));
+        let registrations = world.nodes[0].registrations;
+        world.cut_off = Some(mds_addr(index));
+        world.nodes[0].mds_errors.push_back(MdsError::NotLeader { leader: world.cut_off });
+        world.pass(Duration::from_secs(8));
+        assert_eq!(world.nodes[0].registrations, registrations + 1, "leader {index}");
+    }
+}
+
 #[test]
 fn orders_are_carried_out_once_and_reported() {
     let (mut world, client) = ready(15);

@@ -97,6 +97,8 @@ pub struct World {
     pub rng: Rng,
     /// Where metadata servers are.
     pub group: Vec<SocketAddr>,
+    /// A connection to this one is neither made nor refused.
+    pub cut_off: Option<SocketAddr>,
     /// Volumes that the metadata servers have deleted.
     pub gone: BTreeSet<VolumeId>,
     pub nodes: Vec<Node>,
@@ -122,6 +124,7 @@ impl World {
             now: 1_000_000_000,
             rng: Rng::new(seed),
             group: vec![mds_addr(0)],
+            cut_off: None,
             gone: BTreeSet::new(),
             nodes: Vec::new(),
             clients: Vec::new(),
@@ -334,6 +337,9 @@ impl World {
 
     fn connect(&mut self, node: usize, link: LinkId, addr: SocketAddr) {
         let here = End::Node(node, link);
+        if self.cut_off == Some(addr) {
+            return;
+        }
         if self.group.contains(&addr) {
             self.nodes[node].mds_link = Some(link);
             return self.join(here, End::Mds(node), NodeId::Mds(MdsId(1)), None);
