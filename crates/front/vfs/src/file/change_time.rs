@@ -108,17 +108,22 @@ pub(crate) fn settle(core: &Rc<Core>, file: &Rc<File>) {
         return;
     }
     let settled = Rc::clone(file);
-    let raise = move |core: &Rc<Core>| {
-        // If this fails, the file is gone or the next change raises the time.
-        core.call(MdsRequest::SetAttr { inode: settled.inode, set: SetAttr::default() }, move |core, _| {
-            if !settled.owned.get() {
-                settled.change_time.local_ns.set(0);
-            }
-            settled.attr_changing();
-            core.leave_attr(&settled);
-        });
-    };
-    core.enter_attr(file, Box::new(raise));
+    core.enter_attr(file, Box::new(move |core| raise(core, settled)));
+}
+
+fn raise(core: &Rc<Core>, file: Rc<File>) {
+    core.call(MdsRequest::SetAttr { inode: file.inode, set: SetAttr::default() }, move |core, result| {
+        // It undoes nothing that a successor did, so it goes on in the next session.
+        if matches!(result, Err(MdsError::NotSent(_))) {
+            return raise(core, file);
+        }
+        // After any other failure, the file is gone or the next change raises the time.
+        if !file.owned.get() {
+            file.change_time.local_ns.set(0);
+        }
+        file.attr_changing();
+        core.leave_attr(&file);
+    });
 }
 
 #[cfg(test)]

@@ -4,6 +4,8 @@ use crate::core::{Core, Settings};
 use crate::sharing::Holder;
 use crate::snapshots::tests::{FILE, begin, mount_with, open, run, truncate};
 use crate::{Errno, completion};
+use cairn_types::ClientId;
+use cairn_wire::mds::MdsError;
 use std::rc::Rc;
 
 fn server() -> Rc<Core> {
@@ -50,5 +52,19 @@ fn a_truncation_that_waits_for_the_lease_ends_with_the_session() {
         file.lease.replace(super::table::Lease::None);
         core.start_open(&file);
         assert_eq!(outcome.get(), Some(Err(Errno::EBUSY)));
+    });
+}
+
+#[test]
+fn unreported_writes_raise_the_change_time_in_the_next_session() {
+    run(async {
+        let (world, core) = mount_with(Settings { is_stateless: true, ..Settings::default() });
+        let file = core.file(FILE);
+        core.add_handle(&file, false);
+        file.change_time.note_change(5);
+        *world.refusal.borrow_mut() = Some(MdsError::NotSent(ClientId(1)));
+        core.disown(&file);
+        assert_eq!(world.steps.take(), ["report"]);
+        assert!(!file.attr_busy.get());
     });
 }

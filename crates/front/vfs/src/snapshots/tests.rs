@@ -16,7 +16,7 @@ use cairn_wire::mds::directory_snapshots::{
     DirectorySnapshotReply as Reply, DirectorySnapshotRequest as Request, PAUSE_MAX, Readiness, SnapshotId,
     SnapshotNews, SnapshotNode, Source,
 };
-use cairn_wire::mds::{Attr, InodeKind, LeaseGrant, LeaseMode, MdsReply, MdsRequest, SetAttr};
+use cairn_wire::mds::{Attr, InodeKind, LeaseGrant, LeaseMode, MdsError, MdsReply, MdsRequest, SetAttr};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -35,7 +35,7 @@ type Outcome = Rc<Cell<Option<Result<(), Errno>>>>;
 
 #[derive(Default)]
 pub(crate) struct World {
-    steps: RefCell<Vec<Step>>,
+    pub(crate) steps: RefCell<Vec<Step>>,
     /// Steps of this name do not end until they are let go.
     held: Cell<Step>,
     parked: RefCell<Vec<CloseDone>>,
@@ -49,6 +49,8 @@ pub(crate) struct World {
     pending: RefCell<BTreeSet<SnapshotId>>,
     holder: Cell<Option<ClientId>>,
     pub(crate) mtime_ns: Cell<u64>,
+    /// The error of the next call.
+    pub(crate) refusal: RefCell<Option<MdsError>>,
 }
 
 impl World {
@@ -135,6 +137,9 @@ struct Fake(Rc<World>);
 
 impl Backend for Fake {
     fn call(&self, request: MdsRequest, done: CallDone) {
+        if let Some(error) = self.0.refusal.take() {
+            return done(Err(error));
+        }
         let (step, reply) = match request {
             MdsRequest::DirectorySnapshot(Request::Abort { .. }) => (Some("abort"), MdsReply::Done),
             MdsRequest::DirectorySnapshot(request) => {
