@@ -8,6 +8,7 @@ use crate::format::rows::{DirectoryHeader, INODES, numbered};
 use crate::format::{Entry, Node, StorageAttributes, Value};
 use crate::{Error, Result};
 use cairn_admin::Error::{Invalid, NotFound};
+use cairn_admin::quotas::QuotaChange;
 use cairn_wire::mds::InodeKind;
 use cairn_wire::mds::encryption::KeyId;
 use std::collections::{BTreeMap, BTreeSet};
@@ -110,14 +111,31 @@ impl<'a> Tree<'a> {
     }
 
     /// The path that a name had, quoted.
-    pub fn path(&self, mut folder: usize, name: &[u8]) -> String {
+    pub fn path(&self, folder: usize, name: &[u8]) -> String {
+        format!("{:?}", self.path_from(&self.path, folder, name))
+    }
+
+    /// The path of a name if the top is at `top`.
+    pub fn path_from(&self, top: &str, mut folder: usize, name: &[u8]) -> String {
         let mut names = vec![name];
         while folder > 0 {
             names.push(&self.folders[folder].name);
             folder = self.folders[folder].parent;
         }
         let below = names.into_iter().rev().skip(1).map(String::from_utf8_lossy);
-        format!("{:?}", below.fold(self.path.clone(), |path, name| format!("{}/{name}", path.trim_end_matches('/'))))
+        below.fold(top.to_owned(), |path, name| format!("{}/{name}", path.trim_end_matches('/')))
+    }
+
+    /// The index of each folder that had a quota, with its limits.
+    pub async fn quotas(&self) -> Result<Vec<(usize, QuotaChange)>> {
+        let DirectoryHeader { inode, quota_bytes, quota_files, nested_quotas, .. } =
+            header::<DirectoryHeader>(self.catalogue).await?;
+        let own = quota_bytes.or(quota_files).is_some().then_some(QuotaChange { quota_bytes, quota_files });
+        let limits = |folder: &Folder| match nested_quotas.get(&folder.inode) {
+            Some(&(bytes, files)) => Some(QuotaChange { quota_bytes: Some(bytes), quota_files: Some(files) }),
+            None => own.filter(|_| folder.inode == inode),
+        };
+        Ok(self.folders.iter().enumerate().skip(1).filter_map(|(index, it)| Some((index, limits(it)?))).collect())
     }
 
     /// The inodes of at most [`LOOKUPS_MAX`] folders from the index `first` on, which is not 0. Each has its index.

@@ -6,6 +6,7 @@ use cairn_objects::Version;
 use cairn_wire::mds::encryption::KeyId;
 use cairn_wire::mds::{InodeKind, NAME_MAX, SYMLINK_MAX, XATTR_VALUE_MAX};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 
 /// The one row with what belongs to the directory or the bucket as a whole.
 pub(crate) const HEADER: &[u8] = b"#";
@@ -51,6 +52,9 @@ pub(crate) struct DirectoryHeader {
     /// The directories above it, from the outermost, without the root of the cluster. They may be all that guards it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub parents: Vec<Permissions>,
+    /// The limits of bytes and of files of the directories below it, by inode. Zero means no limit.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub nested_quotas: BTreeMap<u64, (u64, u64)>,
 }
 
 /// The mode, the owner and the group of a directory.
@@ -232,6 +236,14 @@ pub(crate) mod tests {
         let file = Node { storage: Some(crate::format::attributes::tests::encoded()), ..node(InodeKind::File) };
         assert!(file.encode().starts_with(b"\x80\x03\x02\x04\x02\x02\x01\x17\xa0\x03"));
         assert_eq!(Node::decode(&file.encode()), Some(file));
+    }
+
+    #[test]
+    fn a_header_has_its_documented_nested_quotas() {
+        let text = r#"{"inode":4,"quota_bytes":null,"quota_files":9,"nested_quotas":{"7":[4096,0]}}"#;
+        let header: DirectoryHeader = serde_json::from_str(text).unwrap();
+        assert_eq!(header.nested_quotas, BTreeMap::from([(7, (4096, 0))]));
+        assert_eq!(serde_json::to_string(&header).unwrap(), text);
     }
 
     #[test]

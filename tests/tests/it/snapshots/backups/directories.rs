@@ -117,6 +117,22 @@ fn restore_parts(cluster: &Cluster, root: &Path) {
     wait_for_content(&root.join("note"), b"changed");
 }
 
+/// The whole copy and the partial one have the quotas of the second backup.
+fn check_quotas(cluster: &Cluster) {
+    let listed = json(cluster, "directory list");
+    let row = |it: &Value| json!([it["path"], it["quota_bytes"], it["quota_files"]]);
+    let wanted = json!([
+        ["/copy", null, 90_000],
+        ["/copy/renamed", 4096, null],
+        ["/copy/renamed/d000", null, 1],
+        ["/data", null, 90_000],
+        ["/data/renamed", 4096, null],
+        ["/data/renamed/d000", null, 1],
+        ["/deep/part", null, 1],
+    ]);
+    assert_eq!(Value::from_iter(listed.as_array().expect("a list").iter().map(row)), wanted);
+}
+
 #[test]
 fn a_directory_comes_back_whole_and_in_part_and_later_backups_send_only_changes() {
     crate::needs_fuse!();
@@ -127,10 +143,16 @@ fn a_directory_comes_back_whole_and_in_part_and_later_backups_send_only_changes(
     fs::write(root.join("removed"), noise(2 * MIB)).expect("write");
     let held = File::create(root.join("held")).expect("create");
     held.write_all_at(&noise(600 * KIB), 0).expect("write");
+    // `d000` holds more than its quota allows.
+    for quota in ["/data quota-files=90000", "/data/many/d000 quota-files=1", "/data/empty quota-files=7"] {
+        done(&cluster, &format!("directory set {quota}"));
+    }
     let first = back_up(&cluster, "--directory /data");
     assert!(first.1 > 9 * MIB, "{first:?}");
 
     let large = change(&root);
+    done(&cluster, "directory set /data/empty quota-files=0");
+    done(&cluster, "directory set /data/renamed quota-bytes=4K");
     let (second, before) = (back_up(&cluster, "--directory /data"), used(&dir));
     assert!(second.1 < 256 * KIB, "{second:?}");
     drop(held);
@@ -144,6 +166,8 @@ fn a_directory_comes_back_whole_and_in_part_and_later_backups_send_only_changes(
     let hole = seek(File::open(copy.join("sparse")).expect("open"), SeekFrom::Hole(0)).expect("a hole");
     assert!(hole < 8 << 20, "the first hole is at {hole}");
     restore_parts(&cluster, &root);
+    check_quotas(&cluster);
+    done(&cluster, "directory set /data quota-files=0");
     restore_attributes(&cluster);
 
     let listed = json(&cluster, "backup ls /data sub");

@@ -23,10 +23,12 @@ use cairn_wire::mds::directory_snapshots::{
     SnapshotNode, Source,
 };
 use cairn_wire::mds::layers::{ChainOf, LayerInfo};
+use cairn_wire::mds::quotas::{QUOTA_PAGE_MAX, QuotaReply, QuotaRequest};
 use cairn_wire::mds::small_files::PACKED_SIZE_MAX;
-use cairn_wire::mds::{InodeKind, MdsError, MdsReply};
-use futures::future::try_join_all;
+use cairn_wire::mds::{InodeKind, MdsError, MdsReply, MdsRequest};
+use futures::future::{join_all, try_join_all};
 use futures::{StreamExt, TryStreamExt, stream};
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 use tokio::sync::OnceCell;
@@ -110,7 +112,8 @@ impl DirectorySource {
             let own = covering.into_iter().find(|(directory, _)| *directory == self.root);
             let (quota_bytes, quota_files) = own.map(|(_, it)| (it.quota_bytes, it.quota_files)).unwrap_or_default();
             let parents = Namespace(&self.session.local).parents(self.root).await?;
-            builder.set_header(&DirectoryHeader { inode: self.root.0, quota_bytes, quota_files, parents }).await?;
+            let (inode, nested_quotas) = (self.root.0, self.nested_quotas().await?);
+            builder.set_header(&DirectoryHeader { inode, quota_bytes, quota_files, parents, nested_quotas }).await?;
             self.note_changes(builder, &[Changed::Inode(self.root)]).await?;
             builder.state.stage = Stage::Comparing(String::new());
         }
@@ -135,6 +138,25 @@ impl DirectorySource {
             builder.state.stage = stage;
         }
         Ok(())
+    }
+
+    /// The present limits of the directories below the root, since a snapshot keeps none.
+    async fn nested_quotas(&self) -> Result<BTreeMap<u64, (u64, u64)>> {
+        let (mut nested, mut next) = (BTreeMap::new(), Some(InodeId(0)));
+        while let Some(after) = next {
+            let page = match self.session.local.client.call(MdsRequest::Quota(QuotaRequest::List { after })).await? {
+                MdsReply::Quota(QuotaReply::List(page)) => page,
+                other => return Err(cairn_admin::Error::unexpected(&other).into()),
+            };
+            next = page.get(QUOTA_PAGE_MAX - 1).map(|last| last.directory);
+            let nodes = join_all(page.iter().map(|it| self.cluster().snapshot_node(self.snapshot, it.directory))).await;
+            for (quota, node) in page.iter().zip(nodes) {
+                if unless_absent(node)?.is_some() && quota.directory != self.root {
+                    nested.insert(quota.directory.0, (quota.limit.bytes, quota.limit.files));
+                }
+            }
+        }
+        Ok(nested)
     }
 
     async fn fetch(&self, change: &Changed) -> Result<Option<SnapshotNode>> {

@@ -9,7 +9,7 @@ use super::placement::Placer;
 use crate::access::{FileSession, OpenFile};
 use crate::archive::files::{Files, LOOKUPS_MAX, Tree, flags_of};
 use crate::archive::malformed;
-use crate::archive::reading::{Batches, Destination, Feed, Item, Reading};
+use crate::archive::reading::{Batches, Destination, Feed, Item, Losses, Reading};
 use crate::format::rows::number_of;
 use crate::format::{Blocks, Node, StorageAttributes};
 use crate::{Error, Result};
@@ -372,6 +372,21 @@ impl<'a> FileWriter<'a> {
             sets.buffer_unordered(CALLS_MAX).try_collect::<()>().await?;
         }
         Ok(())
+    }
+
+    /// Sets the quotas of a complete result, which is to get the path `top`. Returns those that were refused.
+    pub async fn set_quotas(&self, top: &str) -> Result<Losses> {
+        let mut refused = Losses::default();
+        for (index, limits) in self.tree.quotas().await? {
+            let folder = &self.tree.folders[index];
+            let path = self.tree.path_from(top, folder.parent, &folder.name);
+            match quotas::set(&self.session.local, self.folders[index].inode, &path, limits).await {
+                Ok(_) => {}
+                Err(cairn_admin::Error::Service(error)) if error.is_unavailable() => return Err(error.into()),
+                Err(error) => refused.add(&format!("{path:?} lacks its quota: {error}")),
+            }
+        }
+        Ok(refused)
     }
 
     /// Sets the flags of all below the top. `in_files` is false if only directories can have any.

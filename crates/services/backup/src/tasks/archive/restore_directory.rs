@@ -15,7 +15,6 @@ use crate::tasks::{Attempt, restore};
 use crate::{Error, Result};
 use cairn_admin::Error::{Exists, Invalid};
 use cairn_admin::directory_snapshots::names_within;
-use cairn_admin::quotas::{self, QuotaChange};
 use cairn_admin::{Local, directories};
 use cairn_types::InodeId;
 use cairn_wire::mds::{InodeKind, RenameMode};
@@ -87,10 +86,6 @@ pub(crate) async fn run(attempt: &Attempt, task: &Restore) -> Result<()> {
         }
     }
     let result = InodeId(reading.result().expect("only a complete result has left its temporary directory"));
-    let DirectoryHeader { quota_bytes, quota_files, .. } = header::<DirectoryHeader>(&catalogue).await?;
-    if within.is_empty() && quota_bytes.or(quota_files).is_some() {
-        quotas::set(local, result, &attempt.job.volume, QuotaChange { quota_bytes, quota_files }).await?;
-    }
     namespace.set_flags(result, &top.node).await?;
     directories::remove_by_inode(local, (parent, attempt.unique_name(STAGING_PREFIX).as_str()), staging).await?;
     outcome(attempt, &reading)
@@ -184,6 +179,12 @@ async fn build(
             });
         };
         reading.complete(result.inode.0).await?;
+    }
+    // A directory may hold more than its quota allows, so the quotas follow the files.
+    let refused = writer.set_quotas(&attempt.job.volume).await?;
+    if refused.count > 0 {
+        // A job shows only its first remarks.
+        attempt.remarks.borrow_mut().insert(0, refused.to_string());
     }
     writer.set_flags(reading, has_flags).await
 }
