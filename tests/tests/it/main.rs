@@ -44,6 +44,7 @@ mod joining;
 mod journal;
 mod lifecycle;
 mod link_threads;
+mod load_balance;
 mod memory;
 mod metrics;
 mod mount_helper;
