@@ -75,7 +75,9 @@ impl CsCore {
             return self.repair_read(now, call, out);
         }
         self.pacer.arrived(now.mono);
-        self.hot.note(request.chunk);
+        if !matches!(request.op, DataOp::Flush | DataOp::Confirm) {
+            self.hot.note(request.chunk);
+        }
         if request.flags & FLAG_FROZEN != 0 {
             return self.frozen_read(call, out);
         }
