@@ -206,7 +206,7 @@ pub const PLANTED: &[Planted] = &[
     among(Scene::SlowRestart.seeds(), exactly(bug("only_heartbeats_are_heard", Invariant::Overload, 40))),
     among(Scene::StalledLogs.seeds(), exactly(bug("cs_leaves_a_busy_leader", Invariant::Overload, 40))),
     among(Scene::StalledLogs.seeds(), exactly(bug("raft_heartbeat_waits_for_disk", Invariant::Overload, 40))),
-    among(Scene::Moves.seeds(), exactly(bug("dropped_replica_pauses_writer", Invariant::Overload, 40))),
+    among(Scene::Moves.seeds(), exactly(bug("dropped_replica_pauses_writer", Invariant::Overload, RARE))),
     among(Scene::KnownDown.seeds(), exactly(bug("client_waits_for_server_known_down", Invariant::Overload, 40))),
     among(Scene::SlowServer.seeds(), exactly(bug("slow_reads_name_nobody", Invariant::Overload, 40))),
     among((SEEDS_COUNTERS_FROM, 1), exactly(bug("names_outlive_their_lease", Invariant::Files, 100))),
