@@ -56,6 +56,8 @@ fn every_crate_can_be_packaged() {
     let mut package = cargo(&["package", "--workspace", "--locked", "--allow-dirty", "--target-dir"]);
     // Each crate is built by itself, which takes 20 GiB with debug information.
     package.env("CARGO_PROFILE_DEV_DEBUG", "false").env("CARGO_INCREMENTAL", "0");
+    // Users do not have the compiler script of `cargo xtask`.
+    package.env_remove("RUSTC_WORKSPACE_WRAPPER");
     process::run(package.arg(scratch.path()), 5 * HANGS).must_succeed("cargo package");
     assert!(scratch.path().join(format!("package/cairn-{}.crate", env!("CARGO_PKG_VERSION"))).is_file());
 }

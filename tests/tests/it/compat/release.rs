@@ -75,7 +75,8 @@ impl Release {
         binary
     }
 
-    /// Builds the release from the history of this repository.
+    /// Builds the release from the history of this repository, in the profile of its own gate, which is tuned for
+    /// compile time.
     fn build(self, source: &Path, binary: &Path) {
         std::fs::create_dir_all(source).expect("create the source directory");
         let archive = source.join("source.tar");
@@ -83,9 +84,11 @@ impl Release {
         process::run(git().args(["archive", self.commit, "-o"]).arg(&archive), HANGS).must_succeed(&what);
         process::run(Command::new("tar").arg("-xf").arg(&archive).current_dir(source), HANGS).must_succeed("tar");
         let mut cargo = Command::new("cargo");
-        cargo.args(["build", "--locked", "--bin", "cairn", "--target-dir", "target"]).current_dir(source);
+        cargo.args(["build", "--locked", "--profile", "tested", "--bin", "cairn", "--target-dir", "target"]);
+        // The compiler script of `cargo xtask` is for the present sources.
+        cargo.env_remove("RUSTC_WORKSPACE_WRAPPER").current_dir(source);
         process::run(&mut cargo, BUILD_TIME_MAX).must_succeed(&format!("the build of release {}", self.version));
-        std::fs::rename(source.join("target/debug/cairn"), binary).expect("keep the binary");
+        std::fs::rename(source.join("target/tested/cairn"), binary).expect("keep the binary");
         std::fs::remove_dir_all(source).expect("remove the build directory");
     }
 }
