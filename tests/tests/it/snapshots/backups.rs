@@ -257,7 +257,7 @@ fn survives_kills(cluster: &mut Cluster, stop: impl Fn(&mut Cluster), start: imp
     done(cluster, &format!("backup delete {first}"));
     done(cluster, "backup verify a");
 
-    let job = queue(cluster, &format!("backup restore {second} --name b --bandwidth-limit 8M"));
+    let job = queue(cluster, &format!("backup restore {second} --name b --bandwidth-limit 2M"));
     wait_for_job(cluster, job, "it makes progress", |job| done_bytes(job) > 0);
     refused(cluster, &format!("backup delete {second}"), 1, "reads backup");
     cluster.kill("agent");
