@@ -108,7 +108,7 @@ pub const PLANTED: &[Planted] = &[
     exactly(among(ISLANDS, bug("holder_trusts_its_clock_too_long", Invariant::I6, 1500))),
     exactly(bug("cs_rebuilt_before_last_block", Invariant::I8, 100)),
     bug("cs_rebuild_loses_new_writes", Invariant::I3, RARE),
-    bug("cs_late_write_overtakes", Invariant::I3, 100),
+    among(LATE_LINKS, bug("cs_late_write_overtakes", Invariant::I3, 300)),
     bug("cs_mark_counts_undurable", Invariant::I3, 100),
     exactly(among(CUT_HOSTS, bug("cs_mark_counts_undurable", Invariant::I4, 1000))),
     exactly(bug("cs_duplicate_uncounted", Invariant::I17, 100)),
