@@ -144,7 +144,7 @@ fn fuzz(arguments: &Arguments) -> ExitCode {
         broken += report.findings.len();
     }
     if broken > 0 {
-        println!("{broken} findings: move the inputs to fuzz/corpus/TARGET/regress-WHAT with the mend");
+        println!("{broken} findings: move the inputs to fuzz/corpus/TARGET/regress-WHAT with the fix");
         return ExitCode::FAILURE;
     }
     ExitCode::SUCCESS

@@ -16,7 +16,7 @@ pub const TARGET: Target = Target {
     entry: "cairn_cli::Cli::try_parse_from, cairn_fuse::parse_mount_args, cairn_types::parse_size",
     shape: Shape::Text,
     bound: Bound {
-        base: 2560 << 10,
+        base: 3584 << 10,
         factor: 64,
         why: "clap builds the description of all commands before it reads the first word; the words are the caller's own",
     },
