@@ -46,6 +46,7 @@ pub fn run(cluster: &Cluster, args: &BenchArgs) -> Result<Report> {
         let flags = if nix::unistd::geteuid().is_root() { "-n" } else { "-rn" };
         let mut command = Command::new("unshare");
         command.arg(flags).arg(exe).args(words).env(ORIGIN, namespace).env_remove(LINKS);
+        cairn_command::json::release();
         // The disks are not what is measured.
         let error = command.env("CAIRN_ZERO_FILL", "off").exec();
         return Err(error).context("start `unshare`, which this suite needs");
@@ -57,6 +58,7 @@ pub fn run(cluster: &Cluster, args: &BenchArgs) -> Result<Report> {
         return suite::run_in_quickstart(cluster, args, &options, &["bench", "--suite", "congestion"]);
     }
     if std::env::var_os(LINKS).is_none() {
+        cairn_command::json::release();
         return Err(Command::new(exe).args(words).env(LINKS, "tcp").exec()).context("start the measuring client");
     }
     let mut lines = Vec::new();
