@@ -63,6 +63,8 @@ impl Level {
     pub const TAKE_OVER: Self = Self(5);
     /// Directories have snapshots.
     pub const DIRECTORY_SNAPSHOTS: Self = Self(5);
+    /// A create commits the first extended attributes and times of its inode.
+    pub const PRESETS: Self = Self(5);
     /// Of this release.
     pub const CURRENT: Self = Self(5);
     /// The oldest level of a process that this release exchanges messages with.

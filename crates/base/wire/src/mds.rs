@@ -32,7 +32,7 @@ pub mod volume_keys;
 
 pub use error::MdsError;
 pub use reply::MdsReply;
-pub use request::{MdsRequest, UnnamedFile};
+pub use request::{MdsRequest, Presets, UnnamedFile};
 pub use types::*;
 
 /// Longest name of a directory entry, in bytes (as POSIX `NAME_MAX`).

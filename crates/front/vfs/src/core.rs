@@ -319,7 +319,9 @@ impl Core {
         let core = Rc::clone(self);
         // Creating and removing files tells what became of the directory; any other change may make that untrue.
         let is_unlink = matches!(request, MdsRequest::UnlinkIn { .. });
-        let changes = !request.is_read() && !is_unlink && !matches!(request, MdsRequest::Create { lease: true, .. });
+        let opens =
+            matches!(request, MdsRequest::Create { lease: true, .. } | MdsRequest::CreateWith { lease: true, .. });
+        let changes = !request.is_read() && !is_unlink && !opens;
         self.unlinks.set(self.unlinks.get() + u64::from(is_unlink));
         if changes {
             self.forget_parents();

@@ -130,9 +130,8 @@ fn retries(core: &Core) -> u32 {
 
 /// Sends a call, and repeats it if a quota refuses it right after a removal.
 pub(crate) fn send(core: &Rc<Core>, request: MdsRequest, done: CallDone) {
-    use MdsRequest::*;
-    let adds = matches!(request, Create { .. } | Symlink { .. } | CreateUnnamed(_) | Link { .. } | Rename { .. });
-    send_again(core, request, if adds { retries(core) } else { 0 }, done);
+    let retries = if request.adds_to_directory() { retries(core) } else { 0 };
+    send_again(core, request, retries, done);
 }
 
 fn send_again(core: &Rc<Core>, request: MdsRequest, retries: u32, done: CallDone) {

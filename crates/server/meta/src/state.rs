@@ -322,6 +322,10 @@ impl<K: Kv> Meta<K> {
                 let new = crate::namespace::tree::NewInode { kind, mode, uid, gid, rdev, text: Vec::new() };
                 self.namespace().create(client, parent, &name, new, lease, now_ns)
             }
+            CreateWith { parent, name, kind, mode, uid, gid, rdev, lease, presets } => {
+                let new = crate::namespace::tree::NewInode { kind, mode, uid, gid, rdev, text: Vec::new() };
+                self.namespace().create_with(client, (parent, &name), (new, *presets), lease, now_ns)
+            }
             Symlink { parent, name, target, uid, gid } => {
                 self.namespace().symlink(client, parent, &name, target, uid, gid, now_ns)
             }

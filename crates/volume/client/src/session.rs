@@ -311,14 +311,14 @@ impl Session {
             self.answers.push_back((waiter, Err(MdsError::Unavailable(why.to_owned()))));
             return;
         }
+        // Whoever asks believes that the session stands.
+        if let Some(error) = self.unheard.and_then(|(client, _)| request.end_if_unsent(client, self.binds_changes)) {
+            return self.answers.push_back((waiter, Err(error)));
+        }
         if request.level() > self.level {
             // An older server would close the link at a request that it does not know.
             let waiter = Waiter::AtLevel(Box::new((request, waiter, deadline)));
             return self.call(io, MdsRequest::Levels, waiter, deadline);
-        }
-        // Whoever asks believes that the session stands.
-        if let Some(error) = self.unheard.and_then(|(client, _)| self.end_of_unsent(&request, client)) {
-            return self.answers.push_back((waiter, Err(error)));
         }
         self.wanted |= !request.is_read();
         self.enqueue(io, request, waiter, deadline);
@@ -332,7 +332,8 @@ impl Session {
             self.level = self.level.max(cluster);
         }
         let needed = request.level();
-        if needed <= self.level {
+        let has_ended = matches!(answer, Err(MdsError::NotSent(_) | MdsError::SessionEnded(_)));
+        if needed <= self.level && !has_ended {
             return self.call(io, request, waiter, deadline);
         }
         let why =
@@ -808,14 +809,6 @@ impl Session {
         }
     }
 
-    /// How a call ends that was made for this session and not sent in it. None when it goes on in the next one.
-    fn end_of_unsent(&self, request: &MdsRequest, client: ClientId) -> Option<MdsError> {
-        if request.rests_on_session() {
-            return Some(MdsError::SessionEnded(client));
-        }
-        (request.takes_name() || (self.binds_changes && request.changes_files())).then_some(MdsError::NotSent(client))
-    }
-
     /// The session is over: leases are lost; calls of unknown outcome end, and those that count on what it kept; the
     /// others go on in a new session.
     fn lost_session(&mut self, io: &mut Io<'_>) {
@@ -825,13 +818,15 @@ impl Session {
         self.renewed_at = None;
         self.nonce = io.rng.next_u64();
         let mut over = Vec::new();
-        for (id, call) in self.calls.iter().filter(|(_, call)| !call.request.is_read()) {
-            let of_session = matches!(call.waiter, Waiter::Volume(..) | Waiter::Released(_));
-            if call.ever_sent || of_session {
-                over.push((*id, MdsError::SessionEnded(client)));
-            } else if let Some(error) = self.end_of_unsent(&call.request, client) {
-                over.push((*id, error));
-            }
+        for (id, call) in &self.calls {
+            let error = match &call.waiter {
+                Waiter::AtLevel(deferred) => deferred.0.end_if_unsent(client, self.binds_changes),
+                _ if call.request.is_read() => None,
+                Waiter::Volume(..) | Waiter::Released(_) => Some(MdsError::SessionEnded(client)),
+                _ if call.ever_sent => Some(MdsError::SessionEnded(client)),
+                _ => call.request.end_if_unsent(client, self.binds_changes),
+            };
+            over.extend(error.map(|error| (*id, error)));
         }
         over.into_iter().for_each(|(id, error)| self.finish(id, Err(error)));
         self.renewing = false;

@@ -636,6 +636,28 @@ pub enum MdsRequest {
     },
     /// Snapshots of directories. Of [`Level::DIRECTORY_SNAPSHOTS`].
     DirectorySnapshot(super::directory_snapshots::DirectorySnapshotRequest),
+    /// As [`Self::Create`], with `presets` in the same commit. Of [`Level::PRESETS`].
+    #[expect(missing_docs, reason = "the other fields are those of `Create`")]
+    CreateWith {
+        parent: InodeId,
+        name: Vec<u8>,
+        kind: InodeKind,
+        mode: u32,
+        uid: u32,
+        gid: u32,
+        rdev: u32,
+        lease: bool,
+        presets: Box<Presets>,
+    },
+}
+
+/// What [`MdsRequest::CreateWith`] gives its inode, which is never seen without them.
+#[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Presets {
+    /// Names and values of extended attributes.
+    pub xattrs: Vec<(Vec<u8>, Vec<u8>)>,
+    /// The access time and the modification time, in nanoseconds since 1970.
+    pub times_ns: Option<(u64, u64)>,
 }
 
 /// What [`MdsRequest::CreateUnnamed`] creates.
@@ -694,6 +716,7 @@ impl MdsRequest {
             Self::ReplicaSlow { .. } | Self::ReadsSlow { .. } => Level::PROBATION,
             Self::Damage(_) => Level::DAMAGE,
             Self::DirectorySnapshot(_) => Level::DIRECTORY_SNAPSHOTS,
+            Self::CreateWith { .. } => Level::PRESETS,
             Self::TopologySince { .. } => Level::BRAKES,
             Self::SessionDead { .. } | Self::SessionContest { .. } => Level::TAKE_OVER,
             Self::SessionOpen { .. }
@@ -787,9 +810,24 @@ impl MdsRequest {
     /// True when the call changes a name or an attribute.
     pub fn changes_files(&self) -> bool {
         use MdsRequest::*;
-        let adds = matches!(self, Create { .. } | CreateUnnamed(_) | Symlink { .. } | Link { .. } | Rename { .. });
         let removes = matches!(self, Unlink { .. } | UnlinkIn { .. } | Rmdir { .. });
-        adds || removes || matches!(self, SetAttr { .. } | SetXattr { .. } | RemoveXattr { .. })
+        self.adds_to_directory() || removes || matches!(self, SetAttr { .. } | SetXattr { .. } | RemoveXattr { .. })
+    }
+
+    /// True when the call gives a directory a new name, or a file without one.
+    pub fn adds_to_directory(&self) -> bool {
+        use MdsRequest::*;
+        let creates = matches!(self, Create { .. } | CreateWith { .. } | CreateUnnamed(_) | Symlink { .. });
+        creates || matches!(self, Link { .. } | Rename { .. })
+    }
+
+    /// How the call ends if it was made in the session `client` and not sent in it. None when it goes on in the next
+    /// one. With `binds_changes`, no change of a name or an attribute does.
+    pub fn end_if_unsent(&self, client: ClientId, binds_changes: bool) -> Option<super::MdsError> {
+        if self.rests_on_session() {
+            return Some(super::MdsError::SessionEnded(client));
+        }
+        (self.takes_name() || (binds_changes && self.changes_files())).then_some(super::MdsError::NotSent(client))
     }
 
     /// True when the call changes nothing: it needs no call number and any server may answer it after a read index.

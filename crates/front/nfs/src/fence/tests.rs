@@ -4,11 +4,11 @@ use crate::client::{Call, Client, Error, Reply, Transport, status};
 use crate::fuzzing::{export, handle};
 use crate::server::State;
 use crate::{Endpoint, Link};
-use cairn_types::{ClientId, InodeId, VolumeId};
+use cairn_types::{ClientId, InodeId, Level, VolumeId};
 use cairn_vfs::backend::{Backend, CallDone, OpenDone, Volume};
 use cairn_vfs::core::{Core, Settings};
 use cairn_vfs::log::Log;
-use cairn_wire::mds::{Attr, InodeKind, LeaseGrant, LeaseMode, MdsError, MdsReply, MdsRequest};
+use cairn_wire::mds::{Attr, InodeKind, LeaseGrant, LeaseMode, MdsError, MdsReply, MdsRequest, Presets};
 use nfs3_types::nfs3::{NFS_PROGRAM, PROGRAM};
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -25,6 +25,10 @@ struct Cluster {
     binds_changes: Cell<bool>,
     /// A quota refuses the next rename, and then the session ends.
     is_over_quota: Cell<bool>,
+    /// The default ACL of every directory.
+    default_acl: Option<Vec<u8>>,
+    /// Creates with presets. Each commits, and its answer is lost.
+    creates: RefCell<Vec<(u32, Presets)>>,
 }
 
 impl Cluster {
@@ -62,13 +66,22 @@ impl Backend for Cluster {
             return self.end_session();
         }
         // As with the real client, such a call returns to its caller, and others go on in the next session.
-        let is_bound = request.takes_name() || (self.binds_changes.get() && request.changes_files());
+        let is_bound = request.end_if_unsent(ClientId(1), self.binds_changes.get()).is_some();
         done(match request {
             MdsRequest::GetAttr { inode } => Ok(attr(inode)),
             MdsRequest::Lookup { .. } => Ok(attr(FILE)),
             MdsRequest::OpenHandle { .. } => Ok(MdsReply::Done),
-            MdsRequest::GetXattr { .. } => Err(MdsError::Posix(libc::ENODATA)),
+            MdsRequest::GetXattr { .. } => {
+                self.default_acl.clone().map(MdsReply::Bytes).ok_or(MdsError::Posix(libc::ENODATA))
+            }
+            MdsRequest::Levels => {
+                Ok(MdsReply::Levels { cluster: Level::CURRENT, leader: Level::CURRENT, members: Vec::new() })
+            }
             _ if is_bound && has_ended => Err(MdsError::NotSent(ClientId(1))),
+            MdsRequest::CreateWith { mode, presets, .. } => {
+                self.creates.borrow_mut().push((mode, *presets));
+                Err(MdsError::SessionEnded(ClientId(1)))
+            }
             _ if request.changes_files() => {
                 self.change_count.update(|count| count + 1);
                 // An end of the session after the change is of no interest.
@@ -170,6 +183,28 @@ fn no_other_change_goes_on_in_the_next_session() {
     check(async |client| send(client, new(NFS_PROGRAM::NFSPROC3_MKDIR).with(&[&root, &"lock", &no_attributes])).await);
     check(async |client| send(client, new(NFS_PROGRAM::NFSPROC3_LINK).with(&[&file, &root, &"lock"])).await);
     check(async |client| send(client, new(NFS_PROGRAM::NFSPROC3_SETATTR).with(&[&file, &new_owner, &false])).await);
+}
+
+#[test]
+fn a_create_commits_its_inherited_acls_and_its_verifier_with_its_name() {
+    // The tags, rights and ids of `u::rwx,u:1000:rwx,g::r-x,m::rwx,o::---`.
+    let entries = [(1, 7, u32::MAX), (2, 7, 1000), (4, 5, u32::MAX), (16, 7, u32::MAX), (32, 0, u32::MAX)];
+    let words = entries.map(|(tag, rights, id): (u64, u64, u32)| tag | (rights << 16) | (u64::from(id) << 32));
+    let acl: Vec<u8> = 2u32.to_le_bytes().into_iter().chain(words.into_iter().flat_map(u64::to_le_bytes)).collect();
+    let xattr = |kind: &str| (format!("system.posix_acl_{kind}").into_bytes(), acl.clone());
+    let test = async {
+        let cluster = Rc::new(Cluster { default_acl: Some(acl.clone()), ..Cluster::default() });
+        let (client, root) = (connect(Rc::clone(&cluster)).await, handle(InodeId::ROOT));
+        let new = |procedure: NFS_PROGRAM| Call::new(1, [PROGRAM, 3, procedure as u32], 0).with(&[&root, &"new"]);
+        let (mode, exclusive) = ([1u32, 0o777, 0, 0, 0, 0, 0], [2u32, 5, 6]);
+        send(&client, new(NFS_PROGRAM::NFSPROC3_MKDIR).with(&[&mode])).await.unwrap_err();
+        send(&client, new(NFS_PROGRAM::NFSPROC3_CREATE).with(&[&exclusive])).await.unwrap_err();
+        let directory = Presets { xattrs: vec![xattr("default"), xattr("access")], times_ns: None };
+        let file = Presets { xattrs: vec![xattr("access")], times_ns: Some((5_000_000_000, 6_000_000_000)) };
+        assert_eq!(cluster.creates.take(), [(0o770, directory), (0o600, file)]);
+        assert_eq!(cluster.change_count.get(), 0);
+    };
+    cairn_env_real::block_on_local(test).unwrap();
 }
 
 #[test]

@@ -1,14 +1,15 @@
 //! The procedures that look up, create, link, rename and remove names.
 
-use super::attributes::{NS_PER_SECOND, Wanted, device_number};
+use super::attributes::{NS_PER_SECOND, Time, Wanted, device_number};
 use super::permissions::{EXECUTE, WRITE};
 use super::{Session, succeeded};
 use crate::rpc::{Failure, Outcome, Reader};
 use cairn_types::InodeId;
 use cairn_vfs::kernel::interrupts::Caller;
+use cairn_vfs::ops::acl::create_dated;
 use cairn_vfs::ops::name::NewNode;
 use cairn_vfs::{Errno, completion};
-use cairn_wire::mds::{Attr, InodeKind, RenameMode, SetAttr};
+use cairn_wire::mds::{Attr, InodeKind, RenameMode};
 use nfs3_types::nfs3::{
     CREATE3resok, LINK3resok, LOOKUP3resok, Nfs3Option, READLINK3resok, RENAME3resok, createhow3, mknoddata3, nfsstat3,
     sattr3,
@@ -52,12 +53,17 @@ impl Session<'_> {
     }
 
     /// Creates an inode other than a symbolic link, with the mode of `wanted`.
-    pub async fn make(
+    pub async fn make(&self, directory: &Attr, name: &[u8], kind: (InodeKind, u32), wanted: &Wanted) -> Outcome<Attr> {
+        self.make_dated(directory, name, kind, (wanted, None)).await
+    }
+
+    /// A file gets `times_ns` with its name, if the cluster can do that.
+    async fn make_dated(
         &self,
         directory: &Attr,
         name: &[u8],
         (kind, rdev): (InodeKind, u32),
-        wanted: &Wanted,
+        (wanted, times_ns): (&Wanted, Option<(u64, u64)>),
     ) -> Outcome<Attr> {
         self.require_in_directory(directory, WRITE | EXECUTE).await?;
         let group = if directory.mode & libc::S_ISGID != 0 { directory.gid } else { self.user.gid };
@@ -71,7 +77,8 @@ impl Session<'_> {
         }
         // The lease comes with the new file, and stays for the writes that follow.
         let flags = libc::O_RDWR | libc::O_EXCL;
-        let (stat, opened) = completion(|done| files.create_inheriting((parent, name), node, flags, done)).await?;
+        let (stat, opened) =
+            completion(|done| create_dated(files, (parent, name), (node, times_ns), flags, done)).await?;
         self.files.release(opened.handle);
         Ok(stat.attr)
     }
@@ -102,16 +109,21 @@ impl Session<'_> {
     /// Creates a file, or finds the one that an earlier attempt with this verifier made. The verifier is kept in the
     /// times, where any server finds it. The client then sets the real ones.
     pub async fn make_once(&self, directory: &Attr, name: &[u8], verifier: u64, wanted: &Wanted) -> Outcome<Attr> {
-        let (atime, mtime) = ((verifier >> 32) * NS_PER_SECOND, (verifier & 0xffff_ffff) * NS_PER_SECOND);
-        let file = match self.make(directory, name, (InodeKind::File, 0), wanted).await {
-            Err(EXISTS) => self.existing_file(directory, name).await?,
-            made => {
-                let set = SetAttr { atime_ns: Some(atime), mtime_ns: Some(mtime), ..SetAttr::default() };
-                return self.set(self.initialize(made?, *wanted).await?.inode, set).await;
+        let times_ns = ((verifier >> 32) * NS_PER_SECOND, (verifier & 0xffff_ffff) * NS_PER_SECOND);
+        let has_verifier = |file: &Attr| (file.atime_ns, file.mtime_ns) == times_ns;
+        let size = wanted.size.unwrap_or(0);
+        let file = match self.make_dated(directory, name, (InodeKind::File, 0), (wanted, Some(times_ns))).await {
+            Err(EXISTS) => {
+                // The earlier attempt may have ended before it set the size.
+                let is_own = |file: &Attr| has_verifier(file) && [0, size].contains(&file.size) && self.owns(file);
+                Some(self.existing_file(directory, name).await?).filter(is_own).ok_or(EXISTS)?
             }
+            made => made?,
         };
-        let is_same = (file.atime_ns, file.mtime_ns, file.size) == (atime, mtime, wanted.size.unwrap_or(0));
-        if is_same && self.owns(&file) { Ok(file) } else { Err(EXISTS) }
+        // A new size would replace the verifier, so the times go with it.
+        let needs_times = !has_verifier(&file) || file.size != size;
+        let [atime, mtime] = [times_ns.0, times_ns.1].map(|ns| needs_times.then_some(Time::At(ns)));
+        self.initialize(file, Wanted { atime, mtime, ..*wanted }).await
     }
 
     pub(super) async fn create(&self, directory: &Attr, arguments: &mut Reader<'_>) -> Outcome {

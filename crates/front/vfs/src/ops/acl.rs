@@ -7,7 +7,7 @@ use crate::ops::file::Opened;
 use crate::ops::name::NewNode;
 use crate::{Errno, completion};
 use cairn_types::{InodeId, Level};
-use cairn_wire::mds::{InodeKind, MdsReply, MdsRequest, SetAttr};
+use cairn_wire::mds::{InodeKind, MdsReply, MdsRequest, Presets, SetAttr};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -18,6 +18,8 @@ pub(crate) struct AclCache {
     known: RefCell<BTreeMap<(InodeId, AclKind), Option<Acl>>>,
     /// Rises with each clearing, so that an answer from before it is not kept.
     round: Cell<u64>,
+    /// The cluster is known to be at [`Level::PRESETS`].
+    takes_presets: Cell<bool>,
 }
 
 impl AclCache {
@@ -173,37 +175,89 @@ impl Core {
     pub fn make_node_inheriting(
         self: &Rc<Self>,
         (parent, name): (InodeId, Vec<u8>),
-        (mut node, umask): (NewNode, u32),
+        node: (NewNode, u32),
         done: Done<Stat>,
     ) {
         let losses = self.write_losses.get();
         self.spawn(done, async move |core: Rc<Self>| {
-            let inherited = core.prepare(parent, &mut node, umask).await?;
+            let Creation { node, presets, inherited } = Creation::plan(&core, parent, node, None).await?;
             if core.may_be_superseded(losses) {
                 return Err(Errno::EBUSY);
             }
-            let new = completion(|done| core.make_node(parent, name, node, done)).await?;
-            core.inherit(new, inherited).await
+            let has_acl = !presets.xattrs.is_empty();
+            let new = completion(|done| core.make_node_with(parent, name, (node, presets), done)).await?;
+            if has_acl { Ok(new) } else { core.inherit(new, inherited).await }
         });
     }
 
     /// As [`Core::create`]. The default ACL of the directory applies, or else `umask`.
     pub fn create_inheriting(
         self: &Rc<Self>,
-        (parent, name): (InodeId, Vec<u8>),
-        (mut node, umask): (NewNode, u32),
+        entry: (InodeId, Vec<u8>),
+        node: (NewNode, u32),
         flags: i32,
         done: Done<(Stat, Opened)>,
     ) {
-        let losses = self.write_losses.get();
-        self.spawn(done, async move |core: Rc<Self>| {
-            let inherited = core.prepare(parent, &mut node, umask).await?;
-            if core.may_be_superseded(losses) {
-                return Err(Errno::EBUSY);
-            }
-            let (new, opened) = completion(|done| core.create(parent, name, node, flags, done)).await?;
-            let stat = core.inherit(new, inherited).await.inspect_err(|_| core.release(opened.handle))?;
-            Ok((stat, opened))
-        });
+        create_dated(self, entry, (node, None), flags, done);
     }
+}
+
+/// As [`Core::create_inheriting`]. The file gets `times_ns` as its access and modification times in the same commit,
+/// unless the cluster is below [`Level::PRESETS`].
+pub fn create_dated(
+    core: &Rc<Core>,
+    (parent, name): (InodeId, Vec<u8>),
+    (node, times_ns): ((NewNode, u32), Option<(u64, u64)>),
+    flags: i32,
+    done: Done<(Stat, Opened)>,
+) {
+    let losses = core.write_losses.get();
+    core.spawn(done, async move |core: Rc<Core>| {
+        let Creation { node, presets, inherited } = Creation::plan(&core, parent, node, times_ns).await?;
+        if core.may_be_superseded(losses) {
+            return Err(Errno::EBUSY);
+        }
+        let (new, opened) = completion(|done| core.create_with(parent, name, (node, presets), flags, done)).await?;
+        let stat = core.inherit(new, inherited).await.inspect_err(|_| core.release(opened.handle))?;
+        Ok((stat, opened))
+    });
+}
+
+/// How an inode is created.
+struct Creation {
+    node: NewNode,
+    presets: Presets,
+    /// The ACL and the rights that follow in further commits, in a cluster that takes no presets.
+    inherited: Option<(Acl, u32)>,
+}
+
+impl Creation {
+    async fn plan(
+        core: &Rc<Core>,
+        parent: InodeId,
+        (mut node, umask): (NewNode, u32),
+        times_ns: Option<(u64, u64)>,
+    ) -> Result<Self, Errno> {
+        let inherited = core.prepare(parent, &mut node, umask).await?;
+        if (inherited.is_none() && times_ns.is_none()) || !takes_presets(core).await? {
+            return Ok(Self { node, presets: Presets::default(), inherited });
+        }
+        let mut presets = Presets { xattrs: Vec::new(), times_ns };
+        if let Some((acl, rights)) = inherited {
+            node.mode = (node.mode & 0o7000) | rights;
+            let kinds = [(AclKind::Default, node.kind == InodeKind::Directory), (AclKind::Access, !acl.is_plain())];
+            let stored = kinds.into_iter().filter(|(_, is_stored)| *is_stored);
+            presets.xattrs = stored.map(|(kind, _)| (kind.name().to_vec(), acl.encode())).collect();
+        }
+        Ok(Self { node, presets, inherited: None })
+    }
+}
+
+async fn takes_presets(core: &Rc<Core>) -> Result<bool, Errno> {
+    if !core.acls.takes_presets.get() {
+        let levels = completion(|done| core.call(MdsRequest::Levels, |_, answer| done(Ok(answer)))).await?;
+        let levels = levels.map_err(|error| core.refused(&error))?;
+        core.acls.takes_presets.set(matches!(levels, MdsReply::Levels { cluster, .. } if cluster >= Level::PRESETS));
+    }
+    Ok(core.acls.takes_presets.get())
 }

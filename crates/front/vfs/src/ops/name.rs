@@ -7,7 +7,7 @@ use crate::kernel::interrupts::Caller;
 use crate::ops::file::Opened;
 use crate::snapshots;
 use cairn_types::InodeId;
-use cairn_wire::mds::{Attr, InodeKind, MdsError, MdsReply, MdsRequest, NAME_MAX, RenameMode, SYMLINK_MAX};
+use cairn_wire::mds::{Attr, InodeKind, MdsError, MdsReply, MdsRequest, NAME_MAX, Presets, RenameMode, SYMLINK_MAX};
 use std::cell::Cell;
 use std::rc::Rc;
 
@@ -51,10 +51,20 @@ impl Core {
 
     /// Makes a directory, a node, or an empty file nobody opens.
     pub fn make_node(self: &Rc<Self>, parent: InodeId, name: Vec<u8>, node: NewNode, done: Done<Stat>) {
+        self.make_node_with(parent, name, (node, Presets::default()), done);
+    }
+
+    pub(super) fn make_node_with(
+        self: &Rc<Self>,
+        parent: InodeId,
+        name: Vec<u8>,
+        node: (NewNode, Presets),
+        done: Done<Stat>,
+    ) {
         if let Err(errno) = check_name(&name) {
             return done(Err(errno));
         }
-        self.call_attr(create_request(parent, name, &node, false), |core, result| {
+        self.call_attr(create_request(parent, name, node, false), |core, result| {
             done(result.map(|attr| core.stat(attr)));
         });
     }
@@ -68,10 +78,21 @@ impl Core {
         flags: i32,
         done: Done<(Stat, Opened)>,
     ) {
+        self.create_with(parent, name, (node, Presets::default()), flags, done);
+    }
+
+    pub(super) fn create_with(
+        self: &Rc<Self>,
+        parent: InodeId,
+        name: Vec<u8>,
+        node: (NewNode, Presets),
+        flags: i32,
+        done: Done<(Stat, Opened)>,
+    ) {
         if let Err(errno) = check_name(&name) {
             return done(Err(errno));
         }
-        let request = create_request(parent, name, &node, true);
+        let request = create_request(parent, name, node, true);
         let (changes, age) = (self.changes.get(), self.attr_age());
         self.call(request, move |core, result| match result {
             // An encrypted file comes without a lease, and only a host that has the key can open it.
@@ -299,7 +320,10 @@ impl Core {
     }
 }
 
-fn create_request(parent: InodeId, name: Vec<u8>, node: &NewNode, lease: bool) -> MdsRequest {
-    let NewNode { kind, mode, uid, gid, rdev } = *node;
-    MdsRequest::Create { parent, name, kind, mode, uid, gid, rdev, lease }
+fn create_request(parent: InodeId, name: Vec<u8>, (node, presets): (NewNode, Presets), lease: bool) -> MdsRequest {
+    let NewNode { kind, mode, uid, gid, rdev } = node;
+    if presets == Presets::default() {
+        return MdsRequest::Create { parent, name, kind, mode, uid, gid, rdev, lease };
+    }
+    MdsRequest::CreateWith { parent, name, kind, mode, uid, gid, rdev, lease, presets: Box::new(presets) }
 }

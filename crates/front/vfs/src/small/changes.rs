@@ -41,7 +41,7 @@ pub(super) fn make(shared: &Rc<Shared>, request: MdsRequest, done: CallDone) {
         MdsRequest::DirectorySnapshot(_) => shared.inner.call(request, done),
         _ if shared.options.async_metadata => defer_or_send(shared, request, done),
         // Only changes to files that are still open can be deferred here, and a new name has no bearing on those.
-        MdsRequest::Create { .. } => send(shared, request, done),
+        MdsRequest::Create { .. } | MdsRequest::CreateWith { .. } => send(shared, request, done),
         _ => send_in_order(shared, request, done),
     }
 }
@@ -95,7 +95,9 @@ fn updating(shared: &Rc<Shared>, inode: InodeId, done: CallDone) -> CallDone {
 fn name_of(request: &MdsRequest) -> Option<(InodeId, &Vec<u8>)> {
     use MdsRequest::*;
     match request {
-        Create { parent, name, .. } | Symlink { parent, name, .. } => Some((*parent, name)),
+        Create { parent, name, .. } | CreateWith { parent, name, .. } | Symlink { parent, name, .. } => {
+            Some((*parent, name))
+        }
         Unlink { parent, name } | UnlinkIn { parent, name } | Rmdir { parent, name } => Some((*parent, name)),
         _ => None,
     }
@@ -105,7 +107,8 @@ fn name_of(request: &MdsRequest) -> Option<(InodeId, &Vec<u8>)> {
 fn send(shared: &Rc<Shared>, request: MdsRequest, done: CallDone) {
     let lease_of = |shared: &Shared, parent| shared.cache.borrow().leases.get(&parent).map(|held| held.id);
     let name = name_of(&request).map(|(parent, name)| (parent, name.clone(), lease_of(shared, parent)));
-    let creates = matches!(request, MdsRequest::Create { .. } | MdsRequest::Symlink { .. });
+    let creates = request.adds_to_directory();
+    let has_xattrs = matches!(&request, MdsRequest::CreateWith { presets, .. } if !presets.xattrs.is_empty());
     let (owner, sets_attributes) = (Rc::clone(shared), matches!(request, MdsRequest::SetAttr { .. }));
     let recalls_own = u32::from(name.is_none() && !sets_attributes);
     shared.names.borrow_mut().own_changes += recalls_own;
@@ -113,7 +116,7 @@ fn send(shared: &Rc<Shared>, request: MdsRequest, done: CallDone) {
         owner.names.borrow_mut().own_changes -= recalls_own;
         match (&answer, name) {
             (Ok(reply), Some((parent, name, lease))) => {
-                follow_name(&owner, (parent, name), creates, reply);
+                follow_name(&owner, (parent, name), (creates, has_xattrs), reply);
                 // A lease from after the call may have seen later changes than the reply.
                 if lease != lease_of(&owner, parent) {
                     leases::surrender(&owner, parent);
@@ -138,7 +141,12 @@ fn new_node(attr: Attr, parent: InodeId) -> Node {
     Node { attr, parent, content: small_files::Content::Leased, has_xattrs: false, is_covered: true }
 }
 
-fn follow_name(shared: &Rc<Shared>, (parent, name): (InodeId, Vec<u8>), creates: bool, reply: &MdsReply) {
+fn follow_name(
+    shared: &Rc<Shared>,
+    (parent, name): (InodeId, Vec<u8>),
+    (creates, has_xattrs): (bool, bool),
+    reply: &MdsReply,
+) {
     let (new, directory) = match reply {
         MdsReply::CreatedIn { attr, parent, .. } => (Some(attr), Some(parent)),
         MdsReply::Attr(attr) if creates => (Some(attr), None),
@@ -155,7 +163,7 @@ fn follow_name(shared: &Rc<Shared>, (parent, name): (InodeId, Vec<u8>), creates:
     held.set_entry(name, new.map(|attr| attr.inode));
     old.into_iter().for_each(|inode| cache.forget_node(inode));
     if let MdsReply::CreatedIn { attr, lease, .. } = reply {
-        cache.put_node(parent, new_node(attr.clone(), parent));
+        cache.put_node(parent, Node { has_xattrs, ..new_node(attr.clone(), parent) });
         drop(cache);
         if lease.is_some() {
             shared.created.replace(Some(Content::created(shared, attr.inode, class)));

@@ -140,12 +140,7 @@ impl Queue {
 
     /// Ties a call that begins to wait here to the present session.
     pub fn tie(&self, request: &MdsRequest) -> SessionTie {
-        let is_bound = request.takes_name() || (self.binds_changes && request.changes_files());
-        let refusal = match request.rests_on_session() {
-            true => Some(MdsError::SessionEnded(ClientId(0))),
-            false => is_bound.then_some(MdsError::NotSent(ClientId(0))),
-        };
-        SessionTie { session_ends: self.session_ends, refusal }
+        SessionTie { session_ends: self.session_ends, refusal: request.end_if_unsent(ClientId(0), self.binds_changes) }
     }
 
     /// The error of a call whose session has ended while it waited, as if it had waited in the client.

@@ -54,6 +54,7 @@ fn refusal(request: &MdsRequest) -> Option<i32> {
             is_in_snapshot(parent) || is_in_snapshot(other)
         }
         MdsRequest::Create { parent: inode, .. }
+        | MdsRequest::CreateWith { parent: inode, .. }
         | MdsRequest::CreateUnnamed(UnnamedFile { parent: inode, .. })
         | MdsRequest::Symlink { parent: inode, .. }
         | MdsRequest::Unlink { parent: inode, .. }

@@ -53,7 +53,7 @@ impl Access {
             SmallFile(SmallFileRequest::Lease { inode, ref question }) if *question != Question::Nothing => {
                 access.reads.push(inode);
             }
-            Create { parent, .. } | Symlink { parent, .. } => {
+            Create { parent, .. } | CreateWith { parent, .. } | Symlink { parent, .. } => {
                 access.follow([parent]);
                 access.created.push((parent, None));
             }

@@ -22,7 +22,11 @@ pub(crate) fn admit<K: Kv>(tx: &Tx<K>, request: &MdsRequest) -> Result<(), MdsEr
     // A name that is taken gets its own error.
     let is_free = |parent: &InodeId, name: &[u8]| tree::entry(tx, *parent, name).is_none();
     match request {
-        Create { parent, name, .. } | Symlink { parent, name, .. } if is_free(parent, name) => create(tx, *parent, 0),
+        Create { parent, name, .. } | CreateWith { parent, name, .. } | Symlink { parent, name, .. }
+            if is_free(parent, name) =>
+        {
+            create(tx, *parent, 0)
+        }
         CreateUnnamed(file) => create(tx, file.parent, 0),
         Layer(LayerRequest::File(FileLayerRequest::Clone { source, parent, name, .. })) if is_free(parent, name) => {
             create(tx, *parent, cost_of(tx, *source))

@@ -32,7 +32,7 @@ pub(crate) fn refuse_if_protected<K: Kv>(tx: &Tx<K>, request: &MdsRequest) -> Re
     let any = IMMUTABLE | APPEND_ONLY;
     let is_refused = match request {
         _ if tx.level() < Level::SERVICES => false,
-        Create { parent, .. } | Symlink { parent, .. } => has_flag(tx, *parent, IMMUTABLE),
+        Create { parent, .. } | CreateWith { parent, .. } | Symlink { parent, .. } => has_flag(tx, *parent, IMMUTABLE),
         CreateUnnamed(file) => has_flag(tx, file.parent, IMMUTABLE),
         Layer(LayerRequest::File(FileLayerRequest::Clone { parent, .. })) => has_flag(tx, *parent, IMMUTABLE),
         Link { inode, parent, .. } => has_flag(tx, *parent, IMMUTABLE) || has_flag(tx, *inode, any),

@@ -21,7 +21,7 @@ use cairn_stdx::planted;
 use cairn_types::{ClientId, InodeId, VolumeId};
 pub use cairn_wire::mds::SIZE_MAX;
 use cairn_wire::mds::small_files::is_pack;
-use cairn_wire::mds::{InodeKind, LeaseMode, MdsError, MdsReply, NAME_MAX, Push, SetAttr, XATTR_VALUE_MAX};
+use cairn_wire::mds::{InodeKind, LeaseMode, MdsError, MdsReply, NAME_MAX, Presets, Push, SetAttr, XATTR_VALUE_MAX};
 
 /// Most bytes of extended attributes of one inode, names and values.
 const XATTR_BYTES_MAX: u32 = 1 << 20;
@@ -104,6 +104,28 @@ impl<K: Kv> NamespaceHandler<'_, K> {
     pub(crate) fn drop_past(&mut self, volume: VolumeId, record: &mut Inode, size: u64) -> Result<(), MdsError> {
         let first = size.div_ceil(record.policy.chunk_size()) + u64::from(planted!("cut_keeps_a_chunk"));
         self.chunks().drop_chunks(volume, record, first..u64::MAX)
+    }
+
+    /// Creates an inode with its presets, or refuses before anything has changed.
+    pub(crate) fn create_with(
+        &mut self,
+        client: ClientId,
+        (parent, name): (InodeId, &[u8]),
+        (new, presets): (super::tree::NewInode, Presets),
+        lease: bool,
+        now_ns: u64,
+    ) -> Answer {
+        check_first_xattrs(&presets.xattrs)?;
+        let mut reply = self.create(client, parent, name, new, lease, now_ns)?;
+        if let MdsReply::CreatedIn { attr, .. } = &mut reply {
+            for (name, value) in presets.xattrs {
+                self.set_xattr(attr.inode, &name, value, None, now_ns)?;
+            }
+            let (atime_ns, mtime_ns) = presets.times_ns.unzip();
+            self.set_attr(client, attr.inode, &SetAttr { atime_ns, mtime_ns, ..SetAttr::default() }, now_ns)?;
+            *attr = self.tx.inode(attr.inode)?.attr(attr.inode);
+        }
+        Ok(reply)
     }
 
     pub(crate) fn set_xattr(
@@ -264,6 +286,20 @@ fn xattr_name(name: &[u8]) -> Result<(), MdsError> {
         _ if name.contains(&0) => Err(posix(errno::EINVAL)),
         _ => Ok(()),
     }
+}
+
+/// Refuses what [`NamespaceHandler::set_xattr`] would refuse on a new inode.
+fn check_first_xattrs(xattrs: &[(Vec<u8>, Vec<u8>)]) -> Result<(), MdsError> {
+    let (mut bytes, mut list_bytes) = (0, 0);
+    for (name, value) in xattrs {
+        xattr_name(name)?;
+        if value.len() > XATTR_VALUE_MAX {
+            return Err(posix(errno::ERANGE));
+        }
+        bytes += name.len() + value.len();
+        list_bytes += name.len() + 1;
+    }
+    if bytes > XATTR_BYTES_MAX as usize || list_bytes > XATTR_LIST_MAX { Err(posix(errno::ENOSPC)) } else { Ok(()) }
 }
 
 pub(crate) fn get_xattr<K: Kv>(tx: &Tx<K>, inode: InodeId, name: &[u8]) -> Answer {

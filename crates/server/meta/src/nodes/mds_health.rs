@@ -183,9 +183,10 @@ pub(crate) fn lacks_room<K: Kv>(tx: &Tx<K>, unhealthy: &UnhealthyMds) -> bool {
 fn grows<K: Kv>(tx: &Tx<K>, sessions: &Sessions, request: &MdsRequest) -> bool {
     use MdsRequest::*;
     match request {
-        Create { parent, name, .. } | Symlink { parent, name, .. } | Link { parent, name, .. } => {
-            tree::lookup(tx, *parent, name).is_err()
-        }
+        Create { parent, name, .. }
+        | CreateWith { parent, name, .. }
+        | Symlink { parent, name, .. }
+        | Link { parent, name, .. } => tree::lookup(tx, *parent, name).is_err(),
         VolumeCreate { name, .. } => catalog::volume_get(tx, sessions, name).is_err(),
         ChunkAllocate { volume, indexes, .. } => {
             indexes.iter().any(|index| chunks::chunk(tx, *volume, *index).is_none())

@@ -12,6 +12,7 @@ const EEXIST: i32 = 17;
 const ENOTDIR: i32 = 20;
 const EISDIR: i32 = 21;
 const EINVAL: i32 = 22;
+const ERANGE: i32 = 34;
 const ENOTEMPTY: i32 = 39;
 const EPERM: i32 = 1;
 
@@ -493,6 +494,32 @@ fn an_unnamed_file_gets_one_first_name_and_otherwise_ends_with_its_handle() {
     world.settle();
     assert_eq!((world.attr(abandoned.inode), world.attr(relinked.inode)), (None, None));
     assert_eq!(world.attr(kept.inode).unwrap().nlink, 1);
+    world.meta.check();
+}
+
+#[test]
+fn a_create_has_all_of_its_presets_or_leaves_nothing() {
+    let mut world = World::new();
+    let (session, parent) = (world.session(), InodeId::ROOT);
+    let create = |world: &mut World<_>, second: (&str, usize)| {
+        let xattrs = vec![(b"user.a".to_vec(), vec![1]), (second.0.into(), vec![2; second.1])];
+        let (name, presets) = (b"new".to_vec(), Box::new(Presets { xattrs, times_ns: Some((7, 8)) }));
+        let (kind, mode) = (InodeKind::File, 0o640);
+        world.call(
+            session,
+            MdsRequest::CreateWith { parent, name, kind, mode, uid: 1, gid: 2, rdev: 0, lease: true, presets },
+        )
+    };
+    assert_eq!(posix(create(&mut world, ("", 1))), EINVAL);
+    assert_eq!(posix(create(&mut world, ("user.b", XATTR_VALUE_MAX + 1))), ERANGE);
+    assert_eq!(world.attr(parent).unwrap().size, 0);
+
+    let Ok(MdsReply::CreatedIn { attr, lease: Some(_), .. }) = create(&mut world, ("user.b", 2)) else { panic!() };
+    assert_eq!((attr.mode, attr.atime_ns, attr.mtime_ns), (0o640, 7, 8));
+    assert_eq!(world.attr(attr.inode).as_ref(), Some(&attr));
+    assert_eq!(posix(create(&mut world, ("user.c", 1))), EEXIST);
+    let names = world.meta.query(&MdsRequest::ListXattr { inode: attr.inode });
+    assert_eq!(names, Ok(MdsReply::Bytes(b"user.a\0user.b\0".to_vec())));
     world.meta.check();
 }
 

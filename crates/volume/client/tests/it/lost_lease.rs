@@ -136,6 +136,14 @@ fn changes_that_are_bound_to_their_session_end_with_it_and_reads_go_on() {
     assert!(matches!(&read, Ok(MdsReply::Attr(attr)) if attr.mode != 0o700), "{read:?}");
 }
 
+/// The first call of a newer level waits for the cluster's level, and is a read until then.
+#[test]
+fn a_call_that_waits_for_the_level_ends_with_its_session_too() {
+    let unlink = MdsRequest::UnlinkIn { parent: InodeId::ROOT, name: b"old".to_vec() };
+    let (lost, [unlink]) = calls_not_sent(114, |_| (), [unlink]);
+    assert_eq!(unlink, Err(MdsError::NotSent(lost)));
+}
+
 /// The callback of an answer that came just before the session ended runs before the one that tells of it. What it asks
 /// for must not go on in the next session either.
 #[test]
