@@ -50,6 +50,13 @@ put(f"{A}/d/sub/f")
 assert acl(f"{B}/d/sub/f") == ["user::rw-", "group::---", "group:4242:rwx", "mask::rw-", "other::r--"]
 assert may(4242, f"{B}/d/sub", "f", os.W_OK) and not may(4242, f"{B}/d/sub", "f", os.X_OK)
 
+# A new file inherits the default ACL of that moment, although another mount has just changed it.
+for number, change in enumerate(["-x", "-m", "-x"]):
+    put(f"{B}/d/before{number}")
+    run("setfacl", "-d", change, "g:4242:r" if change == "-m" else "g:4242", f"{A}/d")
+    put(f"{B}/d/after{number}")
+    assert ("group:4242:r--" if change == "-m" else "") == "".join(e for e in acl(f"{B}/d/after{number}") if "42" in e)
+
 # Flags hold on every mount.
 os.mkdir(f"{A}/p")
 put(f"{A}/p/f", b"keep")

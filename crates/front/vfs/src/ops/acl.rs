@@ -143,7 +143,8 @@ impl Core {
         node: &mut NewNode,
         umask: u32,
     ) -> Result<Option<(Acl, u32)>, Errno> {
-        let Some(acl) = self.acl(parent, AclKind::Default).await? else {
+        // The new inode would keep an outdated ACL for good, so only a directory lease may answer from memory.
+        let Some(acl) = self.stored_acl(parent, AclKind::Default).await? else {
             node.mode &= !(umask & 0o777);
             return Ok(None);
         };
@@ -155,12 +156,7 @@ impl Core {
 
     pub(super) async fn inherit(self: &Rc<Self>, new: Stat, inherited: Option<(Acl, u32)>) -> Result<Stat, Errno> {
         let (inode, is_directory) = (new.attr.inode, new.attr.kind == InodeKind::Directory);
-        let Some((acl, rights)) = inherited else {
-            if is_directory {
-                self.acls.known.borrow_mut().insert((inode, AclKind::Default), None);
-            }
-            return Ok(new);
-        };
+        let Some((acl, rights)) = inherited else { return Ok(new) };
         if is_directory {
             self.store_acl(inode, AclKind::Default, Some(&acl)).await?;
         }
@@ -184,9 +180,8 @@ impl Core {
             if core.may_be_superseded(losses) {
                 return Err(Errno::EBUSY);
             }
-            let has_acl = !presets.xattrs.is_empty();
             let new = completion(|done| core.make_node_with(parent, name, (node, presets), done)).await?;
-            if has_acl { Ok(new) } else { core.inherit(new, inherited).await }
+            core.inherit(new, inherited).await
         });
     }
 
