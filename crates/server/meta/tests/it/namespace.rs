@@ -501,7 +501,9 @@ fn an_unnamed_file_gets_one_first_name_and_otherwise_ends_with_its_handle() {
 fn a_create_has_all_of_its_presets_or_leaves_nothing() {
     let mut world = World::new();
     let (session, parent) = (world.session(), InodeId::ROOT);
-    world.call(session, MdsRequest::LevelRaise { level: Level::PRESETS }).unwrap();
+    while world.meta.level() < Level::PRESETS {
+        world.call(session, MdsRequest::LevelRaise { level: world.meta.level().next() }).unwrap();
+    }
     let create = |world: &mut World<_>, second: (&str, usize)| {
         let xattrs = vec![(b"user.a".to_vec(), vec![1]), (second.0.into(), vec![2; second.1])];
         let (name, presets) = (b"new".to_vec(), Box::new(Presets { xattrs, times_ns: Some((7, 8)) }));
