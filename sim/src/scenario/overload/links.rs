@@ -106,6 +106,9 @@ pub(super) fn rebuild(run: &mut Run) -> Verdict {
     run.restart(0);
     run.wait("the copying begins", END_WITHIN, |run| run.world().host(node).received > before + (32 << 10))?;
     let begun = run.now();
+    // One small write to each chunk, which overtakes the older data that are on their way.
+    let (stride, requests) = (REBUILD.chunk_size, REBUILD.volume_size / REBUILD.chunk_size);
+    run.traffic.start([Flow { stride, requests, ..Flow::writes(0, BLOCK_SIZE_U64, 4) }]);
     let has_ended = run.run_until(2 * needed * SECOND / rate + 10 * SECOND, |run| run.scenario.is_converged())?;
     let (took, moved) = (run.now() - begun, run.world().host(node).received - before);
     judge(run, rate, needed, moved, took)?;

@@ -133,6 +133,14 @@ pub(super) fn moves(run: &mut Run) -> Verdict {
     // The chunk servers hear of a change before the client does.
     let (leader, client, delay) = (run.watch.leader(), run.client(), run.rng.range(5 * MS, 30 * MS));
     run.world().delay_path(leader, client, delay);
+    if run.rng.chance(2, 3) {
+        // Only one of them does, and may delete a replica while the others still take writes.
+        let first = run.rng.below(Layout::SMALL.servers as u64) as usize;
+        for index in (0..Layout::SMALL.servers).filter(|index| *index != first) {
+            let server = run.server(index);
+            run.world().delay_path(leader, server, delay);
+        }
+    }
     let (since, volume) = (run.now(), run.scenario.volumes[0].info.volume);
     for count in [4, 3, 4, 3] {
         let settings = Settings { redundancy: Redundancy::new(count, 2).ok(), ..Settings::default() };
