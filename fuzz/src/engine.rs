@@ -87,7 +87,12 @@ pub fn artifacts() -> PathBuf {
 fn prepare() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
-        std::panic::set_hook(Box::new(|info| {
+        let print = std::panic::take_hook();
+        std::panic::set_hook(Box::new(move |info| {
+            // Between executions, nobody would report it.
+            if EXECUTION.load(Ordering::Relaxed).is_multiple_of(2) {
+                return print(info);
+            }
             let place = info.location().map(|at| format!("{}:{}", at.file(), at.line())).unwrap_or_default();
             let text = info.payload_as_str().unwrap_or("no text").chars().take(300).collect::<String>();
             PANIC.with(|panic| *panic.borrow_mut() = Some(format!("panic at {place}: {text}")));
