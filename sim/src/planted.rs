@@ -8,11 +8,11 @@ use crate::overload::Scene;
 use crate::overload::take_over::Scene as TakeOver;
 use crate::run::{Options, Outcome, run};
 use crate::scenario::{
-    SEEDS_APART_OF, SEEDS_CUT_HOST, SEEDS_DISASTER, SEEDS_DISASTER_OF, SEEDS_DRAINED, SEEDS_FLUSH_FAILS, SEEDS_FULL,
-    SEEDS_FULL_MDS, SEEDS_FULL_MDS_OF, SEEDS_ISLAND, SEEDS_KEEPER, SEEDS_KEEPER_OF, SEEDS_LATE, SEEDS_LAYERS,
-    SEEDS_LAYERS_OF, SEEDS_LOG_LIES, SEEDS_MEMBERS, SEEDS_MISDIRECTED, SEEDS_NO_WITNESS, SEEDS_OF, SEEDS_OLD_COPY,
-    SEEDS_REPLACED_OF, SEEDS_SKEW, SEEDS_SKEW_OF, SEEDS_STALE, SEEDS_STRIPES, SEEDS_STRIPES_OF, SEEDS_STUCK,
-    SEEDS_TAMPERED_OF, SEEDS_WRONG_LOG_OF, SEEDS_WRONG_OF,
+    SEEDS_AMID_REBUILD, SEEDS_APART_OF, SEEDS_CUT_HOST, SEEDS_DISASTER, SEEDS_DISASTER_OF, SEEDS_DRAINED,
+    SEEDS_FLUSH_FAILS, SEEDS_FULL, SEEDS_FULL_MDS, SEEDS_FULL_MDS_OF, SEEDS_ISLAND, SEEDS_KEEPER, SEEDS_KEEPER_OF,
+    SEEDS_LATE, SEEDS_LAYERS, SEEDS_LAYERS_OF, SEEDS_LOG_LIES, SEEDS_MEMBERS, SEEDS_MISDIRECTED, SEEDS_NO_WITNESS,
+    SEEDS_OF, SEEDS_OLD_COPY, SEEDS_REPLACED_OF, SEEDS_SKEW, SEEDS_SKEW_OF, SEEDS_STALE, SEEDS_STRIPES,
+    SEEDS_STRIPES_OF, SEEDS_STUCK, SEEDS_TAMPERED_OF, SEEDS_WRONG_LOG_OF, SEEDS_WRONG_OF,
 };
 use crate::sites::{Kind, SEEDS_BRIM_FROM, SEEDS_COUNTERS_FROM, SEEDS_NFS_FROM, SEEDS_SNAPSHOTS_FROM};
 use cairn_stdx::planted;
@@ -76,6 +76,8 @@ const OLD_PROCESSES: (u64, u64) = (SEEDS_DRAINED, SEEDS_REPLACED_OF);
 const DISASTERS: (u64, u64) = (SEEDS_DISASTER[0], SEEDS_DISASTER_OF);
 /// The same in clusters that have packs.
 const LATE_DISASTERS: (u64, u64) = ((1u64 << 52).next_multiple_of(SEEDS_DISASTER_OF) + DISASTERS.0, DISASTERS.1);
+/// The same while a replica is being rebuilt.
+const CUT_REBUILDS: (u64, u64) = (SEEDS_AMID_REBUILD, SEEDS_DISASTER_OF);
 /// Metadata servers lose their image, and get it from another.
 const LOST_IMAGES: (u64, u64) = (SEEDS_FULL_MDS, SEEDS_FULL_MDS_OF);
 /// Disks are stuck.
@@ -162,7 +164,7 @@ pub const PLANTED: &[Planted] = &[
     among((SEEDS_MISDIRECTED, SEEDS_WRONG_OF), bug("cs_repair_passes_damaged_over", Invariant::I3, 2000)),
     exactly(among(FAILING_FLUSHES, bug("store_trust_tail", Invariant::I1, 1000))),
     exactly(among(DISASTERS, bug("recover_takes_old_copies", Invariant::I21, 600))),
-    among(DISASTERS, bug("recover_trusts_incomplete_copies", Invariant::I21, RARE)),
+    among(CUT_REBUILDS, exactly(bug("recover_trusts_incomplete_copies", Invariant::I21, 200))),
     exactly(on_files(bug("truncate_leaves_the_tail", Invariant::Files, 10))),
     on_files(bug("remains_stay_past_the_end", Invariant::Files, 40)),
     exactly(among(LAYERS, bug("zeros_stored_as_holes", Invariant::I13, 100))),

@@ -16,6 +16,9 @@ pub(crate) const SEEDS_TAMPERED_OF: u64 = 3;
 const LISTED_WITHIN: u64 = 5 * SECOND;
 const FOUND_WITHIN: u64 = 10 * SECOND;
 
+/// A server, a chunk with a replica on it that is not the only one, that replica, and a chunk of which it has none.
+type Victim = (NodeIndex, ChunkId, Replica, ChunkId);
+
 impl Scenario {
     /// Has every chunk server compare its replicas, as it does each hour, or with `listed` each day.
     pub(super) fn compare_replicas(&mut self, listed: bool) {
@@ -28,13 +31,22 @@ impl Scenario {
 
     /// Returns whether a replica was lost, and so has to be rebuilt.
     pub(super) fn check_comparison(&mut self) -> Result<bool, Box<Broken>> {
-        if !self.seed.is_multiple_of(SEEDS_TAMPERED_OF) || self.plan.layers || self.may_hold_damage() {
+        if !self.seed.is_multiple_of(SEEDS_TAMPERED_OF) {
             return Ok(false);
+        }
+        let Some((node, lost, replica, orphan)) = self.tamper()? else { return Ok(false) };
+        self.expect_found(node, (lost, replica), orphan).map(|()| true)
+    }
+
+    /// Has a server lose a replica and gain an orphan, and starts a round of digests.
+    pub(super) fn tamper(&mut self) -> Result<Option<Victim>, Box<Broken>> {
+        if self.plan.layers || self.may_hold_damage() {
+            return Ok(None);
         }
         // Only a replica that was reported can be missed.
         self.compare_replicas(true);
         self.run_until(self.now() + LISTED_WITHIN, |_| false)?;
-        let Some((node, lost, replica, orphan)) = self.choose_victim() else { return Ok(false) };
+        let Some((node, lost, replica, orphan)) = self.choose_victim() else { return Ok(None) };
         self.cluster.world.note(format_args!("{} loses {lost}, and gains an orphan of {orphan}", replica.cs));
         let (volume, layer, version, tag) =
             (VolumeId(u64::MAX), LayerId(u64::MAX), ChunkVersion(1), ChunkTag::whole().encode());
@@ -45,7 +57,7 @@ impl Scenario {
         });
         self.wait("a store is tampered with", FOUND_WITHIN, |s| s.holds(node, orphan) && !s.holds(node, lost))?;
         self.compare_replicas(false);
-        self.expect_found(node, (lost, replica), orphan).map(|()| true)
+        Ok(Some((node, lost, replica, orphan)))
     }
 
     fn expect_found(&mut self, node: NodeIndex, (lost, replica): (ChunkId, Replica), orphan: ChunkId) -> Verdict {
@@ -64,8 +76,7 @@ impl Scenario {
         self.cluster.world.inspect::<CsServer, _>(node, |core| core.store().chunk(chunk).is_some()) == Some(true)
     }
 
-    /// A server, a replica of it that is not the only one, and a chunk of which it has none.
-    fn choose_victim(&mut self) -> Option<(NodeIndex, ChunkId, Replica, ChunkId)> {
+    fn choose_victim(&mut self) -> Option<Victim> {
         let leader = self.leader().filter(|_| self.is_converged())?;
         let entries = self.map_entries(leader);
         let servers: Vec<_> = self.cluster.cs.iter().filter(|cs| !cs.retired).map(|cs| (cs.node, cs.id)).collect();

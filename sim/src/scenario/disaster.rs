@@ -10,6 +10,7 @@ use super::{Scenario, Verdict, broken};
 use crate::checkers::shadow::{Broken, Invariant};
 use crate::world::{NodeIndex, SECOND};
 use cairn_cs::CsServer;
+use cairn_cs::tag::{ChunkTag, CopyState};
 use cairn_mds::Base;
 use cairn_mds::disaster::TERM_MARGIN;
 use cairn_meta::recover::{Listing, Options, recover};
@@ -21,6 +22,8 @@ use cairn_wire::mds::{MdsReply, MdsRequest};
 /// Seeds in which it happens. No draw decides it, so that all that comes before stays what it was.
 pub(crate) const SEEDS_DISASTER_OF: u64 = 19;
 pub(crate) const SEEDS_DISASTER: [u64; 2] = [12, 18];
+/// The first of the seeds, [`SEEDS_DISASTER_OF`] apart, in which it interrupts a rebuild.
+pub(crate) const SEEDS_AMID_REBUILD: u64 = (1u64 << 52).next_multiple_of(SEEDS_DISASTER_OF) + SEEDS_DISASTER[1];
 
 /// True when all metadata servers are lost in this seed.
 pub(super) fn is_disaster(seed: u64) -> bool {
@@ -32,6 +35,9 @@ const COMES_UP_WITHIN: u64 = 120 * SECOND;
 
 /// Virtual time in which chunk servers adopt the versions of a recovery.
 const ADOPTED_WITHIN: u64 = 10 * SECOND;
+
+/// Virtual time in which the rebuild of a lost replica begins.
+const REBUILDS_WITHIN: u64 = 10 * SECOND;
 
 /// What a disaster leaves behind for the verdict.
 #[derive(Default)]
@@ -63,6 +69,7 @@ impl Scenario {
         if !self.has_disaster() {
             return Ok(());
         }
+        self.begin_rebuild()?;
         self.recover_once()?;
         if self.seed / SEEDS_DISASTER_OF % 4 < 2 {
             return Ok(());
@@ -77,6 +84,26 @@ impl Scenario {
             }
             _ => Ok(()),
         }
+    }
+
+    /// Has a replica lost, and returns while its replacement holds a part of the data.
+    fn begin_rebuild(&mut self) -> Verdict {
+        if self.seed < SEEDS_AMID_REBUILD || !(self.seed - SEEDS_AMID_REBUILD).is_multiple_of(SEEDS_DISASTER_OF) {
+            return Ok(());
+        }
+        let Some((_, chunk, ..)) = self.tamper()? else { return Ok(()) };
+        let is_partial = |core: &mut CsServer| {
+            let tag = core.store().chunk(chunk).filter(|it| it.mapped_blocks > 0).map(|it| ChunkTag::decode(&it.tag));
+            matches!(tag, Some(Ok(ChunkTag { state: CopyState::Rebuilding { .. }, .. })))
+        };
+        let nodes: Vec<NodeIndex> = self.cluster.cs.iter().map(|cs| cs.node).collect();
+        let until = self.now() + REBUILDS_WITHIN;
+        // A rebuild can begin and end between two tokens.
+        while self.now() < until && !nodes.iter().any(|&it| self.cluster.world.inspect(it, is_partial) == Some(true)) {
+            let Some(token) = self.cluster.world.step() else { break };
+            self.after_step(token)?;
+        }
+        Ok(())
     }
 
     /// The first number that a mount would get.

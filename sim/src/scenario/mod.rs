@@ -45,7 +45,7 @@ use cairn_wire::mds::{MdsError, MdsReply, MdsRequest, VolumeInfo};
 use cluster::{Cluster, SimMds};
 pub(crate) use comparison::SEEDS_TAMPERED_OF;
 use disaster::Disaster;
-pub(crate) use disaster::{SEEDS_DISASTER, SEEDS_DISASTER_OF};
+pub(crate) use disaster::{SEEDS_AMID_REBUILD, SEEDS_DISASTER, SEEDS_DISASTER_OF};
 use faults::Faults;
 use faulty_disk::FaultyDisk;
 pub(crate) use faulty_disk::{SEEDS_MISDIRECTED, SEEDS_STALE, SEEDS_WRONG_OF};
