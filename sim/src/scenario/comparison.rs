@@ -72,7 +72,7 @@ impl Scenario {
         Ok(())
     }
 
-    fn holds(&mut self, node: NodeIndex, chunk: ChunkId) -> bool {
+    pub(super) fn holds(&mut self, node: NodeIndex, chunk: ChunkId) -> bool {
         self.cluster.world.inspect::<CsServer, _>(node, |core| core.store().chunk(chunk).is_some()) == Some(true)
     }
 

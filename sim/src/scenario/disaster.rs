@@ -37,7 +37,7 @@ const COMES_UP_WITHIN: u64 = 120 * SECOND;
 const ADOPTED_WITHIN: u64 = 10 * SECOND;
 
 /// Virtual time in which the rebuild of a lost replica begins.
-const REBUILDS_WITHIN: u64 = 10 * SECOND;
+const REBUILDS_WITHIN: u64 = SECOND;
 
 /// What a disaster leaves behind for the verdict.
 #[derive(Default)]
@@ -86,23 +86,25 @@ impl Scenario {
         }
     }
 
-    /// Has a replica lost, and returns while its replacement holds a part of the data.
+    /// Has a replica lost, and returns while its replacement is incomplete and alone at the latest version.
     fn begin_rebuild(&mut self) -> Verdict {
         if self.seed < SEEDS_AMID_REBUILD || !(self.seed - SEEDS_AMID_REBUILD).is_multiple_of(SEEDS_DISASTER_OF) {
             return Ok(());
         }
         let Some((_, chunk, ..)) = self.tamper()? else { return Ok(()) };
-        let is_partial = |core: &mut CsServer| {
-            let tag = core.store().chunk(chunk).filter(|it| it.mapped_blocks > 0).map(|it| ChunkTag::decode(&it.tag));
+        let Some(leader) = self.leader() else { return Ok(()) };
+        let nodes: Vec<NodeIndex> = self.cluster.cs.iter().map(|cs| cs.node).collect();
+        let sources: Vec<NodeIndex> = nodes.iter().copied().filter(|&node| self.holds(node, chunk)).collect();
+        // Their orders to raise the version come late.
+        sources.iter().for_each(|&source| self.cluster.world.delay_path(leader, source, REBUILDS_WITHIN));
+        let is_incomplete = |core: &mut CsServer| {
+            let tag = core.store().chunk(chunk).map(|info| ChunkTag::decode(&info.tag));
             matches!(tag, Some(Ok(ChunkTag { state: CopyState::Rebuilding { .. }, .. })))
         };
-        let nodes: Vec<NodeIndex> = self.cluster.cs.iter().map(|cs| cs.node).collect();
-        let until = self.now() + REBUILDS_WITHIN;
-        // A rebuild can begin and end between two tokens.
-        while self.now() < until && !nodes.iter().any(|&it| self.cluster.world.inspect(it, is_partial) == Some(true)) {
-            let Some(token) = self.cluster.world.step() else { break };
-            self.after_step(token)?;
-        }
+        self.run_until(self.now() + REBUILDS_WITHIN, |s| {
+            nodes.iter().any(|&node| s.cluster.world.inspect(node, is_incomplete) == Some(true))
+        })?;
+        sources.iter().for_each(|&source| self.cluster.world.delay_path(leader, source, 0));
         Ok(())
     }
 
