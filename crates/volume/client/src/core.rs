@@ -851,8 +851,9 @@ impl ClientCore {
 
     fn ask_topology(&mut self, now: Now, out: &mut Effects) {
         let due = self.topology_at.is_none_or(|at| now.mono.saturating_since(at) >= TOPOLOGY_EVERY);
-        if self.servers.wants_topology && !self.topology_asked && due && !self.is_shutting_down() {
-            self.servers.wants_topology = false;
+        let is_wanted = self.servers.wants_topology || self.servers.lacks_address;
+        if is_wanted && !self.topology_asked && due && !self.is_shutting_down() {
+            (self.servers.wants_topology, self.servers.lacks_address) = (false, false);
             self.topology_asked = true;
             self.topology_at = Some(now.mono);
             let request = self.topology.request();

@@ -282,8 +282,10 @@ pub(crate) struct Servers {
     pub(crate) held_up: VecDeque<HeldUp>,
     /// News for the volumes, drained by the core.
     pub(crate) events: VecDeque<ServerEvent>,
-    /// A needed server has no known address: the topology is to be fetched.
+    /// The topology is to be fetched. An answer that is under way may be out of date too.
     pub(crate) wants_topology: bool,
+    /// It is to be fetched because a needed server has no known address, which says nothing against such an answer.
+    pub(crate) lacks_address: bool,
 }
 
 impl Servers {
@@ -608,7 +610,7 @@ impl Servers {
         server.down_since.get_or_insert(io.now);
         let Some(addr) = server.addr else {
             server.state = State::Waiting { retry_at: io.now + TICK };
-            self.wants_topology = true;
+            self.lacks_address = true;
             return;
         };
         let link = io.connect(addr, LinkUse::Server(number));
