@@ -58,7 +58,8 @@ fn every_crate_can_be_packaged() {
     package.env("CARGO_PROFILE_DEV_DEBUG", "false").env("CARGO_INCREMENTAL", "0");
     // Users do not have the compiler script of `cargo xtask`.
     package.env_remove("RUSTC_WORKSPACE_WRAPPER");
-    process::run(package.arg(scratch.path()), 5 * HANGS).must_succeed("cargo package");
+    // Dependencies are built again for each set of features, which takes over an hour of CPU time.
+    process::run(package.arg(scratch.path()), 10 * HANGS).must_succeed("cargo package");
     assert!(scratch.path().join(format!("package/cairn-{}.crate", env!("CARGO_PKG_VERSION"))).is_file());
 }
 
