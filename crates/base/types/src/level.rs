@@ -66,7 +66,7 @@ impl Level {
     /// A create commits the first extended attributes and times of its inode.
     pub const PRESETS: Self = Self(5);
     /// Of this release.
-    pub const CURRENT: Self = Self(5);
+    pub const CURRENT: Self = Self(6);
     /// The oldest level of a process that this release exchanges messages with.
     pub const OLDEST_PEER: Self = Self(Self::CURRENT.0 - 1);
     /// The oldest level of stored data that this release opens. It never moves.

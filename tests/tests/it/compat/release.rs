@@ -10,8 +10,9 @@ use std::time::Duration;
 pub const V0_1_0: Release = Release { version: "0.1.0", level: 2, commit: "9f413fbc48cea6ef05a555f085749a418c534f07" };
 pub const V0_2_0: Release = Release { version: "0.2.0", level: 3, commit: "6231cd45c6749c3501c2dc7f36ba727bede09af0" };
 pub const V0_3_0: Release = Release { version: "0.3.0", level: 4, commit: "052c90d639c877856c5abc30dcb7b9b74f55de1f" };
+pub const V0_4_0: Release = Release { version: "0.4.0", level: 5, commit: "d8511f031b05d04fc68cbf0b23a2d23f804a8ed1" };
 /// Oldest first.
-pub const ALL: [Release; 3] = [V0_1_0, V0_2_0, V0_3_0];
+pub const ALL: [Release; 4] = [V0_1_0, V0_2_0, V0_3_0, V0_4_0];
 
 /// A build that takes longer than this hangs.
 const BUILD_TIME_MAX: Duration = Duration::from_secs(50 * 60);
