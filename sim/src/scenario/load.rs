@@ -136,7 +136,7 @@ const SEEDS_DROP: [u64; 2] = [0, 10];
 const DROPPED_MAX: u64 = 3;
 
 /// In the seeds of this range that this number divides, most writes have a flush of their own, and so come to carry it.
-const SEEDS_LOG_AMONG: std::ops::Range<u64> = 1 << 51..1 << 53;
+const SEEDS_LOG_AMONG: std::ops::Range<u64> = 1 << 51..1 << 54;
 const SEEDS_LOG_OF: u64 = 19;
 
 /// How long a mood lasts.

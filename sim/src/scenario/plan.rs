@@ -78,11 +78,12 @@ const SEEDS_MIXED_FROM: u64 = 1 << 48;
 
 /// The release levels of a seed: the first seed of each range, the older level and the newer one. The levels are
 /// literals, so that a seed keeps its trace when a level is added. A new level gets a new row.
-const LEVELS: [(u64, Level, Level); 4] = [
+const LEVELS: [(u64, Level, Level); 5] = [
     (0, Level(1), Level(2)),
     (1 << 49, Level(2), Level(3)),
     (1 << 50, Level(3), Level(4)),
     (1 << 52, Level(4), Level(5)),
+    (1 << 53, Level(5), Level(6)),
 ];
 /// Fresh seeds start here, in the last range of [`LEVELS`].
 pub(crate) const SEEDS_FRESH_FROM: u64 = LEVELS[LEVELS.len() - 1].0;
@@ -727,6 +728,9 @@ mod tests {
         }
         for seed in [1 << 50, SEEDS_STORAGE_FROM + SEEDS_FRESH_COUNT] {
             assert_eq!(levels(seed), (Level(3), Level(4)), "{seed}");
+        }
+        for seed in [1 << 52, 4_503_599_627_470_547] {
+            assert_eq!(levels(seed), (Level(4), Level(5)), "{seed}");
         }
         for random in [0, 1 << 47, u64::MAX] {
             assert_eq!(levels(crate::first_fresh_seed(random)), (Level::OLDEST_PEER, Level::CURRENT), "{random}");

@@ -14,7 +14,7 @@ fn simulate(arguments: &[&str]) -> (u64, String) {
 }
 
 /// The gate's own range, which stays where it is when fresh seeds move on.
-const GATE_FIRST: u64 = 1 << 52;
+const GATE_FIRST: u64 = 1 << 53;
 
 /// Runs `count` seeds, starting `offset` seeds into the range of this run. Returns the hash of their traces.
 fn simulate_range(offset: u64, count: u64, options: &[&str]) -> String {

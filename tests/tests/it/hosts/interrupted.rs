@@ -348,7 +348,7 @@ const PROCEDURES: [Procedure; 15] = [
         },
         places: &[],
         servers: (1, 1),
-        effect: "level 5,",
+        effect: "level 6,",
     },
     Procedure {
         name: "node new-id",

@@ -167,7 +167,7 @@ fn a_batch_creates_only_under_unused_numbers_and_removes_only_the_inode_that_it_
 
 fn current_world() -> (World<MemKv>, ClientId) {
     let (mut world, session) = world();
-    world.call(session, MdsRequest::LevelRaise { level: Level::CURRENT }).unwrap();
+    world.call(session, MdsRequest::LevelRaise { level: Level::CURRENT_NAMES }).unwrap();
     (world, session)
 }
 
