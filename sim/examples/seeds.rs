@@ -2,11 +2,14 @@
 //! planted bug when `CAIRN_PLANT` names one. Prints every broken seed, then what was found how often.
 //! `seeds planted NAME [SEEDS_MAX]` looks for a planted bug; `seeds planted all --keep` notes which seed showed each.
 //! `seeds planted again --keep` looks only for those that the seeds noted do not show any more.
+//! `seeds hits COUNT NAME...` counts how many of the first seeds of its scene expose each planted bug.
 
 use cairn_sim::many::run_many;
-use cairn_sim::planted::Proven;
+use cairn_sim::planted::{PLANTED, Proven, Search, prove_each};
 use cairn_sim::run::{Options, run};
 use std::collections::BTreeMap;
+
+const REMEMBERED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/planted-seeds.txt");
 
 #[expect(clippy::disallowed_methods, reason = "the speed of the simulator is wall-clock time")]
 fn main() {
@@ -17,7 +20,7 @@ fn main() {
         let name = plain.get(1).map_or("all", |name| name.as_str());
         let number = plain.get(2).and_then(|word| word.parse().ok());
         let proven = match name {
-            "again" => cairn_sim::planted::prove_all_again(),
+            "again" => prove_all_again(),
             _ => cairn_sim::planted::prove(name, number),
         };
         match proven {
@@ -31,6 +34,13 @@ fn main() {
         }
     }
     let number = |at: usize| plain.get(at).and_then(|word| word.parse::<u64>().ok());
+    if plain.first().is_some_and(|word| *word == "hits") {
+        let count = number(1).expect("a number of seeds");
+        for name in &plain[2..] {
+            print_hits(name, count);
+        }
+        return;
+    }
     let (first, count, apart) = (number(0).unwrap_or(1), number(1).unwrap_or(1), number(2).unwrap_or(1));
     let options = Options {
         verbose: flag("--trace"),
@@ -38,7 +48,7 @@ fn main() {
         faultless: flag("--faultless"),
         fsx: flag("--fsx"),
         planted: std::env::var("CAIRN_PLANT").ok().map(|name| {
-            let known = cairn_sim::planted::PLANTED.iter().find(|bug| bug.name == name);
+            let known = PLANTED.iter().find(|bug| bug.name == name);
             known.expect("a planted bug of the list").name
         }),
     };
@@ -71,9 +81,24 @@ fn main() {
     );
 }
 
+fn prove_all_again() -> Result<Proven, String> {
+    let remembered = std::fs::read_to_string(REMEMBERED).map_err(|error| format!("read {REMEMBERED}: {error}"))?;
+    let all: Vec<_> = PLANTED.iter().collect();
+    prove_each(&all, |bug| Search::from_remembered(bug, &remembered))
+}
+
+/// Prints a line of `sim/planted-gate.txt` for each verdict of a bug.
+fn print_hits(name: &str, count: u64) {
+    assert!(cairn_stdx::planted::available(), "this build carries no planted bugs");
+    assert!(PLANTED.iter().any(|bug| bug.name == name), "no planted bug is called {name}");
+    for bug in PLANTED.iter().filter(|bug| bug.name == name) {
+        let hits = bug.first_seeds(count).filter_map(|seed| bug.exposed_by(seed)).count();
+        println!("{} {hits}/{count}", bug.key());
+    }
+}
+
 /// Notes which seed showed each planted bug.
 fn keep(proven: &Proven) {
     let lines: String = proven.seeds.iter().map(|(name, breaks, seed)| format!("{name} {breaks:?} {seed}\n")).collect();
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/planted-seeds.txt");
-    std::fs::write(path, lines).expect("the source tree can be written");
+    std::fs::write(REMEMBERED, lines).expect("the source tree can be written");
 }

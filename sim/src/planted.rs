@@ -34,8 +34,37 @@ pub struct Planted {
     pub exact: bool,
 }
 
+impl Planted {
+    /// Identifies it in the lists of `sim/`. The name alone does not, since a bug may have several verdicts.
+    pub fn key(&self) -> String {
+        format!("{} {:?}", self.name, self.breaks)
+    }
+
+    /// The first `count` seeds of its scene.
+    pub fn first_seeds(&self, count: u64) -> impl Iterator<Item = u64> + Send + use<> {
+        let (first, step) = self.seeds;
+        (0..count).map(move |index| first + index * step)
+    }
+
+    /// Runs a seed with this bug, and returns the outcome if a checker has detected it.
+    pub fn exposed_by(&self, seed: u64) -> Option<Outcome> {
+        let outcome = run(seed, &self.options());
+        self.is_shown_in(&outcome).then_some(outcome)
+    }
+
+    fn options(&self) -> Options {
+        Options { fsx: self.fsx, planted: Some(self.name), ..Options::default() }
+    }
+
+    fn is_shown_in(&self, outcome: &Outcome) -> bool {
+        outcome.broken.as_ref().is_some_and(|broken| !self.exact || broken.invariant == self.breaks)
+    }
+}
+
 /// The bound of bugs that take hundreds of seeds.
 const RARE: u64 = 3_000;
+/// The bound of bugs that have taken 400 seeds or more.
+const VERY_RARE: u64 = 8_000;
 
 const fn bug(name: &'static str, breaks: Invariant, seeds_max: u64) -> Planted {
     Planted { name, breaks, seeds_max, seeds: (1, 1), fsx: false, exact: false }
@@ -103,9 +132,9 @@ pub const PLANTED: &[Planted] = &[
     exactly(bug("acknowledge_before_all_replicas", Invariant::I3, 100)),
     bug("forget_replica_in_version_change", Invariant::I17, 200),
     bug("restart_not_sent_again", Invariant::I3, 100),
-    among(CUT_HOSTS, bug("flush_ignores_marks", Invariant::I1, 200)),
+    among(CUT_HOSTS, bug("flush_ignores_marks", Invariant::I1, RARE)),
     bug("sequence_reused_after_reopen", Invariant::I3, 100),
-    bug("release_before_drain", Invariant::I3, 300),
+    bug("release_before_drain", Invariant::I3, 600),
     among(CUT_HOSTS, bug("tail_merge_takes_lower_epoch", Invariant::I3, 200)),
     exactly(among(ISLANDS, bug("holder_trusts_its_clock_too_long", Invariant::I6, 1500))),
     exactly(bug("cs_rebuilt_before_last_block", Invariant::I8, 100)),
@@ -116,13 +145,13 @@ pub const PLANTED: &[Planted] = &[
     exactly(bug("cs_duplicate_uncounted", Invariant::I17, 100)),
     bug("cs_epoch_compared_loosely", Invariant::I5, RARE),
     exactly(bug("take_over_leaves_differences", Invariant::I5, RARE)),
-    among(CUT_HOSTS, bug("cs_tail_forgotten_not_fetched", Invariant::I8, 1000)),
+    among(CUT_HOSTS, bug("cs_tail_forgotten_not_fetched", Invariant::I8, RARE)),
     bug("stale_copy_rejoins_as_current", Invariant::I17, 100),
     exactly(among(ISLANDS, bug("epoch_not_raised_on_regrant", Invariant::I6, 100))),
-    among(ISLANDS, bug("opened_beside_an_earlier_holder", Invariant::I6, RARE)),
+    among(ISLANDS, bug("opened_beside_an_earlier_holder", Invariant::I6, VERY_RARE)),
     among(OLD_COPIES, bug("old_copy_judged_by_starts_only", Invariant::I3, 100)),
     among(NO_WITNESSES, bug("settled_before_witnessed", Invariant::I3, 600)),
-    among(NO_WITNESSES, bug("writes_to_undone_start_forgotten", Invariant::I3, 2000)),
+    among(NO_WITNESSES, bug("writes_to_undone_start_forgotten", Invariant::I3, VERY_RARE)),
     exactly(bug("cs_reads_next_block", Invariant::I2, 100)),
     bug("cs_reads_next_chunk", Invariant::I2, 100),
     exactly(bug("cs_stale_copy_serves", Invariant::I7, 300)),
@@ -139,9 +168,9 @@ pub const PLANTED: &[Planted] = &[
     exactly(bug("rename_retry_executes_again", Invariant::Names, 1000)),
     among(LOST_IMAGES, bug("mds_declined_image_never_asked_again", Invariant::I17, RARE)),
     bug("raft_ack_before_sync", Invariant::I17, 600),
-    exactly(bug("raft_apply_before_commit", Invariant::I11, 100)),
+    exactly(bug("raft_apply_before_commit", Invariant::I11, 200)),
     exactly(bug("raft_snapshot_without_config", Invariant::Assertion, 100)),
-    among(FAILING_FLUSHES, bug("raft_recovered_not_rewritten", Invariant::I17, 100)),
+    among(FAILING_FLUSHES, bug("raft_recovered_not_rewritten", Invariant::I17, 200)),
     among(LYING_LOGS, bug("raft_start_without_testimony", Invariant::I11, RARE)),
     among(CUT_HOSTS, bug("store_flush_covers_later", Invariant::I3, RARE)),
     bug("store_checkpoint_drops_last", Invariant::I8, 100),
@@ -152,21 +181,21 @@ pub const PLANTED: &[Planted] = &[
     exactly(among(CHANGING_VOLUMES, bug("cs_deletes_nothing", Invariant::Accounting, 300))),
     among(CHANGES, bug("absence_not_confirmed", Invariant::I3, RARE)),
     among(CHANGES, bug("servers_of_the_start_only", Invariant::I8, 600)),
-    among(CHANGES, bug("answers_only_whom_it_knows", Invariant::I17, RARE)),
+    among(CHANGES, bug("answers_only_whom_it_knows", Invariant::I17, VERY_RARE)),
     among(OLD_PROCESSES, bug("client_writes_to_old_disk", Invariant::I3, 300)),
     among(SMALL_DISKS, bug("full_copy_never_freshened", Invariant::I16, 600)),
     exactly(among(SMALL_DISKS, bug("store_trim_needs_room", Invariant::I16, 100))),
     among(SMALL_DISKS, bug("refused_write_not_taken_back", Invariant::I5, 200)),
     exactly(among(UPGRADES, bug("used_before_finalize", Invariant::I15, 100))),
-    among(UPGRADES, bug("newer_state_read_as_old", Invariant::I15, 200)),
+    among(UPGRADES, bug("newer_state_read_as_old", Invariant::I15, 1000)),
     exactly(among(FAILING_FLUSHES, bug("store_retry_fsync", Invariant::I12, 100))),
     exactly(among((SEEDS_STALE, SEEDS_WRONG_OF), bug("store_read_unverified", Invariant::I10, 200))),
     among((SEEDS_MISDIRECTED, SEEDS_WRONG_OF), bug("cs_repair_passes_damaged_over", Invariant::I3, 2000)),
-    exactly(among(FAILING_FLUSHES, bug("store_trust_tail", Invariant::I1, 1000))),
-    exactly(among(DISASTERS, bug("recover_takes_old_copies", Invariant::I21, 600))),
+    exactly(among(FAILING_FLUSHES, bug("store_trust_tail", Invariant::I1, RARE))),
+    exactly(among(DISASTERS, bug("recover_takes_old_copies", Invariant::I21, RARE))),
     among(CUT_REBUILDS, exactly(bug("recover_trusts_incomplete_copies", Invariant::I21, 200))),
     exactly(on_files(bug("truncate_leaves_the_tail", Invariant::Files, 10))),
-    on_files(bug("remains_stay_past_the_end", Invariant::Files, 40)),
+    on_files(bug("remains_stay_past_the_end", Invariant::Files, 60)),
     exactly(among(LAYERS, bug("zeros_stored_as_holes", Invariant::I13, 100))),
     exactly(among(LAYERS, bug("discard_without_whiteout", Invariant::I13, 100))),
     exactly(among(LAYERS, bug("merge_drops_whiteouts", Invariant::I13, 100))),
@@ -174,7 +203,7 @@ pub const PLANTED: &[Planted] = &[
     exactly(among(LAYERS, bug("frozen_read_ignores_fence", Invariant::I7, 100))),
     among(LAYERS, bug("group_member_does_not_wait", Invariant::I17, 200)),
     among(LAYERS, bug("cut_does_not_drain", Invariant::I17, 400)),
-    among(LAYERS, bug("snapshot_frozen_before_flush", Invariant::Accounting, 600)),
+    among(LAYERS, bug("snapshot_frozen_before_flush", Invariant::Accounting, 1000)),
     exactly(among(STRIPES, bug("last_stripe_lacks_parity", Invariant::I9, 100))),
     exactly(among(STRIPES, bug("shard_ignores_its_siblings", Invariant::I9, 200))),
     among(STRIPES, bug("repair_decodes_first_shard", Invariant::I9, 300)),
@@ -184,7 +213,7 @@ pub const PLANTED: &[Planted] = &[
     exactly(bug("nonce_not_of_the_seed", Invariant::I20, 1)),
     among(Kind::Reopen.seeds(), exactly(bug("resume_ignores_continuity", Invariant::Continuity, 1_000))),
     among(Kind::Reopen.seeds(), exactly(bug("continuity_ignores_a_new_writer", Invariant::Continuity, 1_000))),
-    among(Kind::Reopen.seeds(), exactly(bug("resume_forgets_unflushed_writes", Invariant::Continuity, 1_000))),
+    among(Kind::Reopen.seeds(), exactly(bug("resume_forgets_unflushed_writes", Invariant::Continuity, RARE))),
     among(Kind::Multipath.seeds(), exactly(bug("holder_runs_late_commands", Invariant::Multipath, 1_000))),
     among(Kind::Multipath.seeds(), exactly(bug("gateway_runs_superseded_commands", Invariant::Multipath, 1_000))),
     among(Kind::Replication.seeds(), exactly(bug("replica_is_not_locked", Invariant::I14, 1_000))),
@@ -201,12 +230,12 @@ pub const PLANTED: &[Planted] = &[
     among(Kind::SmallFiles.seeds(), exactly(bug("batch_is_applied_twice", Invariant::Files, 1_000))),
     among(Scene::Burst.seeds(), exactly(bug("window_counts_requests", Invariant::Overload, 40))),
     among(Scene::Congestion.seeds(), exactly(bug("timeout_ignores_progress", Invariant::Overload, 40))),
-    among(Scene::Rebuild.seeds(), exactly(bug("rebuild_ignores_progress", Invariant::Overload, 40))),
+    among(Scene::Rebuild.seeds(), exactly(bug("rebuild_ignores_progress", Invariant::Overload, 100))),
     among(Scene::SlowServer.seeds(), exactly(bug("slow_server_holds_every_write", Invariant::Overload, 40))),
     among(Scene::LateReads.seeds(), exactly(bug("late_read_waits", Invariant::Overload, 40))),
     among(Scene::Flapping.seeds(), exactly(bug("flapping_server_gets_its_chunks_back", Invariant::Overload, 40))),
     among(Scene::SlowRestart.seeds(), exactly(bug("only_heartbeats_are_heard", Invariant::Overload, 40))),
-    among(Scene::StalledLogs.seeds(), exactly(bug("cs_leaves_a_busy_leader", Invariant::Overload, 40))),
+    among(Scene::StalledLogs.seeds(), exactly(bug("cs_leaves_a_busy_leader", Invariant::Overload, 100))),
     among(Scene::StalledLogs.seeds(), exactly(bug("raft_heartbeat_waits_for_disk", Invariant::Overload, 40))),
     among(Scene::Moves.seeds(), exactly(bug("dropped_replica_pauses_writer", Invariant::Overload, 100))),
     among(Scene::KnownDown.seeds(), exactly(bug("client_waits_for_server_known_down", Invariant::Overload, 40))),
@@ -269,45 +298,32 @@ pub fn prove(name: &str, seeds_max: Option<u64>) -> Result<Proven, String> {
         let names: Vec<&str> = PLANTED.iter().map(|bug| bug.name).collect();
         return Err(format!("no planted bug is called {name}; there are {}", names.join(", ")));
     }
-    prove_each(&wanted, |bug| Search { known: None, seeds_max: seeds_max.unwrap_or(bug.seeds_max) })
-}
-
-/// Proves all planted bugs, as `cargo xtask reseed` does: the known seed of each is tried first, and others only if a
-/// change to the cores means that it no longer exposes the bug.
-///
-/// # Errors
-/// When this build carries no planted bugs.
-pub fn prove_all_again() -> Result<Proven, String> {
-    let all: Vec<&Planted> = PLANTED.iter().collect();
-    prove_each(&all, |bug| Search { known: known_seed(bug), seeds_max: bug.seeds_max })
-}
-
-/// Proves every `count`th planted bug, from the one at `index`, by its known seed only. The time that this takes is
-/// bounded, so the gate does it.
-///
-/// # Errors
-/// When this build carries no planted bugs.
-pub fn prove_by_known_seeds(index: usize, count: usize) -> Result<Proven, String> {
-    let share: Vec<&Planted> = PLANTED.iter().skip(index).step_by(count).collect();
-    prove_each(&share, |bug| Search { known: known_seed(bug), seeds_max: 0 })
-}
-
-/// The seeds that last showed each planted bug: name, what it breaks, seed. `cargo xtask reseed` updates them.
-const KNOWN_SEEDS: &str = include_str!("../planted-seeds.txt");
-
-fn known_seed(bug: &Planted) -> Option<u64> {
-    let key = format!("{} {:?} ", bug.name, bug.breaks);
-    KNOWN_SEEDS.lines().find_map(|line| line.strip_prefix(&key)?.parse().ok())
+    prove_each(&wanted, |bug| Search { likely: Vec::new(), seeds_max: seeds_max.unwrap_or(bug.seeds_max) })
 }
 
 /// Where to look for a planted bug.
-struct Search {
-    /// Tried before all others.
-    known: Option<u64>,
-    seeds_max: u64,
+pub struct Search {
+    /// Tried first, one at a time.
+    pub likely: Vec<u64>,
+    /// How many seeds of the bug's scene are tried next, on all cores.
+    pub seeds_max: u64,
 }
 
-fn prove_each(wanted: &[&Planted], search: impl Fn(&Planted) -> Search) -> Result<Proven, String> {
+impl Search {
+    /// Tries the seed that `list` remembers for the bug, and then its scene up to its bound. Each line of `list` has
+    /// a [key](Planted::key) and a seed, as in `sim/planted-seeds.txt`.
+    pub fn from_remembered(bug: &Planted, list: &str) -> Self {
+        let prefix = format!("{} ", bug.key());
+        let remembered = list.lines().filter_map(|line| line.strip_prefix(&prefix)?.parse().ok());
+        Self { likely: remembered.collect(), seeds_max: bug.seeds_max }
+    }
+}
+
+/// Turns on each of the `wanted` bugs in turn, and looks for it where `search` says.
+///
+/// # Errors
+/// When this build carries no planted bugs.
+pub fn prove_each(wanted: &[&Planted], search: impl Fn(&Planted) -> Search) -> Result<Proven, String> {
     if !planted::available() {
         return Err(
             "this build carries no planted bugs; build with `cargo build --release --features planted`".to_owned()
@@ -332,27 +348,22 @@ fn prove_each(wanted: &[&Planted], search: impl Fn(&Planted) -> Search) -> Resul
 
 /// The seed that shows a planted bug, if one does; says how it went.
 fn find(bug: &Planted, search: &Search) -> Option<u64> {
-    let Planted { name, breaks, seeds: (first, apart), fsx, exact, .. } = *bug;
-    let Search { known, seeds_max } = *search;
-    let options = Options { fsx, planted: Some(name), ..Options::default() };
-    let says = |outcome: &Outcome| outcome.broken.as_ref().map(|broken| broken.invariant);
-    let counts = |outcome: &Outcome| !exact || says(outcome) == Some(breaks);
-    let found = known.map(|seed| run(seed, &options)).filter(|outcome| outcome.is_broken() && counts(outcome));
-    let found = found.or_else(|| {
-        let seeds = (first..).step_by(apart as usize).take(seeds_max as usize);
-        let tried = run_many(seeds, &options, |summary| !summary.broken.iter().any(counts));
-        tried.broken.into_iter().filter(counts).min_by_key(|outcome| outcome.seed)
+    let Planted { name, breaks, seeds: (first, step), .. } = *bug;
+    let options = bug.options();
+    let found = search.likely.iter().find_map(|seed| bug.exposed_by(*seed)).or_else(|| {
+        let is_shown = |outcome: &Outcome| bug.is_shown_in(outcome);
+        let seeds = bug.first_seeds(search.seeds_max);
+        let tried = run_many(seeds, &options, |summary| !summary.broken.iter().any(is_shown));
+        tried.broken.into_iter().filter(is_shown).min_by_key(|outcome| outcome.seed)
     });
+    let seeds_max = search.seeds_max.max(search.likely.len() as u64);
     let Some(Outcome { seed, broken: Some(broken), .. }) = found else {
-        println!("{name}: NOT FOUND by its known seed {known:?} or within {seeds_max} seeds (table: {breaks:?})");
+        println!("{name}: NOT FOUND within {seeds_max} seeds (table: {breaks:?})");
         return None;
     };
     // A seed that breaks anyway proves nothing about the planted bug.
     let anyway = run(seed, &Options { planted: None, ..options }).is_broken();
-    let nth = match known {
-        Some(known) if known == seed => "the known seed".to_owned(),
-        _ => format!("{} of {seeds_max} seeds", (seed - first) / apart + 1),
-    };
+    let nth = format!("{} of {seeds_max} seeds", seed.saturating_sub(first) / step + 1);
     let note = if anyway { " (BUT THIS SEED BREAKS WITHOUT IT TOO)" } else { "" };
     let what: String = broken.detail.lines().next().unwrap_or_default().chars().take(90).collect();
     println!("{name}: {:?} (table: {breaks:?}), {nth}, seed {seed}{note}: {what}", broken.invariant);
@@ -373,6 +384,17 @@ fn changes_traces(name: &'static str, seed: u64) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_search_goes_on_to_the_bound_with_or_without_a_remembered_seed() {
+        let bug = bug("lost", Invariant::I1, 300);
+        let search = Search::from_remembered(&bug, "lost I10 5\nlost I1 7\nnot_lost I1 9\n");
+        assert_eq!(search.likely, [7]);
+        assert_eq!(search.seeds_max, 300);
+        let search = Search::from_remembered(&bug, "");
+        assert!(search.likely.is_empty());
+        assert_eq!(search.seeds_max, 300);
+    }
 
     /// Else a checker could be blind, and another one would find its planted bug in its place.
     #[test]

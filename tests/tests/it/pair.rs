@@ -59,15 +59,15 @@ fn a_machine_leaves_a_cluster_without_chunk_servers_within_30_seconds() {
 }
 
 #[test]
-fn every_planted_bug_of_groups_is_found_by_its_known_seed() {
-    let found = GROUP_PLANTED.map(|(name, known, what)| {
+fn every_planted_bug_of_groups_is_found() {
+    for (name, remembered, what) in GROUP_PLANTED {
         planted::activate(Some(name));
-        let mut seeds = [known].into_iter().chain((2..3000).step_by(3));
+        // The remembered seed only saves time.
+        let mut seeds = [remembered].into_iter().chain((2..6000).step_by(3));
         let found = seeds.find(|seed| pair::run(*seed).broken.is_some_and(|it| it.contains(what)));
         planted::activate(None);
-        (name, found)
-    });
-    assert_eq!(found, GROUP_PLANTED.map(|(name, known, _)| (name, Some(known))));
+        assert!(found.is_some(), "{name} is not found");
+    }
 }
 
 fn run_rewinding_seeds(seeds: std::ops::Range<u64>) {

@@ -1,8 +1,10 @@
 //! `cairn sim` on the regression seeds and on ranges of seeds, which are fixed in the gate and fresh in the soak.
 
+use cairn_sim::planted::{PLANTED, Planted, Search, prove_each};
 use cairn_sim::{damage, overload, sites};
 use cairn_testkit::size;
 use cairn_tests::process::{self, HANGS};
+use std::path::Path;
 use std::process::Command;
 
 /// Runs the simulator, which must find nothing. Returns the number of seeds it ran and the hash of their traces.
@@ -55,10 +57,39 @@ fn run_regression_seeds(index: usize, count: usize) {
     }
 }
 
-/// By their known seeds only, and in the gate a sixth of them. The shard `planted` searches for them.
+/// The seeds of its scene within which the gate must find a bug. Three in four expose each of the gate's bugs. If a
+/// change left one in three, all of these would miss once in 17,000 times.
+const GATE_SEEDS_MAX: u64 = 24;
+
+/// The gate finds the frequent bugs without a remembered seed, and the soak finds all.
 fn find_planted_bugs(index: usize, count: usize) {
-    let missed = cairn_sim::planted::prove_by_known_seeds(index, count * size(6, 1)).map(|proven| proven.missed);
-    assert_eq!(missed, Ok(0), "see above; if a core or the simulator changed, run `cargo xtask reseed`");
+    let share = |bugs: Vec<&'static Planted>| bugs.into_iter().skip(index).step_by(count).collect::<Vec<_>>();
+    let proven = if cairn_testkit::is_soak() {
+        let remembered = read_list("planted-seeds.txt");
+        prove_each(&share(PLANTED.iter().collect()), |bug| Search::from_remembered(bug, &remembered))
+    } else {
+        let bugs = share(planted_bugs_of_the_gate());
+        assert!(!bugs.is_empty(), "sim/planted-gate.txt has fewer bugs than there are shares");
+        prove_each(&bugs, |bug| Search { likely: bug.first_seeds(GATE_SEEDS_MAX).collect(), seeds_max: 0 })
+    };
+    let missed = proven.expect("tests are built with planted bugs").missed;
+    assert_eq!(missed, 0, "see above, and \"Planted bugs\" in docs/design/simulator.md");
+}
+
+fn planted_bugs_of_the_gate() -> Vec<&'static Planted> {
+    let mut bugs = Vec::new();
+    for line in read_list("planted-gate.txt").lines().filter(|line| !line.starts_with('#')) {
+        let key = line.split_whitespace().take(2).collect::<Vec<_>>().join(" ");
+        let bug = PLANTED.iter().find(|bug| bug.key() == key);
+        bugs.push(bug.unwrap_or_else(|| panic!("sim/planted-gate.txt: {line:?} names no planted bug")));
+    }
+    bugs
+}
+
+/// Read at run time, so that a change of a list compiles nothing.
+fn read_list(name: &str) -> String {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../sim").join(name);
+    std::fs::read_to_string(&path).unwrap_or_else(|error| panic!("read {}: {error}", path.display()))
 }
 
 #[test]
