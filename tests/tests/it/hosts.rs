@@ -4,7 +4,7 @@ mod address;
 mod interrupted;
 
 use crate::by_hand::{Node, PASSWORD, active, voters};
-use crate::compat::release::V0_3_0;
+use crate::compat::release::V0_4_0;
 use crate::needs;
 use cairn_tests::api::Api;
 use cairn_tests::cluster::{Cluster, scratch};
@@ -378,5 +378,5 @@ fn a_stop_a_start_and_an_upgrade_with_systemd_go_on_after_a_kill_at_each_step() 
 #[test]
 #[ignore = "soak"]
 fn a_rolling_upgrade_from_the_last_release_keeps_a_writer_going() {
-    run_in_lab("procedures.py", &["--from".as_ref(), V0_3_0.binary().as_os_str(), V0_3_0.commit.as_ref()]);
+    run_in_lab("procedures.py", &["--from".as_ref(), V0_4_0.binary().as_os_str(), V0_4_0.commit.as_ref()]);
 }

@@ -41,7 +41,7 @@ impl Drop for Drive {
     }
 }
 
-/// A cluster at release level 3 with two metadata servers and no disk. The agent of its second host sees no device
+/// A cluster at the previous level with two metadata servers and no disk. The agent of its second host sees no device
 /// but two drives, of which the second holds a file system.
 struct Site {
     first: Node,

@@ -5,7 +5,7 @@
 mod mounts;
 
 use crate::by_hand::{Node, active, add_cs, first_mds, free_addrs, voters};
-use crate::compat::release::{self, V0_1_0, V0_2_0, V0_3_0};
+use crate::compat::release::{self, V0_1_0, V0_2_0, V0_3_0, V0_4_0};
 use cairn_tests::cluster::scratch;
 use cairn_tests::nbd::NbdClient;
 use cairn_tests::process::{self, HANGS, pause, poll};
@@ -157,6 +157,12 @@ fn a_cluster_is_upgraded_server_by_server_under_load_and_back_until_it_is_finali
 
 #[test]
 #[ignore = "soak"]
+fn a_cluster_of_the_real_release_0_4_0_is_upgraded_under_load_and_back_until_it_is_finalized() {
+    upgrade_through(&real_releases_from(V0_4_0));
+}
+
+#[test]
+#[ignore = "soak"]
 fn a_cluster_of_the_real_release_0_3_0_is_upgraded_under_load_and_back_until_it_is_finalized() {
     upgrade_through(&real_releases_from(V0_3_0));
 }
@@ -171,6 +177,12 @@ fn a_cluster_of_the_real_release_0_2_0_is_upgraded_under_load_and_back_until_it_
 #[ignore = "soak"]
 fn a_cluster_of_the_real_release_0_1_0_is_upgraded_under_load_and_back_until_it_is_finalized() {
     upgrade_through(&real_releases_from(V0_1_0));
+}
+
+#[test]
+#[ignore = "soak"]
+fn a_cluster_of_the_real_release_0_3_0_is_upgraded_in_one_step_while_it_is_stopped() {
+    upgrade_while_stopped(V0_3_0);
 }
 
 #[test]
@@ -194,7 +206,14 @@ fn upgrade_while_stopped(from: release::Release) {
     let (old, new, scratch) = (Release::real(from), Release::current(), scratch());
     let mut node = Node::new(scratch.path(), "etc");
     let (export, load) = create(&mut node, &old);
-    new.install(&mut node);
+    restart_all(&mut node, &old, &new, &export, &load);
+    finalize(&node, &new, &load);
+    load.end();
+}
+
+/// Stops all processes of a cluster that runs `old`, and starts them with `new`, which is several levels ahead.
+fn restart_all(node: &mut Node, old: &Release, new: &Release, export: &str, load: &Load) {
+    new.install(node);
     node.cairn(&["stat"]).must_fail("a client that is several levels ahead", 3, "level");
     let servers = ["cs1", "cs2", "cs3", "mds1", "mds2", "mds3"];
     ["nbd"].iter().chain(&servers).for_each(|name| node.stop(name));
@@ -202,11 +221,9 @@ fn upgrade_while_stopped(from: release::Release) {
         node.run(name.trim_end_matches(char::is_numeric), name);
     }
     node.wait_for("every server is back", |stat| voters(stat) == 3 && active(stat) == 3);
-    node.start("nbd", &serve(&export));
+    node.start("nbd", &serve(export));
     load.goes_on();
-    wait_for_levels(&node, old.level, new.level);
-    finalize(&node, &new, &load);
-    load.end();
+    wait_for_levels(node, old.level, new.level);
 }
 
 /// Makes a cluster with the first release, and upgrades it to each of the others in turn.

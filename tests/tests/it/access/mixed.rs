@@ -2,7 +2,7 @@
 
 use super::{Event, Front, Kind, Row, Sites};
 use crate::by_hand::Node;
-use crate::compat::release::{V0_2_0, V0_3_0};
+use crate::compat::release::{Release, V0_2_0, V0_3_0, V0_4_0};
 use cairn_tests::cluster::scratch;
 use cairn_tests::process;
 use std::path::PathBuf;
@@ -57,7 +57,7 @@ fn finalize(node: &Node) {
     process::until_accepted("finalize", || node.cairn(&["upgrade", "--finalize"]));
 }
 
-/// Upgrades the cluster of the front ends from 0.3.0, and checks the rows at each stage.
+/// Upgrades the cluster of the front ends from 0.4.0, and checks the rows at each stage.
 fn upgrade_home(servers: &mut Sites, mut rows: [Row<'_>; 3], old: &Sites, new: &Sites) {
     upgrade(&mut servers.home, &servers.addresses[0], process::binary());
     exchange("the home cluster is upgraded", &mut rows, old, new);
@@ -70,8 +70,8 @@ fn upgrade_home(servers: &mut Sites, mut rows: [Row<'_>; 3], old: &Sites, new: &
 
 #[test]
 #[ignore = "soak"]
-fn gateways_and_peers_of_the_real_release_0_3_0_work_with_new_ones_throughout_an_upgrade() {
-    let (scratch, program) = (scratch(), V0_3_0.binary());
+fn gateways_and_peers_of_the_real_release_0_4_0_work_with_new_ones_throughout_an_upgrade() {
+    let (scratch, program) = (scratch(), V0_4_0.binary());
     let mut servers = Sites::start_joined(scratch.path(), &program);
     let (mut old, new) = (Sites::at(scratch.path()), Sites::at(scratch.path()));
     old.home.program = program;
@@ -85,19 +85,31 @@ fn gateways_and_peers_of_the_real_release_0_3_0_work_with_new_ones_throughout_an
     upgrade_home(&mut servers, rows, &old, &new);
 }
 
-/// A process of this release cannot join a cluster of 0.2.0, but a gateway still reaches that cluster's bridge.
+#[test]
+#[ignore = "soak"]
+fn a_peer_of_the_real_release_0_3_0_works_with_old_and_new_gateways_throughout_an_upgrade() {
+    upgrade_beside_peer(V0_3_0);
+}
+
 #[test]
 #[ignore = "soak"]
 fn a_peer_of_the_real_release_0_2_0_works_with_old_and_new_gateways_throughout_an_upgrade() {
+    upgrade_beside_peer(V0_2_0);
+}
+
+/// A process of this release cannot join a cluster of the release `peer`, but a gateway still reaches its bridge.
+fn upgrade_beside_peer(peer: Release) {
     let scratch = scratch();
-    let mut servers = Sites::start_joined(scratch.path(), &V0_2_0.binary());
-    upgrade(&mut servers.home, &servers.addresses[0], V0_3_0.binary());
-    finalize(&servers.home);
+    let mut servers = Sites::start_joined(scratch.path(), &peer.binary());
+    for release in peer.and_later().skip(1) {
+        upgrade(&mut servers.home, &servers.addresses[0], release.binary());
+        finalize(&servers.home);
+    }
     let (mut old, mut new) = (Sites::at(scratch.path()), Sites::at(scratch.path()));
     (old.home.program, new.peer.program) = (servers.home.program.clone(), servers.peer.program.clone());
     new.wait_for_bridges();
     let mut rows = start_rows(&new);
 
-    exchange("the home cluster runs 0.3.0", &mut rows, &old, &new);
+    exchange("the home cluster runs 0.4.0", &mut rows, &old, &new);
     upgrade_home(&mut servers, rows, &old, &new);
 }

@@ -1,6 +1,6 @@
 //! A cluster of an earlier release and a peer of this release work together.
 
-use super::release::{Release, V0_2_0, V0_3_0};
+use super::release::{Release, V0_2_0, V0_3_0, V0_4_0};
 use super::script::Script;
 use cairn_tests::nbd::NbdClient;
 use cairn_tests::process::{self, HANGS, Outcome, poll};
@@ -118,6 +118,12 @@ impl Peers {
             some.iter().for_each(|(name, words)| node.start(name, words));
         }
     }
+}
+
+#[test]
+#[ignore = "soak"]
+fn a_cluster_of_the_real_release_0_4_0_and_an_upgraded_peer_keep_replicating() {
+    keep_replicating(V0_4_0);
 }
 
 #[test]
