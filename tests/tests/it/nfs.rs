@@ -3,7 +3,7 @@
 pub(crate) mod client;
 mod management;
 pub(crate) mod sides;
-mod version4;
+pub(crate) mod version4;
 
 use crate::needs_fuse;
 use crate::virtual_machine::{find_program, guest};

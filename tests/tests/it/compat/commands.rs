@@ -1,8 +1,8 @@
 //! Scripts of commands give the exit codes and JSON fields that they gave with each release.
 
-use super::release::{V0_1_0, V0_2_0, V0_3_0};
+use super::release::{V0_1_0, V0_2_0, V0_3_0, V0_4_0};
 use super::script::{Script, fields, record};
-use super::snapshot::{Facts, assert_kept, assert_verdicts};
+use super::snapshot::{Facts, assert_kept, assert_verdicts, being_recorded};
 use crate::by_hand::{PASSWORD, active, first_mds};
 use cairn_tests::process::Outcome;
 
@@ -16,6 +16,9 @@ const MOUNT_OPTIONS: &str = "log=log,fsname=f,threads=2,lease-wait=5,lease_wait=
 /// The mount options that came with release 0.3.0.
 const LEVEL_4_MOUNT_OPTIONS: &str = "async-metadata,subdir=/projects";
 
+/// The mount options that came with release 0.4.0.
+const LEVEL_5_MOUNT_OPTIONS: &str = "ro-on-lost-lock,ro_on_lost_lock";
+
 fn without_a_cluster(script: &mut Script) {
     script.run(&["--version", "no-such-command", "stat --no-such-flag", "volume", "-c bad/name stat"]);
     script.run(&["-c unknown stat", "mds run -r missing", "cs run -r missing", "doctor cs missing", "sim"]);
@@ -28,7 +31,8 @@ fn as_mount_helper(script: &mut Script, lines: &[&str]) {
     std::os::unix::fs::symlink(&script.node.program, &helper).expect("link the mount helper");
     let program = std::mem::replace(&mut script.node.program, helper);
     script.run(lines);
-    script.node.program = program;
+    let helper = std::mem::replace(&mut script.node.program, program);
+    std::fs::remove_file(helper).expect("remove the link");
 }
 
 fn set_up(script: &mut Script) {
@@ -136,12 +140,20 @@ fn exit_codes_and_json_fields_of_the_services_are_kept() {
 }
 
 #[test]
-fn exit_codes_and_json_fields_of_the_commands_of_0_3_0_are_kept() {
+fn exit_codes_and_json_fields_of_the_commands_of_0_3_0_and_0_4_0_are_kept() {
     let mut script = Script::new(14);
     as_mount_helper(&mut script, &[&format!("cairn://unknown mnt -o {LEVEL_4_MOUNT_OPTIONS}")]);
     script.run_file("peers.txt");
     script.run_file("level-4.txt");
     assert_kept("level-4.txt", V0_3_0, &script.facts);
+    if being_recorded().is_some_and(|release| release.level < V0_4_0.level) {
+        return;
+    }
+
+    script.facts.clear();
+    as_mount_helper(&mut script, &[&format!("cairn://unknown mnt -o {LEVEL_5_MOUNT_OPTIONS}")]);
+    script.run_file("level-5.txt");
+    assert_kept("level-5.txt", V0_4_0, &script.facts);
 }
 
 #[test]

@@ -13,6 +13,7 @@
 //! | `ignore TEXT` | Forgets the facts that contain the text, because they depend on the timing. |
 //! | `write ADDRESS VOLUME` | Writes to a volume over NBD. |
 //! | `bucket ADDRESS USER NAME` | Creates an S3 bucket. |
+//! | `lock ADDRESS EXPORT FILE` | Creates and locks a file over NFSv4. |
 //!
 //! `ADDR0`, `ADDR1` and so on are addresses, `@FILE` is the content of a file, `$ROOT` is the working directory,
 //! and `$STAND_INS` is `scripts/`.
@@ -20,6 +21,7 @@
 use super::snapshot::Facts;
 use super::workspace;
 use crate::by_hand::{Node, free_addrs};
+use crate::nfs::version4::create_locked_file;
 use crate::s3::S3;
 use cairn_tests::cluster::scratch;
 use cairn_tests::nbd::NbdClient;
@@ -125,6 +127,10 @@ impl Script {
             ["bucket", addr, user, name] => {
                 let s3 = S3::at(&self.expand(addr), &self.expand(user).parse().expect("a user"));
                 s3.put(&format!("/{name}"), "").ok();
+            }
+            ["lock", addr, export, name] => {
+                let addr: SocketAddr = self.expand(addr).parse().expect("an address");
+                create_locked_file(addr.port(), export, name);
             }
             _ => drop(self.command(line)),
         }

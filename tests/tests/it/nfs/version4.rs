@@ -25,12 +25,16 @@ struct Session {
 
 impl Session {
     fn mount(site: &Site) -> (Self, Handle) {
+        Self::mount_export(site.port, &site.path)
+    }
+
+    fn mount_export(port: u16, path: &str) -> (Self, Handle) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
-        let tcp = runtime.block_on(Tcp::connect(([127, 0, 0, 1], site.port).into())).expect("connect");
-        let session = Self { client: Client::new(tcp, &site.path, 1), runtime };
+        let tcp = runtime.block_on(Tcp::connect(([127, 0, 0, 1], port).into())).expect("connect");
+        let session = Self { client: Client::new(tcp, path, 1), runtime };
         assert_eq!(session.run(Client::connect), Ok(false));
         session.run(Client::reclaim_complete).expect("end the recovery");
-        let root = session.run(|it| it.resolve(&site.path)).expect("find the export");
+        let root = session.run(|it| it.resolve(path)).expect("find the export");
         (session, root)
     }
 
@@ -42,6 +46,14 @@ impl Session {
                 .filter(|it| !matches!(it, Err(Status(status::DELAY))))
         })
     }
+}
+
+/// Creates and locks a file in an export. The client and its lock stay until their lease ends.
+pub(crate) fn create_locked_file(port: u16, export: &str, name: &str) {
+    let (nfs, root) = Session::mount_export(port, export);
+    let file = nfs.run(|it| it.open(&root, name, Open::CREATE)).expect("create");
+    nfs.run(|it| it.write(&file, 0, b"content", true)).expect("write");
+    nfs.run(|it| it.lock(&file, RANGE, false)).expect("lock");
 }
 
 /// Sets an `fcntl` lock on ten bytes.
