@@ -240,6 +240,7 @@ fn raw_dir(args: &BenchArgs) -> PathBuf {
 
 /// Runs the benchmark.
 pub fn run(cluster: &Cluster, args: &BenchArgs) -> Result<Report> {
+    cairn_command::optimization::note_if_unoptimized();
     if !args.topology.is_empty() && args.suite.as_deref() != Some("paths") {
         return Err(usage("--topology is for --suite paths"));
     }

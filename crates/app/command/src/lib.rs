@@ -14,6 +14,7 @@ pub mod facts;
 pub mod json;
 pub mod lists;
 pub mod operations;
+pub mod optimization;
 pub mod process;
 pub mod quote;
 pub mod report;

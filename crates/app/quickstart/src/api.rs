@@ -17,6 +17,21 @@ pub struct Api {
     pub token: String,
 }
 
+impl Api {
+    /// Prints the link to the console, or how to get a console.
+    pub fn print_console(&self) {
+        if cairn_console::is_embedded() {
+            tell!("Open the console; this link logs you in:");
+            tell!("  {}/#token={}", self.url, self.token);
+        } else {
+            tell!("The web console is missing from this build. The REST API works, at {}/api/v1.", self.url);
+            tell!(
+                "For the console, install Node.js 18 or later and npm, run `touch web/package.json` and build again."
+            );
+        }
+    }
+}
+
 /// Starts the service. Returns `None`, with a note, for a cluster that was not upgraded yet.
 pub fn start(layout: &Layout, context: &Context, children: &mut Children<'_>) -> Result<Option<Api>> {
     let Some(token) = token(layout, context).context("create the token of the API")? else {

@@ -88,6 +88,7 @@ fn mds_count(text: &str) -> Result<usize, &'static str> {
 /// Runs `quickstart`; gives the exit code.
 pub fn run(args: &QuickstartArgs) -> Result<i32> {
     let begun = now();
+    cairn_command::optimization::note_if_unoptimized();
     let stop = children::StopFlag::install()?;
     let _alone = layout::keep_others_out(&args.dir)?;
     let fresh = !Layout::exists(&args.dir);
@@ -296,9 +297,8 @@ fn print_welcome(
         tell!("{:<7} {:>7}  {}", child.label, child.pid, child.place);
     }
     tell!("");
-    if let Some(Api { url, token }) = api {
-        tell!("Open the console; this link logs you in:");
-        tell!("  {url}/#token={token}");
+    if let Some(api) = api {
+        api.print_console();
         tell!("");
     }
     tell!("Type in another terminal, starting with the first line:");

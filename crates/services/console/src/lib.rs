@@ -33,6 +33,11 @@ pub struct Response {
     pub body: Cow<'static, [u8]>,
 }
 
+/// False if this executable was built without the console.
+pub fn is_embedded() -> bool {
+    !FILES.is_empty()
+}
+
 /// Answers a GET request for `path`. `accept_encoding` is the request's header of that name, or empty.
 pub fn respond(path: &str, accept_encoding: &str) -> Response {
     respond_from(FILES, path, accept_encoding)
