@@ -4,7 +4,6 @@ use crate::checkers::shadow::{Broken, Invariant};
 use crate::scenario::Scenario;
 use cairn_stdx::planted;
 use std::fmt;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 
 /// Seeds with these remainders have small limits ([`cairn_stdx::limit!`]), so that work takes several commands or
 /// pages. A regression seed that has one must show its defect with and without them.
@@ -118,7 +117,7 @@ pub fn run(seed: u64, options: &Options) -> Outcome {
         return outcome;
     }
     let mut scenario = Scenario::new(seed, options);
-    let verdict = catch_unwind(AssertUnwindSafe(|| scenario.run()));
+    let verdict = cairn_stdx::panics::catch(|| scenario.run());
     planted::activate(None);
     planted::set_small_limits(false);
     let mut outcome = scenario.outcome(broken_by(verdict));

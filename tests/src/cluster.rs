@@ -23,6 +23,7 @@ pub struct Cluster {
     dir: PathBuf,
     /// Other tests use it too, so this one must not stop any part of it.
     is_shared: bool,
+    has_planted_panics: bool,
     cs_size: &'static str,
     cs_count: usize,
     mds_count: usize,
@@ -141,6 +142,19 @@ impl Cluster {
         cluster
     }
 
+    /// As [`Cluster::start`], with all front ends. A daemon panics when a file `PID PLACE` appears
+    /// [beside](Cluster::beside) the cluster.
+    pub fn start_with_planted_panics(limit: Duration) -> Self {
+        let mut cluster = Self::new(limit, "512M");
+        cluster.has_planted_panics = true;
+        cluster.start_again();
+        cluster
+    }
+
+    fn planted_panics(&self) -> Option<(&str, &Path)> {
+        self.has_planted_panics.then_some(("CAIRN_PLANTED_PANICS", &self.scratch))
+    }
+
     fn new(limit: Duration, cs_size: &'static str) -> Self {
         // Every wait of a test has an end of its own, and says for what it waited.
         let limit = process::wait_limit(limit.max(2 * HANGS)) + WATCHDOG_GRACE;
@@ -159,6 +173,7 @@ impl Cluster {
         Self {
             dir: path.join("q"),
             is_shared: false,
+            has_planted_panics: false,
             cs_size,
             cs_count: 4,
             mds_count: mds_count(),
@@ -179,7 +194,9 @@ impl Cluster {
         let _ = std::fs::remove_file(self.dir.join("pids"));
         let log_path = self.dir.with_extension("log");
         let log = File::options().create(true).append(true).open(&log_path).expect("open the log");
-        let mut command = quickstart(&self.dir, self.cs_size);
+        let start = if self.has_planted_panics { whole_quickstart } else { quickstart };
+        let mut command = start(&self.dir, self.cs_size);
+        command.envs(self.planted_panics());
         command.args(["--cs-count", &self.cs_count.to_string(), "--mds-count", &self.mds_count.to_string()]);
         command.stdin(Stdio::null()).stdout(log.try_clone().expect("duplicate")).stderr(log);
         process::die_with_test(&mut command, libc::SIGTERM);
@@ -308,7 +325,8 @@ impl Cluster {
             .env("CAIRN_CLUSTER", "quickstart")
             .env("CAIRN_CONFIG_DIR", self.dir.join("etc"))
             .env("CAIRN_METRICS_HISTORY", "off")
-            .env("CAIRN_QUICKSTART_DIR", &self.dir);
+            .env("CAIRN_QUICKSTART_DIR", &self.dir)
+            .envs(self.planted_panics());
         command
     }
 

@@ -32,7 +32,6 @@ use ledger::Ledger;
 use machine::Machine;
 use servers::Servers;
 use std::cell::{Cell, RefCell};
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::rc::Rc;
 use users::{Guest, Portal};
 
@@ -454,8 +453,8 @@ impl Sites {
         let (mut sites, mut output) = (Self::new(seed, kind), None);
         (sites.world.verbose, sites.world.frames) = (options.verbose, options.frames);
         let (begun, log) = (sites.world.now(), sites.log.clone());
-        let play = AssertUnwindSafe(|| script(&mut sites).map(|it| output = Some(it)));
-        let broken = broken_by(tracing::subscriber::with_default(log.clone(), || catch_unwind(play)));
+        let play = || script(&mut sites).map(|it| output = Some(it));
+        let broken = broken_by(tracing::subscriber::with_default(log.clone(), || cairn_stdx::panics::catch(play)));
         let outcome = Outcome {
             seed,
             virtual_ns: sites.world.now() - begun,

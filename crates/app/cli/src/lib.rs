@@ -80,6 +80,8 @@ impl context::GlobalOptions for Cli {
 /// The whole program; gives the exit code.
 pub fn main() -> i32 {
     cairn_env_real::log::init();
+    // One multicast packet reaches all metadata servers, and their announcements are only hints.
+    cairn_env_real::panics::stop_process_on_panic(&[cairn_discovery::ZEROCONF_THREAD]);
     daemon::protect_mount();
     let code = run();
     cairn_env_real::log::drain();

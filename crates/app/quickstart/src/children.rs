@@ -112,7 +112,7 @@ impl Running {
 /// The error or the panic in a daemon's log. Its last line counts only if it `failed` by itself and was not killed.
 fn reason_in(log: &str, failed: bool) -> Option<String> {
     let lines: Vec<&str> = log.lines().filter(|line| !line.trim().is_empty()).collect();
-    if let Some(at) = lines.iter().position(|line| line.starts_with("thread '") && line.contains(" panicked at ")) {
+    if let Some(at) = lines.iter().rposition(|line| line.starts_with("thread '") && line.contains(" panicked at ")) {
         return Some(lines[at..].iter().take(2).copied().collect::<Vec<_>>().join(" "));
     }
     let error = lines.iter().rev().find_map(|line| line.strip_prefix("cairn: "));

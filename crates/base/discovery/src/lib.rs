@@ -8,7 +8,7 @@ mod settings;
 mod zeroconf;
 
 pub use settings::{Method, Settings, SettingsError};
-pub use zeroconf::Announcement;
+pub use zeroconf::{Announcement, ZEROCONF_THREAD};
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;

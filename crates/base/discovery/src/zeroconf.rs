@@ -14,6 +14,9 @@ const BROWSE_TIME: Duration = Duration::from_secs(3);
 /// How long to wait for the other servers of a cluster after the first has answered.
 const STRAGGLER_TIME: Duration = Duration::from_millis(300);
 
+/// The name that `mdns_sd` gives its thread, which parses what any machine of the network sends.
+pub const ZEROCONF_THREAD: &str = "mDNS_daemon";
+
 struct Daemon(ServiceDaemon);
 
 impl Daemon {

@@ -9,6 +9,7 @@
 
 use crate::reactor::{Reactor, ReactorConfig};
 use crate::sys;
+use cairn_stdx::panics;
 use cairn_wire::{Effects, Event, LinkId, NetEffect, Now, Process};
 use corosensei::{Coroutine, CoroutineResult, Yielder};
 use std::cell::{Cell, RefCell};
@@ -50,7 +51,9 @@ thread_local! {
 pub fn wait_for<R: Send + 'static>(work: impl FnOnce() -> R + Send + 'static) -> R {
     let Some(exit) = EXIT.get() else { return work() };
     let (tell, told) = std::sync::mpsc::sync_channel(1);
+    let is_caught = panics::is_caught();
     let work = move || {
+        let _scope = panics::Scope::enter(is_caught);
         let _ = tell.send(catch_unwind(AssertUnwindSafe(work)));
     };
     leave(exit, Left::Waits(Box::new(work)));
@@ -62,6 +65,8 @@ pub fn wait_for<R: Send + 'static>(work: impl FnOnce() -> R + Send + 'static) ->
 
 #[expect(unsafe_code, reason = "a stack's way out lies on that stack, which no lifetime can say")]
 fn leave(exit: NonNull<Exit>, why: Left) {
+    // Whether a panic is caught belongs to a stack. This restores it when the step goes on.
+    let _scope = panics::Scope::enter(false);
     // SAFETY: `CoroutineProcess::resume` sets `EXIT` to the exit of the stack it enters, and only while this thread is
     // on it. The exit lies in the frame below all others of that stack, so it outlives whoever runs there.
     unsafe { exit.as_ref() }.suspend(why);
@@ -276,6 +281,7 @@ impl<P: Process> CoroutineProcess<P> {
             }
         }
         let _before = Before(EXIT.replace(self.shared.exit.get()));
+        let _scope = panics::Scope::enter(panics::is_caught());
         match self.stack.as_mut().expect("it is there until the end").resume(()) {
             CoroutineResult::Yield(left) => left,
             CoroutineResult::Return(()) => Left::Done,

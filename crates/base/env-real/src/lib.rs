@@ -26,6 +26,7 @@ mod link;
 pub mod log;
 pub mod metrics;
 pub mod offline;
+pub mod panics;
 mod polling;
 pub mod raw_keys;
 pub mod reactor;

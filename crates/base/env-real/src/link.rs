@@ -440,6 +440,10 @@ impl<P: Process + 'static> Inner<P> {
                 answered => Ok(Some((answered?, shaker))),
             }
         };
+        let handshake = async {
+            let outcome = crate::panics::isolate_future("a handshake", Box::pin(handshake).as_mut()).await;
+            outcome.unwrap_or_else(|| Err("the handshake has panicked".into()))
+        };
         let Some((peer, shaker)) = within(limit, "the handshake", Box::pin(handshake)).await? else { return Ok(()) };
         self.check_admission(&shaker)?;
         drop(counted);

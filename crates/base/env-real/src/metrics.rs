@@ -50,6 +50,7 @@ impl Reporter {
             (gauge::RING_LINKS, crate::shared_memory::stream::ring_links()),
             (gauge::OFFLOADED_LINKS, crate::link::offloaded_links()),
             (gauge::OFFLOADED_FRAMES, crate::link::offloaded_frames()),
+            (gauge::ISOLATED_PANICS, crate::panics::isolated_count()),
         ];
         Report {
             build: env!("CARGO_PKG_VERSION").to_owned(),

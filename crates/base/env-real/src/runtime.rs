@@ -112,7 +112,8 @@ impl<T: 'static> Tasks<T> {
         self.running.len()
     }
 
-    /// Waits until a task has ended, and returns its output, or none if it has panicked. It is safe to cancel.
+    /// Waits until a task has ended, and returns its output, or none if it has panicked in a program that outlives
+    /// that. It is safe to cancel.
     pub async fn ended(&mut self) -> Option<T> {
         let (id, output) = self.ended.recv().await.expect("this has a sender");
         self.running.remove(&id);

@@ -30,6 +30,15 @@ fn check(result: libc::c_int) -> io::Result<()> {
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
+/// Has the kernel end this process after so many seconds.
+pub fn end_process_after(seconds: u32) {
+    // SAFETY: plain system calls. A parent may have left the signal ignored.
+    unsafe {
+        libc::signal(libc::SIGALRM, libc::SIG_DFL);
+        libc::alarm(seconds);
+    }
+}
+
 /// Time since the machine started. Unlike `CLOCK_MONOTONIC` it goes on while the machine sleeps: leases run out then.
 pub fn monotonic() -> Instant {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };

@@ -15,6 +15,7 @@ use tokio::task::{JoinHandle, LocalSet};
 /// `task` mostly waits for signals, so it is polled only when it was woken itself.
 pub fn run_local(runtime: &Runtime, mut task: Pin<&mut dyn Future<Output = ()>>) {
     LocalSet::new().block_on(runtime, async {
+        crate::panics::spawn_planted_task();
         // `block_on` polls with the same waker every time.
         let thread = poll_fn(|cx| Poll::Ready(cx.waker().clone())).await;
         let main = Arc::new(MainWaker { is_woken: AtomicBool::new(true), thread });

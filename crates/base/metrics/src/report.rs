@@ -28,6 +28,8 @@ pub mod gauge {
     pub const OFFLOADED_LINKS: &str = "offloaded_links";
     /// Frames that the process has received through link threads.
     pub const OFFLOADED_FRAMES: &str = "offloaded_frames";
+    /// Panics that have ended a request or a connection, but not the process.
+    pub const ISOLATED_PANICS: &str = "isolated_panics";
     /// 1 when a chunk server uses direct I/O.
     pub const DIRECT_IO: &str = "direct_io";
     /// Bytes in a chunk server's journal that are not on its main disk yet; absent without a journal.

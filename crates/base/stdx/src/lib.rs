@@ -4,6 +4,7 @@
 
 pub mod checksum;
 pub mod hash;
+pub mod panics;
 pub mod planted;
 mod range_locks;
 pub mod repeats;

@@ -8,6 +8,7 @@ use crate::stream::Stream;
 use crate::tls::Tls;
 use crate::transport::Transport;
 use cairn_env::block::{BlockDevice, BlockResult};
+use cairn_env_real::panics::isolate;
 use cairn_nbd_proto::{Errno, Event, Output, Session, Ticket, TlsMode};
 use std::cell::{Cell, RefCell};
 use std::future::{Future, poll_fn};
@@ -204,15 +205,17 @@ impl Connection {
                     state.session.set_size(export.device.size());
                 }
                 let State { session, input, output, events, .. } = state;
-                match session.receive(input.bytes(), &self.exports, output, events) {
-                    Ok(count) => {
+                let parse = || session.receive(input.bytes(), &self.exports, output, events);
+                match isolate("an NBD connection", parse) {
+                    Some(Ok(count)) => {
                         input.take(count);
                         took |= count > 0;
                     }
-                    Err(error) => {
+                    Some(Err(error)) => {
                         state.end(Ending::Protocol(error));
                         took = true;
                     }
+                    None => state.abandon(),
                 }
             }
             (std::mem::take(&mut state.events), took, state.export.clone())
@@ -329,6 +332,14 @@ impl State {
     }
 
     /// Nothing is left to do: every request was answered and every reply sent, or can't be.
+    /// After a panic of the session, nothing that it has parsed or encoded is used.
+    fn abandon(&mut self) {
+        self.events.clear();
+        self.output.clear();
+        self.end(Ending::Io(io::Error::other("the parser has panicked")));
+        self.killed = true;
+    }
+
     fn is_over(&self) -> bool {
         let sent = self.write_closed || (self.output.is_empty() && !self.transport.wants_write());
         self.killed || (self.is_closing() && self.session.in_flight() == 0 && sent)

@@ -4,6 +4,7 @@ use crate::controller::Controller;
 use crate::execute::{self, FusedCompare};
 use crate::input::Input;
 use crate::server::Shared;
+use cairn_env_real::panics::isolate;
 use cairn_nvme_proto::{Connect, ProtocolError, Reply, Request, Session, Ticket};
 use cairn_target::Abort;
 use futures::FutureExt;
@@ -47,6 +48,8 @@ pub(crate) enum Ending {
     SubsystemStopped,
     #[error("the server is stopping")]
     ServerStopped,
+    #[error("the parser has panicked")]
+    Panicked,
 }
 
 pub(crate) struct Queue {
@@ -266,7 +269,7 @@ impl Connection {
             }
         }
         let unread = self.state.borrow().input.bytes().len();
-        while let Some(request) = self.next_request().map_err(Ending::Protocol)? {
+        while let Some(request) = self.next_request()? {
             match self.queue() {
                 None => crate::admission::connect(self, request),
                 Some(Queue { id: 0, controller }) => controller.execute(self, request),
@@ -285,15 +288,15 @@ impl Connection {
         Ok(has_read || input.bytes().len() < unread || has_freed_memory)
     }
 
-    fn next_request(&self) -> Result<Option<Request>, ProtocolError> {
+    fn next_request(&self) -> Result<Option<Request>, Ending> {
         if self.has_ended() {
             return Ok(None);
         }
         let State { session, input } = &mut *self.state.borrow_mut();
         let mut bytes = input.bytes();
-        let request = session.receive(&mut bytes);
+        let request = isolate("an NVMe connection", || session.receive(&mut bytes)).ok_or(Ending::Panicked)?;
         input.keep(bytes.len());
-        request
+        request.map_err(Ending::Protocol)
     }
 
     /// Reads once: into the data that is awaited, and behind it into the receive buffer. True when bytes arrived.

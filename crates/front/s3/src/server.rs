@@ -4,6 +4,7 @@ use crate::call::Peer;
 use crate::lifecycle;
 use crate::metrics::Requests;
 use crate::service::Service;
+use cairn_env_real::panics::isolate_future;
 use cairn_objects::Objects;
 use futures::future::BoxFuture;
 use hyper::server::conn::http1;
@@ -127,12 +128,14 @@ async fn accept(
         };
         let peer = Peer { ip: addr.ip().to_canonical(), is_secure: tls.is_some() };
         let (service, tls, stopping) = (Arc::clone(&service), tls.clone(), stopping.subscribe());
-        connections.spawn(async move {
+        let connection = async move {
             let Some(tls) = tls else { return serve_http(stream, service, peer, stopping).await };
             if let Ok(Ok(stream)) = timeout(HEADER_DEADLINE, tls.accept(stream)).await {
                 serve_http(stream, service, peer, stopping).await;
             }
-        });
+        };
+        let mut connection = Box::pin(connection);
+        connections.spawn(async move { isolate_future("an S3 connection", connection.as_mut()).await });
     }
     drop((listener, stopping));
     expiry.abort();

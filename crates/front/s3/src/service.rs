@@ -10,6 +10,7 @@ use crate::request::{document, form_policy};
 use crate::router::{Domains, Router};
 use crate::server::CONNECTIONS_MAX;
 use crate::{cors, documents, history, ops, signatures};
+use cairn_env_real::panics::isolate_future;
 use cairn_objects::Objects;
 use hyper::body::Incoming;
 use hyper::header::{self as names, HeaderValue};
@@ -17,6 +18,7 @@ use hyper::http::request::Parts;
 use hyper::{Method, Request, Response, StatusCode};
 use s3s::Body;
 use s3s::dto::CORSConfiguration;
+use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// The sum of the documents in memory.
@@ -79,7 +81,10 @@ impl Service {
         let expects_continue = request.headers().contains_key(names::EXPECT);
         let has_body = !hyper::body::Body::is_end_stream(request.body());
         let mut extra = hyper::HeaderMap::new();
-        let mut response = self.try_answer(request, peer, &mut extra).await.unwrap_or_else(Failure::into_response);
+        let answered = isolate_future("an S3 request", pin!(self.try_answer(request, peer, &mut extra))).await;
+        let answered =
+            answered.unwrap_or_else(|| Err(fail!(InternalError, "the gateway failed; its log has the cause")));
+        let mut response = answered.unwrap_or_else(Failure::into_response);
         // `s3s` answers HEAD with 200 even for a range.
         if response.status() == StatusCode::OK && response.headers().contains_key(names::CONTENT_RANGE) {
             *response.status_mut() = StatusCode::PARTIAL_CONTENT;

@@ -59,7 +59,7 @@ enum Job {
 
 /// The image in a redb file.
 pub struct RedbBase {
-    database: Arc<Database>,
+    database: Arc<GuardedDatabase>,
     /// The last transaction, as readers see it. Kept, because beginning another one could wait for the writer.
     shown: ReadTransaction,
     table: StateTable,
@@ -102,7 +102,25 @@ fn text_of(panic: &(dyn std::any::Any + Send)) -> String {
 
 /// Carries out something of redb, which may panic on bytes that are not its own.
 fn guarded<T>(act: impl FnOnce() -> Result<T, BaseError>) -> Result<T, BaseError> {
-    catch_unwind(AssertUnwindSafe(act)).unwrap_or_else(|panic| Err(damaged(text_of(&*panic))))
+    cairn_stdx::panics::catch(act).unwrap_or_else(|panic| Err(damaged(text_of(&*panic))))
+}
+
+/// redb reads its pages when it closes, so it may panic then too.
+struct GuardedDatabase(Option<Database>);
+
+impl std::ops::Deref for GuardedDatabase {
+    type Target = Database;
+
+    fn deref(&self) -> &Database {
+        self.0.as_ref().expect("only a dropped database is closed")
+    }
+}
+
+impl Drop for GuardedDatabase {
+    fn drop(&mut self) {
+        // The next start compares all checksums, and finds the damage.
+        let _ = cairn_stdx::panics::catch(|| drop(self.0.take()));
+    }
 }
 
 /// Carries out something that reads an image, and gives the error when the image was given up meanwhile.
@@ -196,7 +214,7 @@ impl RedbBase {
             let no_room = file.was_refused();
             BaseError { no_room, damaged: error.damaged && !no_room, ..named(&error.what) }
         })?;
-        let database = Arc::new(database);
+        let database = Arc::new(GuardedDatabase(Some(database)));
         let (jobs, job_queue) = channel();
         let (outcome_queue, outcomes) = channel();
         let shared = database.clone();

@@ -44,7 +44,6 @@ use cairn_wire::mds::{ChunkCounts, CsStats, InodeKind, Location, MdsInfo, Replic
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::ops::Range;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 
 /// How far ids, epochs and indexes go beyond the highest one found: more than was handed out unseen.
 const CHUNK_MARGIN: u64 = 1 << 32;
@@ -112,7 +111,7 @@ pub fn recover_with_layers(
         read_names(&state);
         Ok((state, report))
     };
-    catch_unwind(AssertUnwindSafe(made)).unwrap_or_else(|panic| {
+    cairn_stdx::panics::catch(made).unwrap_or_else(|panic| {
         let text = panic.downcast_ref::<String>().map(String::as_str).or(panic.downcast_ref::<&str>().copied());
         Err(RecoverError::Contradiction { why: text.unwrap_or("no reason is known").to_owned() })
     })

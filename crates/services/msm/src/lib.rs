@@ -16,10 +16,12 @@ pub use directory::{ADMIN_TOKEN_FILE, JOIN_TOKEN_FILE, OpenError};
 pub use manager::Manager;
 
 use cairn_bridge::manager::{ALPN, Connection};
+use cairn_env_real::panics::isolate_future;
 use cairn_mgmt::http::server::Tls;
 use cairn_service::{Backoff, Duty};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
@@ -98,6 +100,8 @@ impl Server {
         let mut builder = hyper::server::conn::http1::Builder::new();
         builder.timer(TokioTimer::new()).header_read_timeout(HANDSHAKE_TIME_MAX).max_buf_size(HEADER_SIZE_MAX);
         let router = self.router.layer(axum::Extension(peer));
-        Ok(builder.serve_connection(TokioIo::new(stream), TowerToHyperService::new(router)).await?)
+        let connection = builder.serve_connection(TokioIo::new(stream), TowerToHyperService::new(router));
+        let served = isolate_future("a connection to the manager", pin!(connection)).await;
+        Ok(served.ok_or("it has panicked")??)
     }
 }

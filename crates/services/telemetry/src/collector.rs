@@ -104,6 +104,7 @@ impl Collector {
             build,
             uptime_ms,
             memory_bytes: value(gauge::MEMORY_BYTES),
+            isolated_panics: value(gauge::ISOLATED_PANICS),
             ring_links: gauges.get(gauge::RING_LINKS).copied(),
             direct_io: value(gauge::DIRECT_IO) != 0,
             journal_bytes: gauges.get(gauge::JOURNAL_BYTES).copied(),

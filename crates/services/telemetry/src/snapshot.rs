@@ -37,6 +37,8 @@ pub struct Process {
     pub uptime_ms: u64,
     /// Resident memory.
     pub memory_bytes: u64,
+    /// Panics that have ended a request or a connection, but not the process.
+    pub isolated_panics: u64,
     /// Its links that use rings in shared memory; none from a release that has no rings.
     pub ring_links: Option<u64>,
     /// A chunk server bypasses the page cache.

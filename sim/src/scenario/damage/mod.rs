@@ -17,7 +17,6 @@ use cairn_types::{BLOCK_SIZE_U64, CsId, Level};
 use cairn_wire::mds::damage::{DamageReply, DamageRequest, Loss};
 use cairn_wire::mds::{MdsReply, MdsRequest, ReplicaRole};
 use disk::Disk;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 
 /// Seeds from here on run these scenes in turn.
 pub const SEEDS_FROM: u64 = 9 << 56;
@@ -94,14 +93,14 @@ pub(crate) fn run(seed: u64, options: &Options) -> Outcome {
     let (layout, play) = scenes::of(scene, &mut rng);
     let scenario = Scenario::with_plan(seed, plan(layout), options);
     let mut run = Run { scenario, rng, layout, disk: Disk::default(), report: vec![format!("{scene:?}, {layout:?}")] };
-    let verdict = catch_unwind(AssertUnwindSafe(|| {
+    let verdict = cairn_stdx::panics::catch(|| {
         run.world().wake_driver(LOOK_EVERY, TOKEN_LOOK);
         run.scenario.set_up()?;
         run.configure("mds.rebalance.gap", 100)?;
         run.open()?;
         play(&mut run)?;
         run.finish()
-    }));
+    });
     Outcome { plan: run.report.join(", "), ..run.scenario.outcome(broken_by(verdict)) }
 }
 

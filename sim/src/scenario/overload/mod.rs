@@ -19,7 +19,6 @@ use crate::world::{MS, NodeIndex, SECOND, Speeds, World};
 use cairn_stdx::Rng;
 use cairn_types::{BLOCK_SIZE_U64, Level};
 use cairn_wire::mds::MdsRequest;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use traffic::{Flow, Traffic};
 use watch::Watch;
 
@@ -155,11 +154,11 @@ fn perform(mut scenario: Scenario, rng: Rng, name: String, play: Play) -> Outcom
     scenario.cluster.world.charge_costs();
     let (traffic, watch) = (Traffic::default(), Watch::default());
     let mut run = Run { scenario, rng, traffic, watch, report: vec![name] };
-    let verdict = catch_unwind(AssertUnwindSafe(|| {
+    let verdict = cairn_stdx::panics::catch(|| {
         run.set_up()?;
         play(&mut run)?;
         run.finish()
-    }));
+    });
     Outcome { plan: run.report.join(", "), ..run.scenario.outcome(broken_by(verdict)) }
 }
 

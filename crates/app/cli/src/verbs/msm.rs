@@ -185,7 +185,7 @@ fn serve(args: &ServeArgs) -> Result<()> {
             manager.certificate(names.into_iter().filter(|name| name.is_ascii() && name != "0.0.0.0").collect())?
         }
     };
-    tokio::task::LocalSet::new().block_on(&runtime()?, async {
+    let served = cairn_env_real::block_on_local(async {
         let mut stop = std::pin::pin!(super::nbd::stop_signal());
         if let std::task::Poll::Ready(stopped) = futures::poll!(&mut stop) {
             return stopped;
@@ -198,7 +198,8 @@ fn serve(args: &ServeArgs) -> Result<()> {
             stopped = stop => stopped,
             () = cairn_msm::serve(manager, listener, tls) => Ok(()),
         }
-    })
+    });
+    served.context("start the runtime")?
 }
 
 /// The arguments without those that choose the manager and the cluster.

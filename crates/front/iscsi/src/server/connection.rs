@@ -4,6 +4,7 @@ use super::access::Ends;
 use super::lun::{Lun, LunState};
 use super::socket::{self, Input};
 use super::{SessionInfo, Shared};
+use cairn_env_real::panics::isolate;
 use cairn_iscsi_proto::scsi::{Attention, Outcome};
 use cairn_iscsi_proto::{Aborted, Advertised, Directory, Established, Event, ProtocolError, Session};
 use cairn_stdx::FixedMap;
@@ -306,7 +307,8 @@ impl Connection {
 
     fn parse(&self) -> Result<bool, Ending> {
         let state = &mut *self.state.borrow_mut();
-        let count = state.session.receive(state.input.bytes(), self).map_err(Ending::Protocol)?;
+        let parsed = isolate("an iSCSI connection", || state.session.receive(state.input.bytes(), self));
+        let count = parsed.ok_or(Ending::Closed("the parser has panicked"))?.map_err(Ending::Protocol)?;
         state.input.take(count);
         Ok(count > 0)
     }

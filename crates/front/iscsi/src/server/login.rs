@@ -3,6 +3,7 @@
 use super::access::Ends;
 use super::connection::{Connection, Ending};
 use super::{Shared, socket};
+use cairn_env_real::panics::isolate;
 use cairn_iscsi_proto::pdu::{HEADER_SIZE, Header};
 use cairn_iscsi_proto::{Account, Established, Gate, Login, LoginError, Step};
 use std::collections::BTreeMap;
@@ -119,7 +120,9 @@ async fn converse(
         stream.read_exact(&mut header.0).await?;
         let mut body = vec![0; Login::body_size(&header)];
         stream.read_exact(&mut body).await?;
-        let (response, step) = login.step(&header, &body, door);
+        let Some((response, step)) = isolate("an iSCSI login", || login.step(&header, &body, door)) else {
+            return Err(std::io::Error::other("the parser has panicked"));
+        };
         if let Step::Done(established) = &step {
             retire_predecessors(door.server, established).await;
         }

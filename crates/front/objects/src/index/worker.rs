@@ -3,6 +3,7 @@
 
 use super::{Device, Index};
 use crate::Error;
+use cairn_env_real::panics::isolate;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, mpsc};
 use tokio::sync::{oneshot, watch};
@@ -54,8 +55,9 @@ impl Worker {
         let (sender, jobs) = mpsc::channel();
         let (failed, failure) = watch::channel(None);
         let work = move || {
-            let outcome = Index::open(volume).and_then(|mut index| serve(&mut index, &jobs));
-            failed.send_replace(outcome.err());
+            // redb may panic on a damaged index. The shard would then stop every gateway that takes it over.
+            let outcome = isolate("an S3 index", || Index::open(volume).and_then(|mut index| serve(&mut index, &jobs)));
+            failed.send_replace(outcome.and_then(Result::err));
         };
         let thread = std::thread::Builder::new().name("s3-index".into()).spawn(work);
         thread.map_err(|error| Error::Unavailable(format!("start a thread: {error}")))?;

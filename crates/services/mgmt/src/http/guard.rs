@@ -14,9 +14,10 @@ use axum::http::request::Parts;
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use cairn_admin::access::Caller;
+use cairn_env_real::panics::isolate_future;
 use cairn_service::Batch;
-use futures::{FutureExt, StreamExt};
-use std::panic::AssertUnwindSafe;
+use futures::StreamExt;
+use std::pin::pin;
 use std::time::Duration;
 
 /// Largest request body, in bytes.
@@ -161,8 +162,9 @@ pub(crate) async fn commit_eventually(app: App, batch: Batch) {
 }
 
 async fn handle(parts: Parts, body: Bytes, next: Next) -> Response {
-    let response = AssertUnwindSafe(next.run(Request::from_parts(parts, body.into()))).catch_unwind().await;
-    response.unwrap_or_else(|_| Problem::internal("the server failed; its log has the cause").into_response())
+    let request = Request::from_parts(parts, body.into());
+    let response = isolate_future("an API request", pin!(next.run(request))).await;
+    response.unwrap_or_else(|| Problem::internal("the server failed; its log has the cause").into_response())
 }
 
 pub(super) async fn read(body: Body) -> ApiResult<Bytes> {

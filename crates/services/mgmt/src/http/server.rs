@@ -3,6 +3,7 @@
 use super::stall::StallLimit;
 use crate::App;
 use axum::Router;
+use cairn_env_real::panics::isolate_future;
 use cairn_reload::ServerTls;
 pub use cairn_reload::TlsError;
 use hyper::service::Service;
@@ -60,7 +61,8 @@ pub(crate) async fn run(app: App, router: Router, listener: TcpListener, tls: Op
             accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => match accepted {
                 Ok((socket, peer)) => {
                     let peer = Peer(peer.ip().to_canonical());
-                    connections.spawn(connect(app.clone(), router.clone(), socket, peer, tls.clone()));
+                    let mut connection = Box::pin(connect(app.clone(), router.clone(), socket, peer, tls.clone()));
+                    connections.spawn(async move { isolate_future("an API connection", connection.as_mut()).await });
                 }
                 Err(error) => {
                     tracing::warn!("could not accept a connection: {error}");

@@ -107,6 +107,9 @@ fn processes(out: &mut Families, scope: &str, labels: &[&'static str], items: &[
     known().for_each(|(process, labels)| family.set(labels.clone(), process.memory_bytes as f64));
     let family = out.gauge(&format!("{scope}_build_info"), &with(labels, "version"), "Always 1; names the release.");
     known().for_each(|(process, labels)| family.set(with(labels, &process.build), 1.0));
+    let help = "Panics that ended a request or a connection, but not the process.";
+    let family = out.counter(&format!("{scope}_isolated_panics"), labels, help);
+    known().for_each(|(process, labels)| family.set(labels.clone(), process.isolated_panics as f64));
 }
 
 fn rows<'a>(items: &[(&'a Item, Vec<String>)]) -> Vec<Row<'a>> {
