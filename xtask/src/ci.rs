@@ -32,8 +32,8 @@ pub fn test(root: &Path, arguments: &[String]) -> ExitCode {
     })
 }
 
-/// `cargo xtask reseed`: finds a new seed for each planted bug that its known seed no longer exposes, and updates
-/// `sim/planted-seeds.txt`.
+/// `cargo xtask reseed`: finds a new seed for each planted bug that its remembered seed no longer exposes, and updates
+/// `sim/planted-seeds.txt`. That only saves time, since the soak would search as well.
 pub fn reseed(root: &Path) -> ExitCode {
     steps::task(root, "the search", || {
         build::compile(root)?;

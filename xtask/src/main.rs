@@ -22,6 +22,7 @@ mod steps;
 mod target;
 mod tidy;
 mod web;
+mod weight;
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
@@ -69,7 +70,9 @@ const USAGE: &str = "usage: cargo xtask TASK
   budget              commit the modules to their times in the last gate
   soak [SHARD]... [--stalest [COUNT]] [--skip SHARD]... [--minutes M] [--seed N] [--list]
                       tests at full size, and searches with fresh seeds
-  reseed              find new seeds for planted bugs that their known seeds miss
+  reseed              update the remembered seeds of planted bugs, which save the soak a search
+  weight [--checkout DIR]
+                      print the machine code of each crate in a release build
   traces              compare the traces of two simulator processes
   fuzz [--coverage] [OPTIONS]
                       run fuzz targets
@@ -118,6 +121,7 @@ fn main() -> ExitCode {
         Some("budget") if arguments.is_empty() => return budget::update(&root),
         Some("test") => return ci::test(&root, &arguments),
         Some("reseed") => return ci::reseed(&root),
+        Some("weight") => return weight::run(&root, &arguments),
         Some("check") => return check::run(&root, &arguments),
         Some("soak") => return soak::run(&root, &arguments),
         _ => return usage(),

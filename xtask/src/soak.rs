@@ -66,7 +66,7 @@ fn run_shard(soak: &Soak<'_>, shard: &Shard, commit: &Result<String, String>) ->
     println!("repeat this shard with `{again}`");
     steps::timed(shard.name, || soak.run(shard)).map_err(|why| format!("{why}\nrepeat it with `{again}`"))?;
     let minutes = started.elapsed().as_secs().div_ceil(60);
-    if minutes > SHARD_MINUTES_MAX && !is_search(shard) {
+    if minutes > SHARD_MINUTES_MAX && matches!(shard.work, Work::Tests(_) | Work::Table(_)) {
         println!("warning: {} took {minutes} minutes; split it in xtask/src/soak/shards.rs", shard.name);
     }
     // Nextest compiles what was edited since the last shard.
@@ -99,7 +99,7 @@ fn tested_commit(root: &Path) -> Result<String, String> {
 }
 
 fn is_search(shard: &Shard) -> bool {
-    !matches!(shard.work, Work::Tests(_) | Work::Table(_))
+    !matches!(shard.work, Work::Tests(_) | Work::Table(_) | Work::Weight)
 }
 
 fn is_named(shard: &Shard, name: &str) -> bool {

@@ -47,18 +47,23 @@ pub fn built(name: &str) -> PathBuf {
     target::dir().join(PROFILE).join(name)
 }
 
-/// Cargo in the shared target directory, without the variables that describe xtask's own package. The build script of
-/// `ring` watches them, so it would run again, and everything above it would be recompiled, in each checkout.
+/// Cargo in the shared target directory.
 pub fn plain_cargo() -> Command {
     let mut command = Command::new("cargo");
     command.env("CARGO_TARGET_DIR", target::dir()).env("RUSTC_WORKSPACE_WRAPPER", crate::build::compiler());
     command.env("CLIPPY_CONF_DIR", target::dir());
+    remove_package_variables(&mut command);
+    command
+}
+
+/// Removes the variables that describe xtask's own package. The build script of `ring` watches them, so it would run
+/// again, and everything above it would be recompiled, in each checkout.
+pub fn remove_package_variables(command: &mut Command) {
     for (name, _) in std::env::vars_os() {
         if name.to_str().is_some_and(|name| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_")) {
             command.env_remove(name);
         }
     }
-    command
 }
 
 /// A Cargo command on the whole workspace. Selecting packages with `-p` would change the features of dependencies and

@@ -17,9 +17,11 @@ pub enum Work {
     Chaos,
     /// Fresh seeds.
     Simulator,
-    /// Planted bugs without their known seeds.
+    /// Planted bugs without their remembered seeds.
     Planted,
     Fuzz,
+    /// The machine code of a release build.
+    Weight,
 }
 
 /// A set of tests.
@@ -51,8 +53,8 @@ pub const ALL: &[Shard] = &[
     Shard { name: "table-local", work: Work::Table("Nbd,Vhost,CsiSocket") },
     Shard { name: "table-gateways", work: Work::Table("SharedNbd,Iscsi,Nvme") },
     modules("table-kernel", &["access::linux"]),
-    matching("upgrade-older", "test(/the_real_release_0_[12]_0/)"),
-    matching("upgrade-0.3", "test(/the_real_release/)"),
+    matching("upgrade-older", "test(/the_real_release_0_[123]_0/)"),
+    matching("upgrade-0.4", "test(/the_real_release/)"),
     matching("lab-procedures", "test(the_procedures_of_the_guide_work_on_hosts_with_systemd)"),
     matching("lab-watching", "test(high_availability_watches_its_hosts)"),
     matching("lab-interrupted", "test(a_stop_a_start_and_an_upgrade_with_systemd)"),
@@ -65,6 +67,7 @@ pub const ALL: &[Shard] = &[
     modules("platforms", &["integrations"]),
     modules("machines", &["clusters::machines", "ha::machines"]),
     matching("crates", "test(every_crate_can_be_packaged)"),
+    Shard { name: "weight", work: Work::Weight },
     modules("compatibility", &["compat", "upgrade"]),
     modules("overload", &["overload"]),
     modules("mirrors", &["clusters::mirrors"]),
@@ -105,7 +108,7 @@ fn selection(work: Work) -> Option<String> {
         Work::Tests(Selection::Filter(filter)) => Some(filter.to_owned()),
         Work::Table(_) => Some(TABLE_TEST.to_owned()),
         Work::Chaos => Some(CHAOS_TEST.to_owned()),
-        Work::Simulator | Work::Planted | Work::Fuzz => None,
+        Work::Simulator | Work::Planted | Work::Fuzz | Work::Weight => None,
     }
 }
 

@@ -25,6 +25,7 @@ impl Soak<'_> {
             Work::Simulator => return self.simulator(),
             Work::Planted => return self.planted(),
             Work::Fuzz => return self.fuzz(),
+            Work::Weight => return crate::weight::check(self.root),
             Work::Chaos | Work::Table(_) | Work::Tests(_) => self.nextest(&shards::filter(shard))?,
         };
         match shard.work {
@@ -60,7 +61,7 @@ impl Soak<'_> {
         }))
     }
 
-    /// Searches for planted bugs without their known seeds, starting at a different bug in each run.
+    /// Searches for planted bugs without their remembered seeds, starting at a different bug in each run.
     fn planted(&self) -> Outcome {
         let known = std::fs::read_to_string(self.root.join("sim/planted-seeds.txt"));
         let known = known.map_err(|error| format!("read sim/planted-seeds.txt: {error}"))?;
