@@ -1,5 +1,7 @@
 //! What is installed works outside the checkout: man pages, completion scripts and the packages.
 
+mod crates;
+
 use super::workspace;
 use crate::by_hand::Node;
 use crate::{needs, needs_fuse};
@@ -47,20 +49,6 @@ fn cargo(words: &[&str]) -> Command {
     let mut command = Command::new("cargo");
     command.args(words).current_dir(workspace());
     command
-}
-
-#[test]
-#[ignore = "soak"]
-fn every_crate_can_be_packaged() {
-    let scratch = scratch();
-    let mut package = cargo(&["package", "--workspace", "--locked", "--allow-dirty", "--target-dir"]);
-    // Each crate is built by itself, which takes 20 GiB with debug information.
-    package.env("CARGO_PROFILE_DEV_DEBUG", "false").env("CARGO_INCREMENTAL", "0");
-    // Users do not have the compiler script of `cargo xtask`.
-    package.env_remove("RUSTC_WORKSPACE_WRAPPER");
-    // Dependencies are built again for each set of features, which takes over an hour of CPU time.
-    process::run(package.arg(scratch.path()), 10 * HANGS).must_succeed("cargo package");
-    assert!(scratch.path().join(format!("package/cairn-{}.crate", env!("CARGO_PKG_VERSION"))).is_file());
 }
 
 #[test]
