@@ -9,7 +9,6 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::path::PathBuf;
 
-const HTTP_REQUEST: &[u8] = b"GET /api/v1/openapi.json HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n";
 /// As long as the header of an iSCSI request.
 const ZEROS: &[u8] = &[0; 48];
 
@@ -42,11 +41,15 @@ fn exchange(port: u16, request: &[u8]) -> String {
 }
 
 fn requests_and_connections_fail_alone(cluster: &Cluster) {
+    let token = std::fs::read_to_string(cluster.dir().join("etc/api-token")).expect("read the token");
+    let headers = format!("Host: localhost\r\nAuthorization: Bearer {}\r\nConnection: close", token.trim());
+    let http_request = format!("GET /api/v1/volumes HTTP/1.1\r\n{headers}\r\n\r\n");
+    let http_request = http_request.as_bytes();
     let places = [
-        ("mgmt", "an API request", "/api_port", HTTP_REQUEST),
-        ("mgmt", "an API connection", "/api_port", HTTP_REQUEST),
-        ("s3", "an S3 request", "/s3_port", HTTP_REQUEST),
-        ("s3", "an S3 connection", "/s3_port", HTTP_REQUEST),
+        ("mgmt", "an API request", "/api_port", http_request),
+        ("mgmt", "an API connection", "/api_port", http_request),
+        ("s3", "an S3 request", "/s3_port", http_request),
+        ("s3", "an S3 connection", "/s3_port", http_request),
         ("nbd", "an NBD connection", "/nbd_port", ZEROS),
         ("iscsi", "an iSCSI login", "/iscsi_port", ZEROS),
         ("nvme", "an NVMe connection", "/nvme_port", ZEROS),
@@ -60,7 +63,7 @@ fn requests_and_connections_fail_alone(cluster: &Cluster) {
         }
         let line = format!("error: {place} was ended by a panic");
         poll(&line, HANGS, || log_of(cluster, label).contains(&line).then_some(()));
-        if request == HTTP_REQUEST {
+        if request == http_request {
             let response = exchange(port, request);
             assert!(response.starts_with("HTTP/1.1 ") && !response.starts_with("HTTP/1.1 5"), "{place}: {response}");
         }
