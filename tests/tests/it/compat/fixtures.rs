@@ -2,7 +2,7 @@
 //!
 //! `tests/fixtures/make.py` made the archives. Each has an `expected.json` that says what it contains.
 
-use super::release::{Release, V0_1_0, V0_2_0, V0_3_0};
+use super::release::{Release, V0_1_0, V0_2_0, V0_3_0, V0_4_0};
 use super::{assert_none, workspace};
 use crate::by_hand::{Node, active, free_addrs, voters};
 use crate::{needs, needs_fuse};
@@ -179,9 +179,11 @@ impl Fixture {
         let answer: Value = poll("the upgrade is finalized", HANGS, finalize).stdout.parse().expect("JSON");
         assert_eq!(answer["level"], Level::CURRENT.0);
         // From level 5 the chunk of 1 MiB with the header of each layer is not used space.
-        for (volume, layer_count) in [("clone", 1), ("layered", 4)] {
-            if let Some(used) = self.expected.pointer_mut(&format!("/commands/volume info {volume}/used")) {
-                *used = json!(used.as_u64().expect("bytes") - (layer_count << 20));
+        if self.expected["level"].as_u64().expect("a level") < u64::from(Level::USED_SPACE.0) {
+            for (volume, layer_count) in [("clone", 1), ("layered", 4)] {
+                if let Some(used) = self.expected.pointer_mut(&format!("/commands/volume info {volume}/used")) {
+                    *used = json!(used.as_u64().expect("bytes") - (layer_count << 20));
+                }
             }
         }
         self.write(1);
@@ -252,6 +254,7 @@ fn opens(name: &str, level: u32) {
 }
 
 #[test]
+#[ignore = "soak"]
 fn a_cluster_that_0_1_0_stopped_cleanly_opens_and_is_upgraded() {
     opens("clean.tar.xz", 2);
 }
@@ -292,6 +295,12 @@ fn a_metadata_backup_and_a_scan_file_of_0_2_0_restore_the_cluster() {
 #[ignore = "soak"]
 fn a_metadata_backup_and_a_scan_file_of_0_3_0_restore_the_cluster() {
     is_restored(V0_3_0, "layers.tar.xz");
+}
+
+#[test]
+#[ignore = "soak"]
+fn a_metadata_backup_and_a_scan_file_of_0_4_0_restore_the_cluster() {
+    is_restored(V0_4_0, "layers.tar.xz");
 }
 
 #[test]
@@ -365,6 +374,11 @@ fn two_peered_clusters_of_0_2_0_open_with_every_kind_of_record_and_are_upgraded(
 #[test]
 fn a_killed_cluster_of_0_3_0_opens_with_every_new_kind_of_record_resumes_its_work_and_is_upgraded() {
     check_in_namespaces(&V0_3_0.file("survivor.tar.xz"));
+}
+
+#[test]
+fn a_damaged_cluster_of_0_4_0_opens_with_every_new_kind_of_record_resumes_its_work_and_is_upgraded() {
+    check_in_namespaces(&V0_4_0.file("damaged.tar.xz"));
 }
 
 #[test]
