@@ -99,7 +99,7 @@ mod tests {
 
     #[test]
     fn the_committed_file_is_read_and_a_bad_line_is_named() {
-        read(&crate::root()).unwrap();
+        assert!(!read(&crate::root()).unwrap().is_empty());
         assert!(parse("x86_64 1.95.0 53MB").err().unwrap().contains("53MB"));
         assert!(parse("x86_64 1000").err().unwrap().contains("x86_64 1000"));
         assert!(parse("x86_64 1.95.0 1\nx86_64 1.95.0 2").err().unwrap().contains("twice"));
