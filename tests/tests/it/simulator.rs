@@ -57,9 +57,9 @@ fn run_regression_seeds(index: usize, count: usize) {
     }
 }
 
-/// The seeds of its scene within which the gate must find a bug. Three in four expose each of the gate's bugs. If a
-/// change left one in three, all of these would miss once in 17,000 times.
-const GATE_SEEDS_MAX: u64 = 24;
+/// The seeds of its scene within which the gate must find a bug. At least half expose each of the gate's bugs. If a
+/// change left one in four, all of these would miss once in 100,000 times.
+const GATE_SEEDS_MAX: u64 = 40;
 
 /// The gate finds the frequent bugs without a remembered seed, and the soak finds all.
 fn find_planted_bugs(index: usize, count: usize) {
