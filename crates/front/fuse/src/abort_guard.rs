@@ -8,7 +8,7 @@ use std::io;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use std::os::unix::process::CommandExt;
 use std::process::{ChildStdin, Command, Stdio};
-use std::sync::mpsc;
+use std::sync::{Once, mpsc};
 
 /// Signals for the whole process group are the mount's to handle.
 const SCRIPT: &str = "trap 'echo 1; exit' USR1; trap '' HUP INT TERM; read line; echo 1";
@@ -44,8 +44,25 @@ impl AbortGuard {
             Ok(mut child) => drop((tell.send(Ok(child.stdin.take())), child.wait())),
             Err(error) => drop(tell.send(Err(error))),
         })?;
-        Ok(Self { _input: told.recv().map_err(io::Error::other)?? })
+        let input = told.recv().map_err(io::Error::other)??;
+        forbid_core_dump_at_panic();
+        Ok(Self { _input: input })
     }
+}
+
+/// A core dump first waits for all threads, so also for an invalidation, and no thread ends meanwhile to signal the
+/// guard.
+#[expect(unsafe_code, reason = "prctl(2)")]
+fn forbid_core_dump_at_panic() {
+    static INSTALLED: Once = Once::new();
+    INSTALLED.call_once(|| {
+        let next = std::panic::take_hook();
+        std::panic::set_hook(Box::new(move |panic| {
+            // SAFETY: a plain system call.
+            unsafe { libc::prctl(libc::PR_SET_DUMPABLE, 0) };
+            next(panic);
+        }));
+    });
 }
 
 /// Mounts the control file system of FUSE without a mount point, where the host has not mounted it.
