@@ -331,7 +331,6 @@ impl State {
         self.ending.is_some()
     }
 
-    /// Nothing is left to do: every request was answered and every reply sent, or can't be.
     /// After a panic of the session, nothing that it has parsed or encoded is used.
     fn abandon(&mut self) {
         self.events.clear();
@@ -340,6 +339,7 @@ impl State {
         self.killed = true;
     }
 
+    /// Nothing is left to do: every request was answered and every reply sent, or can't be.
     fn is_over(&self) -> bool {
         let sent = self.write_closed || (self.output.is_empty() && !self.transport.wants_write());
         self.killed || (self.is_closing() && self.session.in_flight() == 0 && sent)

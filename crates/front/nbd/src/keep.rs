@@ -3,6 +3,7 @@
 use crate::{ExportOptions, Exports, Gate};
 use cairn_access::{Attachment, Obstacle};
 use cairn_env::block::BlockDevice;
+use cairn_env_real::log::write_line;
 use std::cell::Cell;
 use std::rc::Rc;
 
@@ -23,7 +24,9 @@ pub async fn keep(
         let what = if volume.is_snapshot() { "its snapshot was deleted" } else { "the lease of its volume is lost" };
         // The gate is in place before the first operation fails, so nothing that a client had under way gets past it.
         volume.on_lost(move || {
-            eprintln!("export {export}: {what}; requests under way fail with EIO, and clients are disconnected");
+            write_line(&format!(
+                "export {export}: {what}; requests under way fail with EIO, and clients are disconnected"
+            ));
             let gate = Rc::new(Gate::new(lost.size(), lost.read_only()));
             theirs.replace(&export, Rc::clone(&gate) as _);
             let _ = sender.send(gate);
@@ -37,27 +40,31 @@ pub async fn keep(
             }
         };
         let waiting = |obstacle: &Obstacle| match obstacle {
-            Obstacle::Passing(why) => eprintln!("export {name}: {why}; waiting until it can be opened again"),
+            Obstacle::Passing(why) => {
+                write_line(&format!("export {name}: {why}; waiting until it can be opened again"))
+            }
             Obstacle::Lasting(why) => {
                 withdraw();
-                eprintln!("export {name}: {why}, so it is not exported here; waiting until it can be opened again");
+                write_line(&format!(
+                    "export {name}: {why}, so it is not exported here; waiting until it can be opened again"
+                ));
             }
         };
         let (next, is_continuous) = match volume.successor(&waiting).await {
             Ok(opened) => opened,
             Err(revoked) => {
                 withdraw();
-                eprintln!("export {name}: it is withdrawn: {revoked}");
+                write_line(&format!("export {name}: it is withdrawn: {revoked}"));
                 return revoked;
             }
         };
         let between =
             if is_continuous { ", and no other client had it" } else { ": another client may have written to it" };
-        eprintln!("export {name}: the volume is open again{between} in between");
+        write_line(&format!("export {name}: the volume is open again{between} in between"));
         if is_offered.get() {
             gate.open(Rc::new(next.clone()));
         } else if let Err(error) = exports.insert(&name, Rc::new(next.clone()), options.clone()) {
-            eprintln!("export {name}: {error}");
+            write_line(&format!("export {name}: {error}"));
         }
         volume = next;
     }
