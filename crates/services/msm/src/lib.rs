@@ -92,7 +92,8 @@ impl Server {
             let config = Arc::clone(if is_link { &self.for_clusters } else { &self.for_browsers });
             start.into_stream(config).await.map(|stream| (stream, is_link))
         };
-        let (stream, is_link) = timeout(HANDSHAKE_TIME_MAX, handshake).await??;
+        let handshake = isolate_future("a handshake", pin!(timeout(HANDSHAKE_TIME_MAX, handshake))).await;
+        let (stream, is_link) = handshake.ok_or("the handshake has panicked")???;
         if is_link {
             let (connection, fingerprint) = Connection::accepted(stream)?;
             return Ok(links::serve(&self.manager, connection, &fingerprint).await?);
