@@ -53,6 +53,7 @@ pub const ALL: &[Shard] = &[
     Shard { name: "table-local", work: Work::Table("Nbd,Vhost,CsiSocket") },
     Shard { name: "table-gateways", work: Work::Table("SharedNbd,Iscsi,Nvme") },
     modules("table-kernel", &["access::linux"]),
+    modules("readme", &["readme"]),
     matching("upgrade-older", "test(/the_real_release_0_[123]_0/)"),
     matching("upgrade-0.4", "test(/the_real_release/)"),
     matching("lab-procedures", "test(the_procedures_of_the_guide_work_on_hosts_with_systemd)"),
