@@ -1,5 +1,6 @@
 //! What happens to a call: decoded, answered at once, proposed, or kept until its read index is applied.
 
+use crate::accusations::Accusation;
 use crate::base::Base;
 use crate::core::MdsCore;
 use crate::directory_leases;
@@ -385,10 +386,12 @@ impl<B: Base> MdsCore<B> {
             self.directory_leases.end(now.mono, asked, &refusal);
             return send_answer(asked, &refusal, effects);
         }
-        let missed = match &call.request {
-            MdsRequest::ReplicaFailed { cs, chunks, .. } if chunks.is_empty() => Some(*cs),
-            _ => None,
-        };
+        let accusation = Accusation::of(&call.request);
+        if let Some(answer) = self.hold_accusation(now.mono, &call.request, effects) {
+            accusation.iter().for_each(|accusation| self.liveness.missed_server(accusation.cs));
+            self.directory_leases.end(now.mono, asked, &answer);
+            return send_answer(asked, &answer, effects);
+        }
         let token = self.calls.next_token();
         let command = Command::Call { call, wall_ns: now.wall_ns };
         self.calls.writes.insert(token, asked);
@@ -396,8 +399,9 @@ impl<B: Base> MdsCore<B> {
             // Only a leader looks after what it has heard.
             Ok(()) => {
                 self.admission.proposed(token, now.mono);
-                if let Some(cs) = missed {
-                    self.liveness.missed_server(cs);
+                if let Some(accusation) = accusation {
+                    self.liveness.missed_server(accusation.cs);
+                    self.accusations.proposed(token, accusation);
                 }
                 return self.leader_tasks.heard_session(session, now.mono);
             }
@@ -413,6 +417,7 @@ impl<B: Base> MdsCore<B> {
     /// Answers a call that was proposed.
     pub(crate) fn answer_call(&mut self, now: Now, token: u64, answer: &Answer, effects: &mut Effects) {
         self.liveness.verdicts.retain(|_, proposal| *proposal != token);
+        self.accusations.answered(token);
         if let Some(asked) = self.calls.answer(token, answer, effects) {
             // Its silence counts from now: it could not send a heartbeat while it waited.
             self.hear_server_at(now, asked.link);

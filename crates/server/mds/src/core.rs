@@ -1,5 +1,6 @@
 //! The server's core: events in, effects out.
 
+use crate::accusations::Accusations;
 use crate::admission::Admission;
 use crate::applying::Applying;
 use crate::backup::Backups;
@@ -83,6 +84,7 @@ pub struct MdsCore<B: Base> {
     pub(crate) calls: Calls,
     pub(crate) leader_tasks: LeaderTasks,
     pub(crate) liveness: Liveness,
+    pub(crate) accusations: Accusations,
     pub(crate) admission: Admission,
     pub(crate) applying: Applying,
     pub(crate) group: Group,
@@ -121,6 +123,7 @@ impl<B: Base> MdsCore<B> {
             calls: Calls::default(),
             leader_tasks: LeaderTasks::default(),
             liveness: Liveness::default(),
+            accusations: Accusations::default(),
             admission: Admission::default(),
             applying: Applying::default(),
             group: Group::new(config.id, &config.servers, &config.moved),
@@ -619,6 +622,8 @@ impl<B: Base> Process for MdsCore<B> {
     }
 }
 
+#[cfg(test)]
+mod accusation_tests;
 #[cfg(test)]
 mod image_tests;
 #[cfg(test)]

@@ -3,6 +3,7 @@
 //!
 //! The state of these tasks is volatile. A new leader starts as if it had just heard from every session.
 
+use crate::accusations::Accusations;
 use crate::base::Base;
 use crate::contests::Contests;
 use crate::core::MdsCore;
@@ -127,6 +128,7 @@ impl<B: Base> MdsCore<B> {
         self.leader_tasks.looked = None;
         self.leader_tasks.leaving.clear();
         self.leader_tasks.ticks = Ticks::default();
+        self.accusations = Accusations::default();
         self.liveness.begin(now.mono, &self.meta.cs_infos());
     }
 

@@ -9,6 +9,7 @@
 //! [`group`] for the other servers, [`checkpoint`] and [`image`] for the durable state, [`room`] for full disks and
 //! servers that lag, [`backup`] and [`disaster`] for when it is lost, [`probe`] for firewalls.
 
+mod accusations;
 mod admission;
 mod applying;
 mod backup;

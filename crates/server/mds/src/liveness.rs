@@ -163,6 +163,11 @@ impl Liveness {
         }
     }
 
+    /// True unless a server has lost its link or missed two heartbeats.
+    pub fn is_heard(&self, cs: CsId, now: Instant) -> bool {
+        self.servers.get(&cs).is_none_or(|server| server.link_lost.is_none() && now <= server.heard + QUIET)
+    }
+
     /// A client gave a server up. It more likely died than looks for this leader: while it counts as active it is given
     /// copies, and writes wait for them.
     pub fn missed_server(&mut self, cs: CsId) {

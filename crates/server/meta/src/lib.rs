@@ -59,3 +59,4 @@ pub use state::Meta;
 pub use storage::kv::{BaseKv, Kv, MemKv, Memtable, Overlay, Pairs};
 pub use storage::{record, schema, versioned};
 pub use userkv::KV_KEY_MAX;
+pub use volume::minimum::MinimumCheck;

@@ -133,7 +133,7 @@ impl Lone {
         self.join_on(2, 3)
     }
 
-    fn join_on(&mut self, host: u8, store: u8) -> CsId {
+    pub fn join_on(&mut self, host: u8, store: u8) -> CsId {
         let server = CsProfile {
             cs: None,
             store: [store; 16],

@@ -7,4 +7,5 @@ pub(crate) mod details;
 pub(crate) mod exclusion;
 pub(crate) mod leases;
 pub(crate) mod locks;
+pub(crate) mod minimum;
 pub(crate) mod used;
