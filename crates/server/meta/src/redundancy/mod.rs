@@ -4,6 +4,7 @@ pub(crate) mod background;
 pub(crate) mod damaged;
 pub(crate) mod load_balance;
 pub(crate) mod locality;
+pub(crate) mod old_copies;
 pub(crate) mod orders;
 pub(crate) mod out_of_space;
 pub mod placement;

@@ -89,6 +89,9 @@ impl<K: Kv> RedundancyHandler<'_, K> {
             {
                 new.bump();
                 repair::take_out_unfinished(self.tx, self.fleet, &self.upkeep, &mut new, cs, !config::on_hold(self.tx));
+                if role == ReplicaRole::Rebuilding {
+                    crate::redundancy::old_copies::tell_if_deleted(self.tx, &self.upkeep, &old, &new, cs);
+                }
                 let (targets, _) = repair::targets(self.tx, self.fleet, &self.upkeep, &new, &inode.policy, 1);
                 if !new.has_stale(cs) || targets.iter().any(|target| *target != cs) {
                     // At once: the write may wait for it.

@@ -16,7 +16,7 @@ use crate::nodes::sessions::Sessions;
 use crate::redundancy::locality::Home;
 use crate::redundancy::placement::{self, PlacementRequest};
 use crate::redundancy::upkeep::Upkeep;
-use crate::redundancy::{damaged, out_of_space, probation, queue, rebalance, relocate, reserve};
+use crate::redundancy::{damaged, old_copies, out_of_space, probation, queue, rebalance, relocate, reserve};
 use crate::state::short;
 use crate::storage::keys;
 use crate::storage::kv::Kv;
@@ -166,7 +166,8 @@ impl<K: Kv> RedundancyHandler<'_, K> {
             chunk.bump();
             for cs in lost {
                 let may_go = damaged::may_go(self.tx, self.fleet, &self.upkeep, chunk, cs);
-                chunk.take_out(cs, may_go);
+                let is_kept = old_copies::is_kept(self.tx, &self.upkeep, chunk, cs);
+                chunk.take_out(cs, may_go && !is_kept);
             }
             for cs in targets {
                 let returning = chunk.stale.iter().any(|stale| stale.cs == cs);
@@ -215,8 +216,14 @@ impl<K: Kv> RedundancyHandler<'_, K> {
             let next = if has_source { "another server is tried" } else { "none of the source servers is reachable" };
             let text = format!("{cs} could not rebuild {}: {}; {next}", old.id, short(error));
             health_events::tell_of_copy(self.tx, Severity::Warning, "MDS-5010", cs, text);
+            let is_kept = old_copies::is_kept(self.tx, &self.upkeep, &old, cs)
+                && !out_of_space::is_tight(self.fleet, cs, &inode.policy);
             // Without a source it is nobody's fault here: the old copy is good for a start when one returns.
-            take_out_unfinished(self.tx, self.fleet, &self.upkeep, &mut new, cs, has_source);
+            take_out_unfinished(self.tx, self.fleet, &self.upkeep, &mut new, cs, has_source && !is_kept);
+            if has_source && is_kept {
+                old_copies::try_others_first(&mut new, cs);
+            }
+            old_copies::tell_if_deleted(self.tx, &self.upkeep, &old, &new, cs);
         } else {
             let replica = new.replicas.iter_mut().find(|replica| replica.cs == cs).expect("found above");
             *replica = Replica { cs, role: ReplicaRole::Current, since: done.version };

@@ -13,6 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 mod damaged;
 mod full;
 mod lost;
+mod old_copies;
 
 #[derive(Clone, Copy, Debug)]
 pub struct Copy {
