@@ -2,7 +2,7 @@
 //! cannot reach: docs/design/simulator.md.
 
 use crate::checkers::shadow::Invariant;
-use crate::damage::Scene as Damage;
+use crate::damage::{NetworkScene as Network, Scene as Damage};
 use crate::many::run_many;
 use crate::overload::Scene;
 use crate::overload::take_over::Scene as TakeOver;
@@ -252,6 +252,8 @@ pub const PLANTED: &[Planted] = &[
     among(Damage::Removed.seeds(), bug("lost_blocks_are_not_named", Invariant::I10, 40)),
     among(Damage::FailedDisk.seeds(), bug("failed_disk_fails_reads", Invariant::I1, 40)),
     among(Damage::Blocked.seeds(), bug("one_chunk_blocks_its_volume", Invariant::I17, 40)),
+    among(Network::CutOffHost.seeds(), bug("report_goes_below_minimum", Invariant::I1, 40)),
+    among(Network::FailedResync.seeds(), bug("failed_resync_deletes_the_copy", Invariant::I1, 40)),
     among((SEEDS_BRIM_FROM, 1), exactly(bug("discard_needs_space", Invariant::I16, 40))),
     among((SEEDS_BRIM_FROM, 1), exactly(bug("merge_copies_all_first", Invariant::I16, 40))),
     among((SEEDS_BRIM_FROM, 1), exactly(bug("merge_frees_before_readers_know", Invariant::I13, 40))),

@@ -190,9 +190,12 @@ fn locks_of_nfs_clients_exclude_mounts_and_survive_failovers() {
 }
 
 #[test]
-fn seeds_with_damage_on_several_replicas_hold() {
+fn seeds_with_damage_on_several_replicas_or_a_bad_network_hold() {
     let first = damage::first_fresh_seed(cairn_testkit::seed(0)).to_string();
     let count = size(2, 100) * damage::SCENES.len() as u64;
+    assert_eq!(simulate(&["--first", &first, "--seeds", &count.to_string()]).0, count);
+    let first = (damage::NETWORK_SEEDS_FROM + cairn_testkit::seed(0) % (1 << 48)).to_string();
+    let count = size(3, 100) * damage::NETWORK_SCENES.len() as u64;
     assert_eq!(simulate(&["--first", &first, "--seeds", &count.to_string()]).0, count);
 }
 

@@ -3,6 +3,7 @@
 use super::{CHUNK_BLOCKS, CHUNKS, Found, Run};
 use crate::checkers::shadow::Invariant;
 use crate::scenario::{END_WITHIN, Verdict, broken};
+use crate::world::NodeIndex;
 use cairn_client::{ClientCore, SizeRule, VolumeHandle};
 use cairn_env::Buf;
 use cairn_env::block::{BlockError, BlockOp, BlockReply, BlockResult};
@@ -62,8 +63,12 @@ impl Run {
         self.until(Invariant::I17, "the volume opens", |run| run.opens_within(END_WITHIN / 60))
     }
 
+    pub(super) fn writer(&self) -> NodeIndex {
+        self.scenario.cluster.clients[self.disk.client]
+    }
+
     pub(super) fn kill_writer(&mut self) {
-        let node = self.scenario.cluster.clients[self.disk.client];
+        let node = self.writer();
         self.world().kill(node);
     }
 

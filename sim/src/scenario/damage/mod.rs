@@ -5,6 +5,7 @@
 
 mod disk;
 mod harm;
+mod network;
 mod scenes;
 
 use super::plan::{Plan, VolumePlan};
@@ -17,6 +18,7 @@ use cairn_types::{BLOCK_SIZE_U64, CsId, Level};
 use cairn_wire::mds::damage::{DamageReply, DamageRequest, Loss};
 use cairn_wire::mds::{MdsReply, MdsRequest, ReplicaRole};
 use disk::Disk;
+pub use network::{NETWORK_SCENES, NETWORK_SEEDS_FROM, NetworkScene};
 
 /// Seeds from here on run these scenes in turn.
 pub const SEEDS_FROM: u64 = 9 << 56;
@@ -89,10 +91,15 @@ struct Run {
 }
 
 pub(crate) fn run(seed: u64, options: &Options) -> Outcome {
-    let (scene, mut rng) = (SCENES[((seed - SEEDS_FROM) % SCENES.len() as u64) as usize], Rng::new(seed).split(43));
-    let (layout, play) = scenes::of(scene, &mut rng);
+    let mut rng = Rng::new(seed).split(43);
+    let (scene, (layout, play)) = if let Some(scene) = NetworkScene::of_seed(seed) {
+        (format!("{scene:?}"), scene.draw(&mut rng))
+    } else {
+        let scene = SCENES[((seed - SEEDS_FROM) % SCENES.len() as u64) as usize];
+        (format!("{scene:?}"), scenes::of(scene, &mut rng))
+    };
     let scenario = Scenario::with_plan(seed, plan(layout), options);
-    let mut run = Run { scenario, rng, layout, disk: Disk::default(), report: vec![format!("{scene:?}, {layout:?}")] };
+    let mut run = Run { scenario, rng, layout, disk: Disk::default(), report: vec![format!("{scene}, {layout:?}")] };
     let verdict = cairn_stdx::panics::catch(|| {
         run.world().wake_driver(LOOK_EVERY, TOKEN_LOOK);
         run.scenario.set_up()?;
