@@ -331,6 +331,7 @@ async fn run_volume(client: &cairn_client::LocalClient, name: &str, shape: &Shap
     dependents::check(&local, &info, Operation::Overwrite).await?;
     let volume = local.cluster.open(ChainOf::Volume(info.volume), false).await.with_context(failed)?;
     let span = span.min(volume.size());
+    eprintln!("filling {} of volume {name} first; --size sets that amount", cairn_types::format_size(span));
     // Released whatever comes, or nobody could delete it.
     let figures = match load::fill(&volume, span & !((1 << 20) - 1)).await.context("fill the volume") {
         Ok(()) => measure(&volume, shape, span).await,
