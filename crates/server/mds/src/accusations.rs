@@ -1,7 +1,7 @@
 //! The leader's check of a client's report that a chunk server has failed. Design: `docs/design/data-path.md`, rule 13.
 //!
-//! The fault may be in the client's own network. So while this leader hears the server, the report must not take a chunk
-//! below its minimum. The leader decides that before the log, so the members of a mixed group still apply the same.
+//! The fault may be in the client's own network. So while this leader hears the server, the report must not take a
+//! chunk below its minimum. The leader decides that before the log, so all members of a mixed group apply the same.
 
 use crate::base::Base;
 use crate::core::MdsCore;

@@ -20,7 +20,7 @@ pub enum MinimumCheck {
 }
 
 impl<K: Kv> Meta<K> {
-    /// True while a server is being removed from the replica sets of a volume, or its holder has yet to hear of the end.
+    /// True while a server is being removed from the replica sets of a volume, until its holder is told.
     pub fn is_excluding(&self, volume: VolumeId, cs: CsId) -> bool {
         self.tx.kv().get(&keys::exclusion(volume, cs)).is_some()
     }

@@ -19,7 +19,7 @@ fn with_old_copy(hosts: u8, level: Level) -> (Cluster, CsId) {
     (cluster, server)
 }
 
-/// Lets `server` answer its next rebuild with an error, and returns its orders in the following minute. The others work.
+/// Lets `server` answer its next rebuild with an error, and returns its orders in the following minute.
 fn fail_resync(cluster: &mut Cluster, server: CsId, used: u64) -> Vec<CsOrder> {
     let mut rebuild = None;
     for _ in 0..30 {
