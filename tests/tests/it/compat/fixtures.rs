@@ -254,7 +254,6 @@ fn opens(name: &str, level: u32) {
 }
 
 #[test]
-#[ignore = "soak"]
 fn a_cluster_that_0_1_0_stopped_cleanly_opens_and_is_upgraded() {
     opens("clean.tar.xz", 2);
 }
