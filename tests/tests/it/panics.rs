@@ -1,22 +1,39 @@
 //! A panic stops a daemon, unless it is in a request or a connection that may fail alone.
 
-use crate::needs_fuse;
+use crate::ha::site::children;
+use crate::{needs, needs_fuse};
 use cairn_tests::api::Api;
 use cairn_tests::cluster::Cluster;
-use cairn_tests::process::{HANGS, is_alive, poll};
+use cairn_tests::process::{self, HANGS, is_alive, poll};
 use serde_json::Value;
 use std::io::{Read, Write};
 use std::net::TcpStream;
-use std::path::PathBuf;
+use std::process::Stdio;
 
 /// As long as the header of an iSCSI request.
 const ZEROS: &[u8] = &[0; 48];
 
-/// Asks a daemon to panic when it next comes to `place`. It deletes the returned file then.
-fn plant(cluster: &Cluster, label: &str, place: &str) -> PathBuf {
-    let request = cluster.beside(&format!("{} {place}", cluster.processes()[label]));
-    std::fs::write(&request, "").expect("write the request");
-    request
+/// Asks a daemon to panic when it next comes to `place`.
+fn plant(cluster: &Cluster, pid: u32, place: &str) {
+    std::fs::write(cluster.beside(&format!("{pid} {place}")), "").expect("write the request");
+}
+
+#[track_caller]
+fn assert_panic_stops(cluster: &Cluster, label: &str, pid: u32, place: &str) {
+    assert!(is_alive(pid), "{label} has ended too early: {}", log_of(cluster, label));
+    let message = format!("planted panic in {place}");
+    let count_before = log_of(cluster, label).matches(&message).count();
+    plant(cluster, pid, place);
+    poll(&format!("{label} stops"), HANGS, || (!is_alive(pid)).then_some(()));
+    let log = log_of(cluster, label);
+    assert_eq!(log.matches(&message).count(), count_before + 1, "{label}: {log}");
+}
+
+/// Waits until `parent` has started the command with this word.
+fn child_of(parent: u32, word: &str) -> u32 {
+    let has_word =
+        |pid: &u32| std::fs::read_to_string(format!("/proc/{pid}/cmdline")).is_ok_and(|it| it.contains(word));
+    poll(word, HANGS, || children(parent).into_iter().find(has_word))
 }
 
 fn log_of(cluster: &Cluster, label: &str) -> String {
@@ -56,7 +73,7 @@ fn requests_and_connections_fail_alone(cluster: &Cluster) {
     ];
     for (label, place, port, request) in places {
         let port = port_of(cluster, port);
-        plant(cluster, label, place);
+        plant(cluster, cluster.processes()[label], place);
         let response = exchange(port, request);
         if place.ends_with("request") {
             assert!(response.starts_with("HTTP/1.1 500 "), "{place}: {response}");
@@ -87,6 +104,25 @@ fn start_other_daemons(cluster: &mut Cluster) {
     cluster.run_by_hand("csi", &["csi", "controller", "--socket", &csi]);
     cluster.run_by_hand("msm", &["msm", "serve", "--dir", &msm, "--listen", &msm_address]);
     cluster.run_by_hand("bridge", &["bridge", "--listen", &bridge_address]);
+    let flush_address = format!("127.0.0.1:{}", cairn_testkit::reserve_port());
+    cluster.run_by_hand("hwflush-check", &["hwflush-check", "-l", &flush_address]);
+    cluster.cairn(&["ha", "join", "--name", "one"]).must_succeed("ha join");
+}
+
+/// The two processes of a device wait for a state file that is a pipe, in a `/dev` of their own. So they need no driver.
+fn device_processes_stop(cluster: &Cluster) {
+    needs!("unshare");
+    let script = "mount -t tmpfs none /dev && mkdir -p /dev/cairn/.state/1 && mkfifo /dev/cairn/.state/1/state.json \
+        && exec cairn volume supervise-device 1";
+    let log = std::fs::File::create(cluster.dir().join("log/device.log")).expect("create the log");
+    let mut command = cluster.command("unshare");
+    command.args(["--map-root-user", "--mount", "sh", "-c", script]).stdin(Stdio::null()).stderr(log);
+    process::die_with_test(&mut command, libc::SIGKILL);
+    let mut supervisor = command.spawn().expect("start unshare");
+    let server = child_of(supervisor.id(), "serve-device");
+    assert_panic_stops(cluster, "device", server, "a thread");
+    assert_panic_stops(cluster, "device", supervisor.id(), "a thread");
+    supervisor.wait().expect("wait for the supervisor");
 }
 
 #[test]
@@ -95,13 +131,12 @@ fn a_panic_in_a_task_stops_each_kind_of_daemon_and_one_in_a_request_does_not() {
     let mut cluster = Cluster::start_with_planted_panics(HANGS);
     start_other_daemons(&mut cluster);
     requests_and_connections_fail_alone(&cluster);
+    device_processes_stop(&cluster);
+    assert_panic_stops(&cluster, "hwflush-check", cluster.processes()["hwflush-check"], "a thread");
+    let ha_supervisor = child_of(cluster.processes()["agent"], "supervisor");
+    assert_panic_stops(&cluster, "agent", ha_supervisor, "a thread");
     let clients = ["vhost", "csi", "msm", "bridge", "mount", "nbd", "iscsi", "nvme", "nfs", "s3", "mgmt", "agent"];
     for label in clients.into_iter().chain(["cs1", "mds1"]) {
-        let pid = cluster.processes()[label];
-        assert!(is_alive(pid), "{label} has ended too early: {}", log_of(&cluster, label));
-        plant(&cluster, label, "a task");
-        poll(&format!("{label} stops"), HANGS, || (!is_alive(pid)).then_some(()));
-        let log = log_of(&cluster, label);
-        assert!(log.contains("planted panic in a task"), "{label}: {log}");
+        assert_panic_stops(&cluster, label, cluster.processes()[label], "a task");
     }
 }

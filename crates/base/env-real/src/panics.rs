@@ -16,6 +16,9 @@ use std::time::Duration;
 /// A standard error that blocks must not keep the process alive.
 const REPORT_SECONDS_MAX: u32 = 10;
 
+/// How often a test's request for a panic is looked for.
+const PLANTED_PERIOD: Duration = Duration::from_millis(200);
+
 static ISOLATED: AtomicU64 = AtomicU64::new(0);
 
 /// From now on a panic aborts the process, unless it happens below [`catch`] or [`isolate`], or in a thread with one of
@@ -36,6 +39,7 @@ pub fn stop_process_on_panic(isolated_threads: &'static [&'static str]) {
         log::drain();
         std::process::abort();
     }));
+    spawn_planted_thread();
 }
 
 /// Runs `work`, and returns `None` if it has panicked, which is logged and counted. `what` names it in the log.
@@ -95,14 +99,27 @@ fn panic_if_planted(place: &str) {
 
 /// Starts a task on this thread that panics when a test asks for it. Nobody waits for the task.
 pub(crate) fn spawn_planted_task() {
-    const PERIOD: Duration = Duration::from_millis(200);
     if planted_dir().is_none() {
         return;
     }
     crate::runtime::spawn(async {
         loop {
-            tokio::time::sleep(PERIOD).await;
+            tokio::time::sleep(PLANTED_PERIOD).await;
             panic_if_planted("a task");
+        }
+    });
+}
+
+/// As [`spawn_planted_task`], for the processes that run their work on plain threads or on a runtime of their own.
+#[expect(clippy::disallowed_methods, reason = "the thread polls for a test's request")]
+fn spawn_planted_thread() {
+    if planted_dir().is_none() {
+        return;
+    }
+    std::thread::spawn(|| {
+        loop {
+            std::thread::sleep(PLANTED_PERIOD);
+            panic_if_planted("a thread");
         }
     });
 }

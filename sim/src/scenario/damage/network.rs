@@ -84,7 +84,8 @@ fn write_every_chunk(run: &mut Run) -> Verdict {
 fn cut_off_host(run: &mut Run) -> Verdict {
     write_every_chunk(run)?;
     let local = run.holders(0)?[0];
-    let (host, others) = ([run.writer(), run.node(local)], nodes_except(run, local));
+    let host = [run.writer(), run.node(local)];
+    let others = nodes_except(run, local);
     let cut = Cut::begin(run, &host, &others);
     let _waiting = run.begin_write(1..3, false);
     let length = run.rng.range(10 * SECOND, 150 * SECOND);
@@ -106,7 +107,8 @@ fn cut_off_host(run: &mut Run) -> Verdict {
 fn cut_pair(run: &mut Run) -> Verdict {
     write_every_chunk(run)?;
     let server = run.holders(0)?[0];
-    let (writer, server) = (run.writer(), run.node(server));
+    let writer = run.writer();
+    let server = run.node(server);
     let cut = Cut::begin(run, &[writer], &[server]);
     for _ in 0..4 {
         write_every_chunk(run)?;
@@ -121,7 +123,8 @@ fn failed_resync(run: &mut Run) -> Verdict {
     let server = run.holders(0)?[0];
     run.stop(server)?;
     run.write(1..3, false)?;
-    let (target, sources) = (run.node(server), nodes_except(run, server));
+    let target = run.node(server);
+    let sources = nodes_except(run, server);
     let cut = Cut::begin(run, &[target], &sources);
     run.start(server);
     let id = run.id(server);

@@ -25,7 +25,8 @@ impl Site {
         let mut lone = Lone::start(true);
         let servers = [2, 3, 4].map(|host| lone.join_on(host, host + 1));
         for cs in servers {
-            let (link, level) = (link_of(cs), cairn_types::Level::CURRENT);
+            let link = link_of(cs);
+            let level = cairn_types::Level::CURRENT;
             lone.step(Event::Net(NetEvent::Up { link, peer: NodeId::Cs(cs), level }));
             beat(&mut lone, cs);
         }
@@ -39,8 +40,8 @@ impl Site {
 
     /// The report of a client that reaches only the last server.
     fn report(&self, cs: CsId) -> MdsRequest {
-        let (volume, epoch, answering) = (self.volume, self.epoch, vec![self.servers[2]]);
-        MdsRequest::ReplicaFailed { volume, epoch, cs, chunks: Vec::new(), answering }
+        let answering = vec![self.servers[2]];
+        MdsRequest::ReplicaFailed { volume: self.volume, epoch: self.epoch, cs, chunks: Vec::new(), answering }
     }
 
     /// Reports a server until that is answered, and returns the servers that are needed.
