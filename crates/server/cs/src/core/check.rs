@@ -35,6 +35,9 @@ pub(super) struct Pass {
     pub fetch: Option<Fetch>,
     /// The present piece has had its turn to be repaired.
     pub is_repaired: bool,
+    /// A fetched block could not be verified, and how often a fetch was repeated for that.
+    pub was_evicted: bool,
+    pub retries: u32,
     /// Runs before the present piece that nobody could give.
     lost: Vec<(u32, u32)>,
     /// Sources that did not answer, and why the last of them did not.

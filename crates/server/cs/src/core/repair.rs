@@ -19,6 +19,8 @@ use std::collections::VecDeque;
 const SOURCE_PATIENCE: Duration = Duration::from_secs(15);
 /// How long a source may be without a link.
 const LINK_PATIENCE: Duration = Duration::from_secs(3);
+/// Fetches of one pass that are repeated because a checksum had left the memory.
+const RETRIES_MAX: u32 = 8;
 
 /// The damaged blocks of one piece, on their way.
 #[derive(Debug)]
@@ -72,7 +74,11 @@ impl CsCore {
             return;
         }
         let (Some(&(_, addr)), Some(info)) = (sources.get(fetch.source), info) else {
-            (pass.fetch, pass.is_repaired) = (None, true);
+            // Reading the piece again brings its checksums back into memory.
+            let is_retried = std::mem::take(&mut pass.was_evicted) && pass.retries < RETRIES_MAX;
+            pass.retries += u32::from(is_retried);
+            pass.fetch = None;
+            pass.is_repaired = !is_retried;
             return self.check_piece(chunk);
         };
         let waited = now.mono.saturating_since(fetch.since);
@@ -184,6 +190,7 @@ impl CsCore {
                 false => "another replica has other content in a damaged block",
             };
             self.checks.pass.trouble = Some(why.to_owned());
+            self.checks.pass.was_evicted |= is_evicted;
         }
         if let Some(fetch) = &mut self.checks.pass.fetch {
             fetch.storing = fetch.storing + writes - 1;
