@@ -5,6 +5,7 @@ use crate::checkers::shadow::Invariant;
 use crate::damage::{NetworkScene as Network, Scene as Damage};
 use crate::many::run_many;
 use crate::overload::Scene;
+use crate::overload::bad_networks::Scene as BadNetwork;
 use crate::overload::take_over::Scene as TakeOver;
 use crate::run::{Options, Outcome, run};
 use crate::scenario::{
@@ -254,6 +255,15 @@ pub const PLANTED: &[Planted] = &[
     among(Damage::Blocked.seeds(), bug("one_chunk_blocks_its_volume", Invariant::I17, 40)),
     among(Network::CutOffHost.seeds(), bug("report_goes_below_minimum", Invariant::I1, 40)),
     among(Network::FailedResync.seeds(), bug("failed_resync_deletes_the_copy", Invariant::I1, 40)),
+    among(Network::LastCopy.seeds(), bug("unwritten_replica_stays_stale", Invariant::I1, 40)),
+    among(Network::LastCopy.seeds(), bug("write_is_not_announced", Invariant::I10, 40)),
+    among(BadNetwork::DeadConnection.seeds(), exactly(bug("no_second_connection", Invariant::Overload, 40))),
+    among(BadNetwork::CutPair.seeds(), exactly(bug("follower_does_not_relay", Invariant::Overload, 40))),
+    among(BadNetwork::DeafLeader.seeds(), exactly(bug("unreachable_leader_stays", Invariant::Overload, 40))),
+    among(BadNetwork::CutOffMetadata.seeds(), bug("leader_ends_sessions_in_doubt", Invariant::Overload, 40)),
+    among(BadNetwork::BadPort.seeds(), exactly(bug("failed_target_returns_at_once", Invariant::Overload, 40))),
+    among(BadNetwork::BadPort.seeds(), exactly(bug("report_of_faulty_host_counts", Invariant::Overload, 40))),
+    among(BadNetwork::WrongClocks.seeds(), exactly(bug("leader_trusts_its_own_clock", Invariant::Overload, 40))),
     among((SEEDS_BRIM_FROM, 1), exactly(bug("discard_needs_space", Invariant::I16, 40))),
     among((SEEDS_BRIM_FROM, 1), exactly(bug("merge_copies_all_first", Invariant::I16, 40))),
     among((SEEDS_BRIM_FROM, 1), exactly(bug("merge_frees_before_readers_know", Invariant::I13, 40))),

@@ -5,9 +5,11 @@
 //! comes from generators split off the seed, so that one more draw in one place does not reshuffle another.
 
 mod costs;
+mod half_faults;
 mod wires;
 
 pub(crate) use costs::{Costs, Speeds};
+pub(crate) use half_faults::Rejection;
 
 use crate::checkers::sent::{Sender, Sent};
 use crate::net::{Network, Outgoing};
@@ -15,6 +17,7 @@ use cairn_env::{DiskDone, IoId};
 use cairn_env_sim::SimDisk;
 use cairn_stdx::{Rng, checksum::crc64};
 use cairn_types::{Instant, Level, NodeId};
+use cairn_wire::flow::Transfer;
 use cairn_wire::{DiskIndex, Effects, Event, FrameKind, LinkId, NetEffect, NetEvent, Now, Process};
 use std::any::Any;
 use std::collections::{BTreeMap, VecDeque};
@@ -159,6 +162,7 @@ pub struct World {
     by_turns: bool,
     /// Without them a step takes no time, a frame has no size, and a disk has no queue.
     pub(crate) costs: Option<Costs>,
+    half_faults: half_faults::HalfFaults,
 }
 
 /// How many past events a failure report shows.
@@ -185,6 +189,7 @@ impl World {
             sent: Sent::default(),
             by_turns: SEEDS_TURNS.contains(&(seed % SEEDS_TURNS_OF)),
             costs: None,
+            half_faults: half_faults::HalfFaults::default(),
         }
     }
 
@@ -470,7 +475,8 @@ impl World {
         let Some(conn) = self.net.conn(id) else { return };
         let (from, to, link) = (conn.initiator.0, conn.acceptor_node, conn.initiator.1);
         let reachable = !self.net.is_blocked(from, to) && !self.net.is_blocked(to, from);
-        if self.nodes[to.0].process.is_none() || !reachable || self.nodes[to.0].paused {
+        let is_closed = self.rejection(from, to).is_some();
+        if self.nodes[to.0].process.is_none() || !reachable || is_closed || self.nodes[to.0].paused {
             let reason = if reachable { "connection refused" } else { "connection timed out" };
             self.net.remove(id);
             self.deliver(from, Event::Net(NetEvent::Down { link, reason: reason.into() }));
@@ -539,6 +545,11 @@ impl World {
             state.wake = None;
             if let Some(costs) = &self.costs {
                 process.observe_links(now, &|link| self.net.find(node, link).map(|end| costs.transfer(end)));
+            } else {
+                // Frames have no size here, so only a link that is cut has counters, and they stand still.
+                let stalled = Transfer { acknowledged: 0, unacknowledged: 1, received: 0 };
+                let is_stalled = |link| self.net.find(node, link).is_some_and(|(conn, _)| self.net.is_stalled(conn));
+                process.observe_links(now, &|link| is_stalled(link).then_some(stalled));
             }
         }
         let digest = digest_of(&event);
@@ -657,6 +668,7 @@ impl World {
                     return;
                 };
                 let blocked = self.net.is_blocked(node, to) || self.net.is_blocked(to, node);
+                let blocked = blocked || self.rejection(node, to) == Some(Rejection::Dropped);
                 let after = if blocked { 3 * SECOND } else { self.rng_time.range(50_000, MS) };
                 let conn = self.net.connect(node, link, to);
                 self.schedule(after, Happening::Connected { conn });
@@ -671,8 +683,9 @@ impl World {
             }
             NetEffect::Close { link } => {
                 if let Some((conn, acceptor_side)) = self.net.find(node, link) {
+                    let is_lost = self.costs.is_some() && self.is_cut((conn, !acceptor_side));
                     self.net.forget_side(conn, acceptor_side);
-                    self.break_side(conn, !acceptor_side, "connection closed by peer");
+                    self.tell_of_close(conn, !acceptor_side, is_lost);
                 }
             }
         }

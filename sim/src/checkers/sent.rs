@@ -12,7 +12,8 @@ use cairn_stdx::checksum::crc64;
 use cairn_types::{BLOCK_SIZE, ChunkId, Level};
 use cairn_wire::FrameKind;
 use cairn_wire::data::{DataReply, DataRequest, DataStatus};
-use cairn_wire::mds::{Call, MdsError, MdsReply};
+use cairn_wire::mds::network::NetworkRequest;
+use cairn_wire::mds::{Call, MdsError, MdsReply, MdsRequest};
 use std::collections::BTreeMap;
 
 /// Who sends.
@@ -116,6 +117,8 @@ impl Sent {
     fn look_at_level(&mut self, node: NodeIndex, call: &[u8]) {
         if let Ok(Call { request, .. }) = cairn_wire::decode("call", call)
             && self.level_max.is_some_and(|max| request.level() > max)
+            // It goes only to servers whose own release knows it.
+            && !matches!(request, MdsRequest::Network(NetworkRequest::Relay { .. }))
         {
             self.above_level_max = Some(format!("{node:?} sent {request:?}"));
         }

@@ -107,6 +107,8 @@ pub(super) struct Shape {
     pub mounts: bool,
     /// Clients are on the hosts of chunk servers, in turn. Otherwise their hosts have no disks.
     pub is_hyperconverged: bool,
+    /// Each metadata server and each client has the IP address of the chunk server with its number.
+    pub mds_share_hosts: bool,
     /// The release every process is first started with.
     pub level: Level,
     /// The level of the older of the seed's two releases.
@@ -241,7 +243,14 @@ impl Cluster {
 
     /// Where the next metadata server will listen.
     pub fn next_mds_addr(&self) -> SocketAddr {
-        addr(1, self.mds.len())
+        self.addr_of(1, self.mds.len())
+    }
+
+    fn addr_of(&self, kind: u8, index: usize) -> SocketAddr {
+        if self.shape.mds_share_hosts {
+            return SocketAddr::new(addr(2, index).ip(), 7000 + u16::from(kind));
+        }
+        addr(kind, index)
     }
 
     /// Makes a metadata server that was admitted as `id` for `nonce`.
@@ -321,7 +330,7 @@ impl Cluster {
     /// Where metadata servers are, or will be.
     fn mds_addrs(&self) -> Vec<SocketAddr> {
         let retired = |mds: &usize| self.mds.get(*mds).is_some_and(|mds| mds.retired);
-        (0..self.shape.mds.max(self.mds.len())).filter(|mds| !retired(mds)).map(|mds| addr(1, mds)).collect()
+        (0..self.shape.mds.max(self.mds.len())).filter(|mds| !retired(mds)).map(|mds| self.addr_of(1, mds)).collect()
     }
 
     /// Where a process looks when it starts. What was written down must do while it names one who is there; a process
@@ -451,7 +460,7 @@ impl Cluster {
     /// Makes a client's machine and starts it.
     pub fn create_client(&mut self) -> usize {
         let index = self.clients.len();
-        let node = self.world.add_node(addr(3, index), NodeId::Client(ClientId(0)), Vec::new());
+        let node = self.world.add_node(self.addr_of(3, index), NodeId::Client(ClientId(0)), Vec::new());
         self.clients.push(node);
         // Where disks are small clients are not restarted, and are of the newer release from the start.
         self.client_levels.push(if self.shape.fail_when_full { self.shape.newer } else { self.shape.level });

@@ -409,6 +409,7 @@ impl Plan {
             journal_size: None,
             fail_when_full: false,
             mounts: false,
+            mds_share_hosts: false,
             is_hyperconverged: seed >= SEEDS_STORAGE_FROM && seed & SEEDS_HYPERCONVERGED_BIT != 0,
             level: if SEEDS_NEWEST.contains(&(seed % SEEDS_SKEW_OF)) { newer } else { older },
             older,

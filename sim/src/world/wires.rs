@@ -3,6 +3,7 @@
 //! A frame that is partly through is lost with its link. The buffers have the limits of the real ones.
 
 use super::costs::{Costs, time_for};
+use super::half_faults::STALL_MAX;
 use super::{Happening, MS, NodeIndex, World};
 use crate::net::Outgoing;
 use cairn_types::NodeId;
@@ -35,6 +36,8 @@ pub(super) struct Pipe {
     /// One piece may be at each of the two ports.
     pieces: u8,
     is_leaving: bool,
+    /// Since when its next packet has been lost.
+    cut_since: Option<u64>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -84,6 +87,14 @@ impl World {
         self.launch(id);
     }
 
+    /// True when the next packet of a pipe is lost, or its acknowledgement.
+    pub(super) fn is_cut(&mut self, id: PipeId) -> bool {
+        let Some((from, to)) = self.net.open_path(id.0, id.1) else { return false };
+        let pipe = self.pipe(id);
+        let backlog = pipe.queued - pipe.launched;
+        self.net.is_stalled(id.0) || self.half_faults.loses(id.0, (from, to), backlog)
+    }
+
     /// Queues the next piece of a pipe at the sender's port.
     fn launch(&mut self, id: PipeId) {
         let Some((from, to)) = self.net.open_path(id.0, id.1) else {
@@ -92,7 +103,7 @@ impl World {
             }
             return;
         };
-        let (now, is_frozen, is_cut) = (self.now, self.nodes[to.0].paused, self.net.is_blocked(from, to));
+        let (now, is_frozen, is_cut) = (self.now, self.nodes[to.0].paused, self.is_cut(id));
         let rate = self.host(from).speeds.port_rate;
         let size_max = (rate.min(self.host(to).speeds.port_rate) / PIECES_PER_SECOND).clamp(PIECE_MIN, PIECE_MAX);
         let pipe = self.pipe(id);
@@ -102,6 +113,11 @@ impl World {
         }
         pipe.is_leaving = true;
         pipe.unread = if is_frozen { pipe.unread + size } else { 0 };
+        pipe.cut_since = is_cut.then(|| pipe.cut_since.unwrap_or(now));
+        if pipe.cut_since.take_if(|since| now >= *since + STALL_MAX).is_some() {
+            self.break_side(id.0, !id.1, "nothing is acknowledged");
+        }
+        let pipe = self.pipe(id);
         if is_cut || pipe.unread > SOCKET_BUFFER {
             return self.schedule(RETRY_AFTER, Happening::Wire(Piece { pipe: id, to, size, stage: Stage::Stalled }));
         }

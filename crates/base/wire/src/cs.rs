@@ -138,6 +138,12 @@ pub enum CsRequest {
         /// Number of blocks.
         block_count: u32,
     },
+    /// A probe or a ping, with the id [`crate::reach::ECHO_ID`]. It is answered at once by [`CsReply::Echo`], needs no
+    /// hello, and takes no place in the window. Only for servers at [`crate::mds::network::LEVEL`].
+    Echo {
+        /// Comes back unchanged.
+        padding: String,
+    },
 }
 
 /// One unsettled write.
@@ -204,6 +210,11 @@ pub enum CsReply {
         ranges: Vec<BlockRange>,
         /// Next block to ask for.
         next: Option<u32>,
+    },
+    /// The answer to [`CsRequest::Echo`].
+    Echo {
+        /// That of the request.
+        padding: String,
     },
 }
 

@@ -21,6 +21,7 @@ pub mod layer_header;
 pub mod mds;
 pub mod process;
 pub mod prose_fallback;
+pub mod reach;
 
 pub use describe::describe;
 pub use frame::{Frame, FrameError, FrameHeader, FrameKind, FrameReader};

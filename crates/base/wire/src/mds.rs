@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
 
 pub mod catalog;
+pub mod clocks;
 pub mod damage;
 pub mod directory_snapshots;
 pub mod encryption;
@@ -18,6 +19,7 @@ pub mod file_layers;
 pub mod jobs;
 pub mod layers;
 pub mod locality;
+pub mod network;
 pub mod parameters;
 pub mod quotas;
 pub mod replicas;

@@ -4,7 +4,8 @@
 //! path of reads and writes; [`flush`] what makes them durable; [`calls`] the rare calls; [`control`] operations that
 //! change a chunk's or volume's rules and therefore wait for its writes; [`rebuild`] and [`peers`] the copying of
 //! chunks from other servers; [`mds`] the link to the metadata servers; [`orders`] what they order; [`scrub`] the
-//! background check; [`check`] and [`repair`] damaged replicas; [`stall`] disks that do not answer.
+//! background check; [`check`] and [`repair`] damaged replicas; [`stall`] disks that do not answer;
+//! [`network`] probes.
 //! The whole is described in `docs/design/chunk-server.md`.
 
 mod busy;
@@ -17,6 +18,7 @@ mod data;
 mod flush;
 mod frozen;
 mod mds;
+mod network;
 mod orders;
 mod pacing;
 mod peers;
@@ -37,6 +39,7 @@ use cairn_types::{ChunkId, ClusterId, CsId, Duration, Epoch, Instant, Level, Seq
 use cairn_wire::data::LINK_WINDOW;
 use cairn_wire::flow::Transfer;
 use cairn_wire::mds::{CsFlags, CsStats, Location};
+use cairn_wire::reach::{ECHO_ID, Reporter};
 use cairn_wire::{DiskIndex, Effects, Event, Frame, FrameKind, LinkId, NetEffect, NetEvent, Now, Process};
 use data::DataCall;
 use flush::{FlushWaiter, Flushes};
@@ -231,6 +234,7 @@ pub struct CsCore {
     rebuilds: rebuild::Rebuilds,
     peers: peers::Peers,
     mds: mds::MdsLink,
+    reporter: Reporter,
     scrub: scrub::Scrub,
     checks: check::Checks,
     counters: CsStats,
@@ -247,6 +251,7 @@ impl CsCore {
         let mds = mds::MdsLink::new(config.cs, config.mds_known.clone());
         Self {
             mds,
+            reporter: Reporter::default(),
             boot,
             store,
             store_out: StoreOutput::default(),
@@ -654,10 +659,11 @@ impl CsCore {
 
     fn on_net(&mut self, now: Now, event: NetEvent, out: &mut Effects) {
         match event {
+            _ if self.reporter.has(event.link()) => self.reporter.on_event(now.mono, &event, out),
             NetEvent::Up { link, peer, .. } if link.is_accepted() => self.links.up(link, peer),
-            NetEvent::Up { link, .. } => {
-                if !self.mds_up(now, link) {
-                    self.peer_up(now, link, out);
+            NetEvent::Up { link, level, .. } => {
+                if !self.mds_up(now, link, level, out) {
+                    self.peer_up(now, link, level, out);
                 }
             }
             NetEvent::Down { link, .. } if link.is_accepted() => {
@@ -682,6 +688,9 @@ impl CsCore {
         }
         if !self.links.is_up(link) {
             return;
+        }
+        if frame.id == ECHO_ID {
+            return self.echo(link, &frame, out);
         }
         if !self.is_open() {
             let queue = self.early.entry(link).or_default();
@@ -748,7 +757,9 @@ impl CsCore {
             self.take_early(now, out);
         }
         if self.opened.is_some() {
+            self.reporter.expire(now.mono, false, out);
             self.mds_turn(now, out);
+            self.watch_peers(now, out);
             self.rebuild_turn(now, out);
             self.check_turn(now, out);
             self.scrub_turn(now);
@@ -791,6 +802,8 @@ impl CsCore {
             self.flushes.wake_at().filter(|_| self.failed.is_none()),
             self.settle_at,
             self.mds.wake_at(),
+            self.reporter.wake_at(self.can_report()),
+            self.peers.wake_at(),
             self.rebuilds.wake_at(),
             self.scrub.wake_at(),
             self.checks.wake_at(),
@@ -825,6 +838,7 @@ impl Process for CsCore {
     }
 
     fn observe_links(&mut self, now: Now, transfer: &dyn Fn(LinkId) -> Option<Transfer>) {
+        self.mds.observe(now.mono, transfer);
         for source in self.peers.observe(now.mono, transfer) {
             self.rebuilds.note_progress(now.mono, source);
         }

@@ -2,18 +2,24 @@
 //!
 //! The fault may be in the client's own network. So while this leader hears the server, the report must not take a
 //! chunk below its minimum. The leader decides that before the log, so all members of a mixed group apply the same.
+//! The report counts for nothing if the client does not reach the servers of other hosts either.
 
 use crate::base::Base;
 use crate::core::MdsCore;
-use cairn_meta::MinimumCheck;
+use crate::network::Credibility;
+use cairn_meta::{Command, MinimumCheck};
 use cairn_stdx::planted;
 use cairn_types::{CsId, Duration, Instant, VolumeId};
 use cairn_wire::Effects;
-use cairn_wire::mds::{MdsError, MdsReply, MdsRequest};
+use cairn_wire::mds::{Call, MdsError, MdsReply, MdsRequest};
 use std::collections::BTreeMap;
 
 /// A check that its client does not continue within this time starts again.
 const CHECK_PAUSE_MAX: Duration = Duration::from_secs(10);
+/// The pause between two requests for successors.
+const REPLACE_PAUSE: Duration = Duration::from_secs(2);
+/// A client whose probes are under way asks again after this time.
+const PROBES_WAIT_MS: u32 = 100;
 /// Each waiting client asks once a second.
 const LOG_PAUSE: Duration = Duration::from_secs(10);
 
@@ -46,6 +52,8 @@ pub(crate) struct Accusations {
     /// Those that are proposed and not yet applied, by their tokens.
     proposed: BTreeMap<u64, Accusation>,
     checks: BTreeMap<Accusation, Progress>,
+    /// When successors were last asked for, for the replicas that have to stay.
+    replaced: BTreeMap<Accusation, Instant>,
     next_log_line: Instant,
 }
 
@@ -69,6 +77,13 @@ impl Accusations {
         self.checks.remove(&accusation).map_or(0, |progress| progress.next)
     }
 
+    fn may_replace(&mut self, accusation: Accusation, now: Instant) -> bool {
+        self.replaced.retain(|_, at| now < *at + REPLACE_PAUSE);
+        let is_due = !self.replaced.contains_key(&accusation);
+        self.replaced.entry(accusation).or_insert(now);
+        is_due
+    }
+
     /// What was checked for the other servers of a volume has counted on one that now leaves.
     fn restart_checks(&mut self, volume: VolumeId) {
         self.checks.retain(|other, _| other.volume != volume);
@@ -80,9 +95,10 @@ impl<B: Base> MdsCore<B> {
     pub(crate) fn hold_accusation(
         &mut self,
         now: Instant,
-        request: &MdsRequest,
+        call: &Call,
         effects: &mut Effects,
     ) -> Option<Result<MdsReply, MdsError>> {
+        let request = &call.request;
         let accusation = Accusation::of(request).filter(|_| self.leading)?;
         let Accusation { volume, cs } = accusation;
         let is_alive = self.is_active(cs) && self.liveness.is_heard(cs, now);
@@ -92,6 +108,13 @@ impl<B: Base> MdsCore<B> {
         // A long removal is asked for again until it is done.
         if self.meta.is_excluding(volume, cs) {
             return None;
+        }
+        let credibility = self.credibility(now, call.session, cs);
+        match credibility {
+            _ if planted!("report_of_faulty_host_counts") => {}
+            Credibility::Doubtful => return Some(Ok(stays(request))),
+            Credibility::Pending => return Some(Err(MdsError::Busy { retry_after_ms: PROBES_WAIT_MS })),
+            Credibility::Proven | Credibility::Unknown => {}
         }
         let from = self.accusations.resume(accusation, now);
         match self.meta.check_minimum(volume, cs, &self.accusations.leaving(volume), from) {
@@ -110,6 +133,10 @@ impl<B: Base> MdsCore<B> {
                         "a client of {volume} does not reach {cs}, but this server does; its writes wait, because a \
                          chunk would fall below its minimum without {cs}; check the network between them"
                     ));
+                }
+                let is_path_at_fault = credibility == Credibility::Proven && self.is_cut(call.session, cs);
+                if is_path_at_fault && self.accusations.may_replace(accusation, now) {
+                    self.propose_own(&Command::ReplaceReplicas { volume, cs });
                 }
                 Some(Ok(stays(request)))
             }

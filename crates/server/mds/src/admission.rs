@@ -16,7 +16,7 @@ fn refused_from(request: &MdsRequest) -> Option<Duration> {
         Replicas(_) | CsReport { .. } | CsHot { .. } => 1,
         CsHeartbeat { done, damaged, failed: None, .. } if !done.is_empty() && damaged.is_empty() => 2,
         SessionOpen { .. } | SessionRenew | SessionClose | SessionRevoke { .. } | LeaseRelease { .. } => return None,
-        SessionDead { .. } => return None,
+        SessionDead { .. } | ChunkWrite { .. } => return None,
         CsJoin { .. } | CsHeartbeat { .. } | CsMark { .. } | CsDurable { .. } | CsHeard { .. } | CsBusy { .. } => {
             return None;
         }

@@ -8,6 +8,8 @@ use cairn_consensus::ProposeError;
 use cairn_meta::{Command, Recipient};
 use cairn_stdx::{FixedMap, planted};
 use cairn_types::{ClientId, CsId, Level, MdsId, NodeId};
+use cairn_wire::mds::clocks::ClockRequest;
+use cairn_wire::mds::network;
 use cairn_wire::mds::quotas::QuotaNews;
 use cairn_wire::mds::services::ServiceRequest;
 use cairn_wire::mds::{Call, ClusterHealth, CsOrder, CsProfile, MdsError, MdsReply, MdsRequest, ORDERS_MAX, Push};
@@ -80,6 +82,16 @@ impl Calls {
     /// The link a chunk server spoke over last.
     pub fn server_link(&self, cs: CsId) -> Option<LinkId> {
         self.servers.get(&cs).copied()
+    }
+
+    /// True for a link that no session and no chunk server speaks over.
+    pub fn is_unused(&self, link: LinkId) -> bool {
+        !self.server_links.contains_key(&link) && !self.sessions.values().any(|other| *other == link)
+    }
+
+    /// Forgets a link that has served only a probe.
+    pub fn forget_peer(&mut self, link: LinkId) {
+        self.peers.remove(&link);
     }
 
     /// Forgets a link; gives the chunk server that spoke over it.
@@ -190,6 +202,15 @@ impl<B: Base> MdsCore<B> {
             let report = crate::free_space::Report { heard: now.mono, short, free, state_wanted, stopping, repository };
             return self.room_reported(link, mds, report, effects);
         }
+        if let (Some(NodeId::Mds(mds)), MdsRequest::Clock(ClockRequest::Tell)) = (self.calls.peer(link), &call.request)
+        {
+            return self.clocks.told(mds, call.wall_ns, now.mono);
+        }
+        if self.config.level >= network::LEVEL
+            && let MdsRequest::Network(request) = call.request
+        {
+            return self.network_call(now, asked, request, effects);
+        }
         if matches!(self.calls.peer(link), Some(NodeId::Mds(_)))
             && let MdsRequest::Service(ServiceRequest::Report { source, body }) = call.request
         {
@@ -232,7 +253,9 @@ impl<B: Base> MdsCore<B> {
         match &call.request {
             MdsRequest::SessionRenew if self.meta.session_alive(call.session) => {
                 self.leader_tasks.heard_session(call.session, now.mono);
+                self.clocks.note_caller(NodeId::Client(call.session), call.wall_ns, now);
             }
+            MdsRequest::CsHeartbeat { cs, .. } => self.clocks.note_caller(NodeId::Cs(*cs), call.wall_ns, now),
             MdsRequest::CsJoin { server, .. } => self.calls.joining.extend(server.cs.map(|cs| (link, cs))),
             _ => {}
         }
@@ -263,6 +286,7 @@ impl<B: Base> MdsCore<B> {
             )
             | MdsRequest::Replicas(_)
             | MdsRequest::SessionContest { .. }
+            | MdsRequest::Clock(ClockRequest::Status | ClockRequest::Tell)
             | MdsRequest::CsDurable { .. } => self.leader_call(now, asked, call, effects),
             MdsRequest::SessionRenew if !self.leading => send_answer(asked, &Err(self.not_leader()), effects),
             MdsRequest::CsHeartbeat { .. } if self.leading => self.heartbeat(now, asked, call, effects),
@@ -311,6 +335,7 @@ impl<B: Base> MdsCore<B> {
                 }
                 Ok(MdsReply::Done)
             }
+            MdsRequest::Clock(_) => Ok(MdsReply::Clocks(self.clock_status(now))),
             MdsRequest::Replicas(_) => return self.compare(now, asked, call, effects),
             MdsRequest::CsDurable { cs, boot, durable } => return self.queue_mark(asked, (cs, boot, durable), effects),
             MdsRequest::Service(ServiceRequest::Changes { after }) => {
@@ -387,7 +412,7 @@ impl<B: Base> MdsCore<B> {
             return send_answer(asked, &refusal, effects);
         }
         let accusation = Accusation::of(&call.request);
-        if let Some(answer) = self.hold_accusation(now.mono, &call.request, effects) {
+        if let Some(answer) = self.hold_accusation(now.mono, &call, effects) {
             accusation.iter().for_each(|accusation| self.liveness.missed_server(accusation.cs));
             self.directory_leases.end(now.mono, asked, &answer);
             return send_answer(asked, &answer, effects);
@@ -536,7 +561,8 @@ impl<B: Base> MdsCore<B> {
             Ok(MdsReply::Stat(stat)) => {
                 stat.leader = leader;
                 stat.mds_silent = self.silent_peers();
-                if !stat.mds_silent.is_empty() && stat.health == ClusterHealth::Healthy {
+                let has_trouble = !stat.mds_silent.is_empty() || self.has_network_trouble(now.mono);
+                if has_trouble && stat.health == ClusterHealth::Healthy {
                     stat.health = ClusterHealth::Degraded;
                 }
                 let awaits = self.leading && self.liveness.is_in_doubt(&stat.cs, now.mono);
@@ -575,7 +601,7 @@ impl<B: Base> MdsCore<B> {
     /// A link went down, whoever had opened it.
     pub(crate) fn link_down(&mut self, now: Now, link: LinkId) {
         self.stay_alert(now);
-        if let Some(NodeId::Mds(peer)) = self.calls.peer(link) {
+        if let Some(NodeId::Mds(peer)) = self.calls.peer(link).filter(|_| self.group.has_link(link)) {
             self.consensus.link_lost(peer);
         }
         if self.group.forget_wrong_move(link) {

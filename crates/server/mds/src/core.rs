@@ -7,6 +7,7 @@ use crate::backup::Backups;
 use crate::base::{Base, BaseError};
 use crate::calls::{Calls, send_answer};
 use crate::checkpoint::{Checkpoint, decode_members};
+use crate::clocks::Clocks;
 use crate::comparison::Pace;
 use crate::contests::{self, said_dead};
 use crate::directory_leases::{self, DirectoryLeases};
@@ -17,6 +18,7 @@ use crate::image::Images;
 use crate::leader_tasks::LeaderTasks;
 use crate::liveness::Liveness;
 use crate::marks::Marks;
+use crate::network::Network;
 use crate::probe::Probes;
 use crate::reports::Reports;
 use cairn_consensus::{Change, Committed, CommittedKind, Consensus, OpenError, Opened, Output, SnapshotMeta, WentBack};
@@ -93,6 +95,8 @@ pub struct MdsCore<B: Base> {
     pub(crate) backups: Backups,
     pub(crate) rooms: FreeSpace,
     pub(crate) probes: Probes,
+    pub(crate) network: Network,
+    pub(crate) clocks: Clocks,
     pub(crate) feed: Feed,
     pub(crate) directory_leases: DirectoryLeases,
     pub(crate) reports: Reports,
@@ -132,6 +136,8 @@ impl<B: Base> MdsCore<B> {
             backups: Backups::default(),
             rooms: FreeSpace::default(),
             probes: Probes::default(),
+            network: Network::default(),
+            clocks: Clocks::default(),
             feed: Feed::starting_at(applied),
             directory_leases: DirectoryLeases::default(),
             reports: Reports::default(),
@@ -512,7 +518,8 @@ impl<B: Base> MdsCore<B> {
         }
     }
 
-    fn net(&mut self, now: Now, event: NetEvent, effects: &mut Effects) {
+    pub(crate) fn net(&mut self, now: Now, event: NetEvent, effects: &mut Effects) {
+        let Some(event) = self.network_event(now, event, effects) else { return };
         match event {
             NetEvent::Up { link, .. } if self.probes.has(link) => self.probes.reached(link, effects),
             NetEvent::Down { link, reason } if self.probes.has(link) => {
@@ -520,6 +527,9 @@ impl<B: Base> MdsCore<B> {
             }
             NetEvent::Up { link, peer, level } => {
                 self.group.link_up(link);
+                if !link.is_accepted() {
+                    self.clocks.tell_soon();
+                }
                 self.calls.link_up(link, peer, level);
             }
             NetEvent::Down { link, .. } => self.link_down(now, link),
@@ -559,6 +569,7 @@ impl<B: Base> MdsCore<B> {
             self.look_at_images(effects);
         }
         directory_leases::look(self, now, effects);
+        self.expire_own_probes(now.mono, effects);
         if let Some(passed) = self.leader_tasks.due(now.mono, self.period(now)) {
             if self.applying.last().is_none() && self.meta.collect_census() || self.meta.kv().is_flushing() {
                 self.stay_alert(now);
@@ -567,6 +578,8 @@ impl<B: Base> MdsCore<B> {
             self.backups.look(now.mono);
             self.reports.expire(now.mono);
             self.probes.look(now.mono, effects);
+            self.look_at_relays(now, effects);
+            self.look_at_clocks(now.mono, effects);
             self.look_at_checkpoint(effects);
             self.look_at_images(effects);
             self.look_at_room(now, effects);
@@ -583,6 +596,7 @@ impl<B: Base> Process for MdsCore<B> {
         if self.cannot_read {
             return;
         }
+        let now = self.clocks.correct(self.config.id, now);
         let ends_turn = matches!(event, Event::Turn);
         match event {
             Event::Start => {

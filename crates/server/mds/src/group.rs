@@ -79,6 +79,11 @@ impl Group {
         self.peers.get(&mds).filter(|peer| peer.up).and_then(|peer| peer.link)
     }
 
+    /// True for a link that carries Raft messages.
+    pub fn has_link(&self, link: LinkId) -> bool {
+        self.peers.values().any(|peer| peer.link == Some(link)) || self.heard.values().any(|heard| *heard == link)
+    }
+
     /// True when there is a link over which to send to a peer.
     pub fn reaches(&self, mds: MdsId) -> bool {
         self.link(mds).is_some() || self.heard.contains_key(&mds)

@@ -129,6 +129,7 @@ impl<B: Base> MdsCore<B> {
         self.leader_tasks.leaving.clear();
         self.leader_tasks.ticks = Ticks::default();
         self.accusations = Accusations::default();
+        self.network.begin_to_lead(now.mono);
         self.liveness.begin(now.mono, &self.meta.cs_infos());
     }
 
@@ -196,6 +197,7 @@ impl<B: Base> MdsCore<B> {
         }
         self.liveness.excuse(now.mono, lost);
         self.look_at_bootstrap(now);
+        self.look_at_network(now, effects);
         self.look_at_sessions(now, effects);
         let is_wanted = crate::liveness::look(self, now, effects);
         self.look_at_members(now);
@@ -258,10 +260,17 @@ impl<B: Base> MdsCore<B> {
         self.leader_tasks.expiring.retain(|client| known.binary_search(client).is_ok());
         self.leader_tasks.contests.retain(&known);
         self.leader_tasks.contest_ends = None;
+        let mut doubts_itself = None;
         for client in known {
             let heard = *self.leader_tasks.sessions.entry(client).or_insert(now.mono);
             let term = self.leader_tasks.contests.term(client, self.calls.session_link(client).is_some(), now.mono);
-            if now.mono > heard + term {
+            let is_due = now.mono > heard + term;
+            if is_due
+                && !self.leader_tasks.is_expiring(client)
+                && *doubts_itself.get_or_insert_with(|| self.doubts_itself(now.mono))
+            {
+                self.leader_tasks.heard_session(client, now.mono);
+            } else if is_due {
                 if term < SESSION_TERM && self.leader_tasks.contests.lost.insert(client) {
                     let silence_ms = now.mono.saturating_since(heard).as_millis();
                     effects.log.push(format!(

@@ -51,7 +51,11 @@ impl<B: Base> MdsCore<B> {
 
     /// The refusal of a request that the cluster's level does not allow yet.
     pub(crate) fn needs_finalize(&self, request: &MdsRequest) -> Option<String> {
-        let (needed, cluster) = (request.level(), self.meta.level());
+        self.needs_level(request.level())
+    }
+
+    pub(crate) fn needs_level(&self, needed: Level) -> Option<String> {
+        let cluster = self.meta.level();
         (needed > cluster).then(|| {
             format!(
                 "this operation needs {needed}, and the cluster is at {cluster}: run the newer release everywhere, \

@@ -7,7 +7,8 @@
 //!
 //! Start at [`core::MdsCore`]; then [`calls`] for what happens to a call, [`duty`] for what a leader does by itself,
 //! [`group`] for the other servers, [`checkpoint`] and [`image`] for the durable state, [`room`] for full disks and
-//! servers that lag, [`backup`] and [`disaster`] for when it is lost, [`probe`] for firewalls.
+//! servers that lag, [`backup`] and [`disaster`] for when it is lost, [`probe`] for firewalls, [`network`] for
+//! paths that fail, and [`clocks`] for the agreed time.
 
 mod accusations;
 mod admission;
@@ -17,6 +18,7 @@ pub mod backup_file;
 pub mod base;
 mod calls;
 mod checkpoint;
+mod clocks;
 mod comparison;
 mod contests;
 pub mod core;
@@ -32,6 +34,7 @@ mod leader_tasks;
 mod levels;
 mod liveness;
 mod marks;
+mod network;
 mod probe;
 pub mod redb_base;
 mod reports;

@@ -168,6 +168,12 @@ impl Liveness {
         self.servers.get(&cs).is_none_or(|server| server.link_lost.is_none() && now <= server.heard + QUIET)
     }
 
+    /// True for a server that was heard within `term`, and whose host has not ended its link.
+    pub fn fell_silent_within(&self, cs: CsId, now: Instant, term: Duration) -> bool {
+        let is_recent = |server: &Server| server.boot != 0 && now < server.heard + term;
+        self.servers.get(&cs).is_some_and(|server| is_recent(server) && !server.is_reported())
+    }
+
     /// A client gave a server up. It more likely died than looks for this leader: while it counts as active it is given
     /// copies, and writes wait for them.
     pub fn missed_server(&mut self, cs: CsId) {

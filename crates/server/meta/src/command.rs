@@ -134,6 +134,16 @@ pub enum Command {
         /// The leader's clock.
         wall_ns: u64,
     },
+    /// These paths fail their probes, and no others.
+    FailingPaths(crate::FailingPaths),
+    /// The holder of a volume does not reach a server that has to stay in its sets. Some of those replicas get
+    /// successors on other servers.
+    ReplaceReplicas {
+        /// The volume.
+        volume: cairn_types::VolumeId,
+        /// The server.
+        cs: CsId,
+    },
 }
 
 /// Bytes that are no command.
@@ -165,6 +175,7 @@ impl Command {
             Self::MdsMoved { .. } => Level::MDS_MOVES,
             Self::CsMarks { .. } | Self::ShortTick { .. } => Level::COMPARISON,
             Self::MassSilence { .. } => Level::BRAKES,
+            Self::FailingPaths(_) | Self::ReplaceReplicas { .. } => cairn_wire::mds::network::LEVEL,
             Self::Bootstrap { .. }
             | Self::SessionExpired { .. }
             | Self::LeasesFree { .. }

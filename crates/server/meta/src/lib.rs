@@ -20,6 +20,7 @@
 //! `chunks.rs` for the heart, [`recover`] for what is done when all of it is lost.
 
 mod check;
+mod clock_steps;
 mod command;
 pub mod config;
 mod damage;
@@ -54,6 +55,7 @@ pub use namespace::inodes::SIZE_MAX;
 pub use nodes::comparison::Expected;
 pub use nodes::servers::REPORT_MAX;
 pub use redundancy::placement;
+pub use redundancy::reach::FailingPaths;
 pub use services::{put_service_value, service_key, service_values};
 pub use state::Meta;
 pub use storage::kv::{BaseKv, Kv, MemKv, Memtable, Overlay, Pairs};

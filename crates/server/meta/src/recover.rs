@@ -292,6 +292,10 @@ impl Recovery<'_> {
         for table in [DROP, HANDLE, HANDLE_OF, LEASE, OFFLINE, SESSION].into_iter().chain(of_servers).chain(of_damage) {
             self.clear(table);
         }
+        for table in [keys::BACKOFF, keys::FAILING_PATHS, keys::SALVAGED] {
+            self.clear(table);
+        }
+        self.meta.fleet.reach = Default::default();
         self.clear(keys::JOINED);
         self.clear(keys::WRITER);
         orders::load_orders(&mut self.meta.tx, &mut self.meta.upkeep);

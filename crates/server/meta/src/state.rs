@@ -137,6 +137,7 @@ impl<K: Kv> Meta<K> {
         self.tx.quotas = DirectoryQuotas::load(self.tx.kv());
         self.tx.snapshots = DirectorySnapshots::load(self.tx.kv());
         self.fleet.probation = Probation::load(self.tx.kv());
+        self.fleet.reach = crate::redundancy::reach::Reach::load(self.tx.kv());
         self.upkeep.damage = DamageIndex::load(self.tx.kv());
         for (key, value) in self.tx.kv().scan(&[keys::SERVER], &[keys::SERVER + 1], usize::MAX) {
             let cs = CsId(u32::from_be_bytes(key[1..5].try_into().expect("four bytes")));
@@ -252,6 +253,8 @@ impl<K: Kv> Meta<K> {
                     &crate::nodes::mds_health::Figures { free, lacks, silent_s },
                 );
             }
+            Command::FailingPaths(paths) => self.probation().set_failing_paths(paths),
+            Command::ReplaceReplicas { volume, cs } => self.probation().replace_unreachable(volume, cs),
             Command::CsMarks { marks } => {
                 for (cs, boot, durable) in marks {
                     self.nodes().cs_mark(cs, boot, durable, false)?;
@@ -383,6 +386,8 @@ impl<K: Kv> Meta<K> {
             }
             ReadsSlow { cs, lag_ms } => self.probation().reads_slow(client, cs, lag_ms),
             Damage(request) => self.damage().call(client, request),
+            ChunkWrite { volume, epoch, index } => self.volumes().chunk_write(client, volume, epoch, index),
+            Clock(cairn_wire::mds::clocks::ClockRequest::Confirm) => crate::clock_steps::confirm(&mut self.tx),
             ReplicaFull { volume, epoch, cs, chunk } => {
                 self.redundancy().replica_full(client, volume, epoch, cs, chunk)
             }

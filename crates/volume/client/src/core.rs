@@ -4,11 +4,12 @@
 //! [`ClientCore::take_completions`] after the step, so that a callback may use the core again.
 
 mod idle_leases;
+mod network;
 
 use crate::close_report::Left;
 use crate::config::{CoreConfig, OpenError, RELEASE_BATCH, SizeRule};
 use crate::frozen::{self, FrozenDone, FrozenRead, FrozenReads};
-use crate::io::{Ctx, Io, LinkUse, Links};
+use crate::io::{Ctx, Io, Links};
 use crate::locality::{Locality, ReplicaReads};
 use crate::log_reports::LogReports;
 use crate::servers::{HeldUp, ServerEvent, Servers};
@@ -26,7 +27,8 @@ use cairn_wire::auth::AuthError;
 use cairn_wire::data::DATA_BLOCKS_MAX;
 use cairn_wire::flow::Transfer;
 use cairn_wire::mds::{HeardLog, LeaseGrant, LeaseMode, MdsError, MdsReply, MdsRequest, Push};
-use cairn_wire::{Effects, Event, LinkId, NetEvent, Now, Process};
+use cairn_wire::{Effects, Event, LinkId, Now, Process};
+use network::NetworkReports;
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
@@ -125,6 +127,7 @@ pub struct ClientCore {
     log_reports: LogReports,
     locality: Locality,
     slow_reports: SlowReports,
+    network: NetworkReports,
     pub(crate) snapshots: Snapshots,
     frozen: FrozenReads,
     volumes: Slab<Box<Volume>>,
@@ -174,6 +177,7 @@ impl ClientCore {
             log_reports: LogReports::default(),
             locality: Locality::default(),
             slow_reports: SlowReports::default(),
+            network: NetworkReports::default(),
             snapshots: Snapshots::default(),
             frozen: FrozenReads::default(),
             volumes: Slab::default(),
@@ -660,6 +664,7 @@ impl ClientCore {
         let (mut ctx, _) = self.ctx(now, out);
         ctx.session.hang_up(&mut ctx.io);
         ctx.servers.hang_up(&mut ctx.io);
+        self.stop_probes(out);
         self.stopped = true;
         self.left.lost = self.unflushed_writes.volumes().collect();
         self.left.revoked = self.session.revoked();
@@ -753,6 +758,7 @@ impl ClientCore {
             }
             Waiter::Locality => self.locality.answered(now.mono, result),
             Waiter::Slow => self.slow_reports.answered(),
+            Waiter::Network => self.on_network_answer(now, result, out),
             Waiter::AtLevel(call) => {
                 let (mut ctx, _) = self.ctx(now, out);
                 ctx.session.on_level(&mut ctx.io, *call, result);
@@ -764,6 +770,8 @@ impl ClientCore {
     /// Carries on until nothing is left to do at this moment, then says when to be woken.
     fn settle(&mut self, now: Now, out: &mut Effects) {
         loop {
+            // The leader hears of a suspect before it is asked to remove it.
+            self.report_network(now, out);
             // First, so that whatever it ended is not taken for a take-over.
             if let Some(client) = self.session.ended.take() {
                 self.session_ended(now, client, out);
@@ -920,6 +928,7 @@ impl ClientCore {
                 Timer::LogReport => self.log_reports.on_timer(),
                 Timer::Removed => ctx.session.recall_removed(),
                 Timer::LateReads => self.move_late_reads(now, out),
+                Timer::Network => self.on_network_timer(now, out),
                 Timer::Idle => self.release_idle(now, out),
                 Timer::Shutdown => self.on_shutdown_timer(now, out),
             }
@@ -932,46 +941,6 @@ impl ClientCore {
             match late.owner.volume {
                 frozen::OWNER => self.with_frozen(now, out, |frozen, ctx| frozen.on_late_read(ctx, late)),
                 key => self.with_volume(now, out, key, |volume, ctx| volume.on_late_read(ctx, late)),
-            }
-        }
-    }
-
-    fn on_net(&mut self, now: Now, event: NetEvent, out: &mut Effects) {
-        match event {
-            NetEvent::Up { link, peer, .. } => {
-                let (mut ctx, _) = self.ctx(now, out);
-                match ctx.io.links.of(link) {
-                    Some(LinkUse::Mds) => ctx.session.on_up(&mut ctx.io, link, peer),
-                    Some(LinkUse::Server(number)) => ctx.servers.on_up(&mut ctx.io, number, link),
-                    None => {}
-                }
-            }
-            NetEvent::Down { link, reason } => {
-                let (mut ctx, _) = self.ctx(now, out);
-                match ctx.io.links.gone(link) {
-                    Some(LinkUse::Mds) => ctx.session.on_down(&mut ctx.io, reason),
-                    Some(LinkUse::Server(number)) => ctx.servers.on_down(&mut ctx.io, number, &reason.to_string()),
-                    None => {}
-                }
-            }
-            NetEvent::Frame { link, frame } => {
-                let (mut ctx, _) = self.ctx(now, out);
-                match ctx.io.links.of(link) {
-                    Some(LinkUse::Mds) => ctx.session.on_frame(&mut ctx.io, link, &frame),
-                    Some(LinkUse::Server(number)) => {
-                        let answer = ctx.servers.on_frame(&mut ctx.io, number, link, frame);
-                        match answer {
-                            Some((owner, answer)) if owner.volume == frozen::OWNER => {
-                                self.with_frozen(now, out, |frozen, ctx| frozen.on_answer(ctx, owner, answer));
-                            }
-                            Some((owner, answer)) => self.with_volume(now, out, owner.volume, |volume, ctx| {
-                                volume.on_answer(ctx, owner, answer)
-                            }),
-                            None => {}
-                        }
-                    }
-                    None => {}
-                }
             }
         }
     }
@@ -996,5 +965,6 @@ impl Process for ClientCore {
 
     fn observe_links(&mut self, now: Now, transfer: &dyn Fn(LinkId) -> Option<Transfer>) {
         self.servers.observe(now.mono, transfer);
+        self.session.observe(now.mono, transfer);
     }
 }

@@ -8,7 +8,7 @@ use crate::io::Ctx;
 use crate::servers::{Answer, Ask, LateRead, Owner, Packet, ServerEvent};
 use cairn_env::Buf;
 use cairn_stdx::Slab;
-use cairn_types::{BLOCK_SIZE, Epoch, Sequence, VolumeId};
+use cairn_types::{BLOCK_SIZE, Duration, Epoch, Instant, Sequence, VolumeId};
 use cairn_wire::cs::{CsError, CsReply, CsRequest};
 use cairn_wire::data::{DataOp, DataRequest, DataStatus, FLAG_FROZEN, FLAG_ZERO};
 use cairn_wire::mds::{ChunkEntry, ReplicaRole};
@@ -17,6 +17,9 @@ use std::rc::Rc;
 
 /// Stands in [`Owner::volume`] for these reads; no volume has this key.
 pub(crate) const OWNER: u64 = u64::MAX;
+
+/// A reader that goes on trying does so within this time.
+const RETRY_PAUSE_MAX: Duration = Duration::from_secs(15);
 
 /// A read within one chunk of a frozen layer.
 #[derive(Clone, Debug)]
@@ -75,9 +78,37 @@ struct Pending {
 pub(crate) struct FrozenReads {
     pending: Slab<Pending>,
     turn: usize,
+    unserved: Option<Unserved>,
+}
+
+/// A chunk whose reads find no replica. Its reader tries again and again, so they are one request to its user.
+struct Unserved {
+    volume: VolumeId,
+    index: u64,
+    first: Instant,
+    last: Instant,
 }
 
 impl FrozenReads {
+    /// Since when reads of a layer have found no replica, if its reader is still trying.
+    pub(crate) fn unserved_since(&self, now: Instant) -> Option<(Instant, VolumeId)> {
+        let unserved = self.unserved.as_ref().filter(|unserved| now < unserved.last + RETRY_PAUSE_MAX)?;
+        Some((unserved.first, unserved.volume))
+    }
+
+    fn note_outcome(&mut self, now: Instant, read: &FrozenRead, reply: &FrozenReply) {
+        let is_same = |unserved: &Unserved| unserved.volume == read.volume && unserved.index == read.entry.index;
+        let is_unserved = matches!(reply, FrozenReply::Unavailable);
+        self.unserved.take_if(|old| now >= old.last + RETRY_PAUSE_MAX || (is_same(old) && !is_unserved));
+        if is_unserved {
+            let new = Unserved { volume: read.volume, index: read.entry.index, first: now, last: now };
+            let unserved = self.unserved.get_or_insert(new);
+            if is_same(unserved) {
+                unserved.last = now;
+            }
+        }
+    }
+
     pub(crate) fn start(&mut self, ctx: &mut Ctx<'_>, read: FrozenRead, done: FrozenDone) {
         let id = self.pending.insert(Pending { read, done, failed: Vec::new(), asked: 0 });
         self.ask_next(ctx, id);
@@ -119,7 +150,8 @@ impl FrozenReads {
     }
 
     fn finish(&mut self, ctx: &mut Ctx<'_>, id: u64, reply: FrozenReply) {
-        if let Some(Pending { done, .. }) = self.pending.remove(id) {
+        if let Some(Pending { read, done, .. }) = self.pending.remove(id) {
+            self.note_outcome(ctx.io.now, &read, &reply);
             ctx.done.push(Completion::Closed(Box::new(move || done(reply))));
         }
     }

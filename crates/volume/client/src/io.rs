@@ -51,8 +51,7 @@ pub(crate) struct Io<'a> {
 impl Io<'_> {
     /// Opens a link.
     pub(crate) fn connect(&mut self, addr: SocketAddr, usage: LinkUse) -> LinkId {
-        self.links.next += 1;
-        let link = LinkId(self.links.next);
+        let link = self.links.new_id();
         self.links.uses.insert(link.0, usage);
         self.out.net.push(NetEffect::Connect { link, addr });
         link
@@ -67,6 +66,12 @@ impl Io<'_> {
 }
 
 impl Links {
+    /// The id of a new link. That of a probe is not entered in the table.
+    pub(crate) fn new_id(&mut self) -> LinkId {
+        self.next += 1;
+        LinkId(self.next)
+    }
+
     /// What a link is for, if it is alive.
     pub(crate) fn of(&self, link: LinkId) -> Option<LinkUse> {
         self.uses.get(&link.0).copied()

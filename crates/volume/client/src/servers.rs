@@ -21,6 +21,7 @@ mod late_reads;
 mod progress;
 mod read_lag;
 mod request;
+mod second_link;
 
 pub(crate) use late_reads::LateRead;
 pub(crate) use request::{Answer, Ask, CallFor, Owner, Packet};
@@ -30,12 +31,13 @@ use crate::io::{Io, LinkUse};
 use crate::read_pace::{Asked, ReadPace};
 use crate::timers::Timer;
 use cairn_stdx::{limit, planted};
-use cairn_types::{ClientId, CsId, Duration, HostId, Instant};
+use cairn_types::{ClientId, CsId, Duration, HostId, Instant, Level};
 use cairn_wire::cs::{CsError, CsReply, CsRequest, GOODBYE_ID};
 use cairn_wire::data::{DataReply, DataStatus, LINK_WINDOW};
 use cairn_wire::flow::{Ticket, Window};
 use cairn_wire::frame::FRAME_HEADER_SIZE;
 use cairn_wire::mds::{CsFlags, CsInfo, CsState, HeardLog, MdsError, MdsReply};
+use cairn_wire::reach::{ECHO_ID, Redial};
 use cairn_wire::{Frame, FrameKind, LinkId, NetEffect};
 use lag::Lag;
 use late_reads::{LateReads, ReadLatency};
@@ -46,7 +48,6 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 
 const TICK: Duration = Duration::from_millis(100);
-const TICK_UP: Duration = Duration::from_millis(500);
 const REPORT_EVERY: Duration = Duration::from_secs(1);
 /// A server that was out of reach so long ago is given as much time as any other.
 const KNOWN_FOR: Duration = Duration::from_secs(60);
@@ -163,6 +164,11 @@ struct Server {
     /// Of all frames to it.
     sent_bytes: u64,
     look: Option<Look>,
+    redial: Redial,
+    /// See [`Server::silent_since`].
+    silent_before_switch: Option<Instant>,
+    /// Its release answers pings.
+    knows_echo: bool,
     /// Since when the oldest request has been the oldest, and was not seen on its way.
     oldest_since: Instant,
     heard: Instant,
@@ -280,6 +286,8 @@ pub(crate) struct Servers {
     late_reads: LateReads,
     /// Drained by the core.
     pub(crate) held_up: VecDeque<HeldUp>,
+    /// Servers that have kept this client waiting, until the leader is told.
+    pub(crate) suspects: BTreeSet<CsId>,
     /// News for the volumes, drained by the core.
     pub(crate) events: VecDeque<ServerEvent>,
     /// The topology is to be fetched. An answer that is under way may be out of date too.
@@ -313,6 +321,9 @@ impl Servers {
             waiting: VecDeque::new(),
             sent_bytes: 0,
             look: None,
+            redial: Redial::default(),
+            silent_before_switch: None,
+            knows_echo: false,
             oldest_since: Instant(0),
             heard: Instant(0),
             last_frame: Instant(0),
@@ -623,27 +634,38 @@ impl Servers {
             return;
         }
         server.armed = true;
-        let after = if matches!(server.state, State::Up { .. }) && !server.is_down { TICK_UP } else { TICK };
+        let is_up = matches!(server.state, State::Up { .. }) && !server.is_down;
+        let after = if is_up { Self::next_look(server, io.now) } else { TICK };
         let left = server.down_since.map(|since| (since + RECONNECT_WITHIN).saturating_since(io.now));
         let after = left.filter(|left| !left.is_zero()).map_or(after, |left| left.min(after));
         io.timers.after(io.now, after, Timer::Server(number));
     }
 
     /// The link is authenticated: say hello.
-    pub(crate) fn on_up(&mut self, io: &mut Io<'_>, number: u32, link: LinkId) {
+    pub(crate) fn on_up(&mut self, io: &mut Io<'_>, number: u32, link: LinkId, level: Level) {
+        if self.at(number).redial.take(link).is_some() {
+            self.on_second_link(io, number, link);
+        }
         let session = self.session;
         let server = self.at(number);
         if !matches!(server.state, State::Connecting { link: expected, .. } if expected == link) {
             return;
         }
         server.generation += 1;
+        server.knows_echo = level >= cairn_wire::mds::network::LEVEL;
         server.state = State::Greeting { link, since: io.now };
         let hello = CsRequest::Hello { session: session.unwrap_or_default().0, generation: server.generation };
         io.out.send(link, FrameKind::CsCall, HELLO, cairn_wire::encode(&hello));
     }
 
-    /// The link ended or could not be opened.
-    pub(crate) fn on_down(&mut self, io: &mut Io<'_>, number: u32, reason: &str) {
+    /// A link ended or could not be opened.
+    pub(crate) fn on_link_down(&mut self, io: &mut Io<'_>, number: u32, link: LinkId, reason: &str) {
+        if self.at(number).redial.take(link).is_none() {
+            self.on_down(io, number, reason);
+        }
+    }
+
+    fn on_down(&mut self, io: &mut Io<'_>, number: u32, reason: &str) {
         let is_refused = matches!(self.at(number).state, State::Connecting { .. });
         self.lost(io, number, reason);
         if is_refused {
@@ -657,6 +679,7 @@ impl Servers {
 
     fn tell_unreachable(&mut self, now: Instant, number: u32) {
         self.at(number).reported = Some(now);
+        self.suspects.insert(self.servers[number as usize].cs);
         self.wants_topology = true;
         self.events.push_back(ServerEvent::Unreachable(number));
     }
@@ -669,6 +692,8 @@ impl Servers {
 
     fn lost(&mut self, io: &mut Io<'_>, number: u32, reason: &str) {
         let server = self.at(number);
+        server.stop_redial(io);
+        server.silent_before_switch = None;
         let was_up = matches!(server.state, State::Greeted { .. } | State::Up { .. });
         if matches!(server.state, State::Connecting { .. }) {
             server.refused = Some(io.now);
@@ -720,15 +745,15 @@ impl Servers {
         server.armed = false;
         if slept {
             server.heard = now;
+            server.silent_before_switch = None;
             server.down_since = server.down_since.map(|_| now);
         }
         let wanted = server.is_wanted();
         match server.state {
             State::Up { link } => {
-                let silent = server.oldest().is_some_and(|&Sent { at, .. }| {
-                    now.saturating_since(at.max(server.heard)) > silence_max
-                        || (!slept && now.saturating_since(at.max(server.oldest_since)) > REQUEST_MAX)
-                });
+                let is_too_old = |sent: &Sent| now.saturating_since(sent.at.max(server.oldest_since)) > REQUEST_MAX;
+                let silent = server.silent_since().is_some_and(|since| now.saturating_since(since) > silence_max)
+                    || (!slept && server.oldest().is_some_and(is_too_old));
                 if silent && !planted!("client_waits_for_stuck_server") {
                     io.close(link);
                     server.attempts = server.attempts.max(1);
@@ -751,6 +776,7 @@ impl Servers {
             State::Waiting { retry_at } if retry_at <= now => self.connect(io, number),
             _ => {}
         }
+        self.watch_link(io, number);
         if self.at(number).down_since.is_some_and(|since| now >= since + TICK) {
             self.tell_if_down(number);
         }
@@ -779,6 +805,11 @@ impl Servers {
         link: LinkId,
         frame: Frame,
     ) -> Option<(Owner, Answer)> {
+        // A server that answers only pings is as good as silent.
+        if frame.id == ECHO_ID {
+            self.at(number).last_frame = io.now;
+            return None;
+        }
         let server = self.at(number);
         (server.heard, server.last_frame, server.is_down) = (io.now, io.now, false);
         match server.state {
@@ -820,6 +851,8 @@ impl Servers {
         server.bytes.answered(io.now, sent.ticket.take().expect("what is in the window was sent"));
         // A link that only greets must back off, and be reported.
         server.attempts = 0;
+        server.silent_before_switch = None;
+        server.stop_redial(io);
         if place == 0 {
             server.oldest_since = io.now;
         }
@@ -919,6 +952,7 @@ impl Servers {
         let State::Greeted { link } = server.state else { return };
         server.bury();
         server.requeue();
+        server.silent_before_switch.take_if(|_| server.waiting.is_empty());
         (server.state, server.look, server.is_found_down) = (State::Up { link }, None, false);
         if server.is_wanted() {
             self.late_reads.arm(io);
@@ -931,6 +965,7 @@ impl Servers {
     pub(crate) fn hang_up(&mut self, io: &mut Io<'_>) {
         for server in &mut self.servers {
             server.state.link().into_iter().for_each(|link| io.close(link));
+            server.stop_redial(io);
             server.state = State::Idle;
             server.down_since = None;
         }

@@ -7,6 +7,8 @@
 //! [`Session::renewed_at`] is the moment the last answered renewal was *sent*: the lease lasts at least the term from
 //! then.
 
+mod link_watch;
+
 use crate::config::{CALLS_MAX, CoreConfig, DRIFT_SHARE, RENEW_EVERY, SILENCE_MAX};
 use crate::io::{Io, LinkUse};
 use crate::timers::Timer;
@@ -17,6 +19,7 @@ use cairn_wire::auth::AuthError;
 use cairn_wire::mds::{
     CALL_WINDOW, Call, HeardLog, LEASE_TERM, LeaseMode, MdsError, MdsReply, MdsRequest, Push, SESSION_TERM, SessionKind,
 };
+use cairn_wire::reach::{Detour, ECHO_ID, RELAY_ID, Redial};
 use cairn_wire::{Frame, FrameKind, LinkError, LinkId};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
@@ -64,6 +67,8 @@ pub(crate) enum Waiter {
     Locality,
     /// The same for a server that is slow.
     Slow,
+    /// A report on the network.
+    Network,
     /// Nobody.
     Nobody,
     /// A call that needs a level of which it is not known whether the cluster has it.
@@ -126,6 +131,8 @@ pub(crate) struct Session {
     servers: Vec<SocketAddr>,
     next_addr: usize,
     link: Link,
+    redial: Redial,
+    detour: Detour,
     attempts: u32,
     calls: BTreeMap<u64, Pending>,
     next_id: u64,
@@ -183,6 +190,8 @@ impl Session {
             servers: Vec::new(),
             next_addr: 0,
             link: Link::Down { retry_at: Instant(0) },
+            redial: Redial::default(),
+            detour: Detour::default(),
             attempts: 0,
             calls: BTreeMap::new(),
             next_id: 0,
@@ -394,6 +403,7 @@ impl Session {
         if let Link::Up { link, .. } | Link::Connecting { link, .. } = self.link {
             io.close(link);
         }
+        self.stop_redial(io);
         self.link = Link::Down { retry_at: Instant(u64::MAX) };
     }
 
@@ -494,7 +504,7 @@ impl Session {
         }
         let overdue = |call: &Pending| {
             let silent = call.sent_at.map_or(now, |sent| (sent.max(heard) + SILENCE_MAX).min(now + TICK_QUIET));
-            call.deadline.map_or(silent, |deadline| deadline.min(silent))
+            call.deadline.into_iter().chain(self.look_at(call, now)).fold(silent, Instant::min)
         };
         let delayed = self.delayed.first().map(|(at, _)| *at);
         self.calls.values().map(overdue).chain(delayed).fold(self.next_renew, Instant::min)
@@ -524,6 +534,9 @@ impl Session {
             Link::Connecting { link, since } if io.now.saturating_since(since) > patience * CONNECT_MAX => {
                 io.close(link);
                 self.has_timed_out = true;
+                if let Some(addr) = self.present_addr() {
+                    self.detour.note_unreachable(io.now, addr);
+                }
                 self.unlinked(io, "the connection attempt timed out".into());
             }
             Link::Up { link, peer, .. } if slept => self.link = Link::Up { link, peer, heard: io.now },
@@ -538,7 +551,10 @@ impl Session {
                 if owed {
                     io.close(link);
                     self.has_timed_out = true;
+                    self.note_silent(io.now);
                     self.unlinked(io, "the server stopped answering".into());
+                } else if !is_congested {
+                    self.watch_link(io);
                 }
             }
             _ => {}
@@ -600,7 +616,10 @@ impl Session {
     }
 
     /// The link is up.
-    pub(crate) fn on_up(&mut self, io: &mut Io<'_>, link: LinkId, peer: NodeId) {
+    pub(crate) fn on_up(&mut self, io: &mut Io<'_>, link: LinkId, peer: NodeId, level: Level) {
+        if let Some(addr) = self.redial.take(link) {
+            self.on_second_link(io, link, addr);
+        }
         let Link::Connecting { link: expected, .. } = self.link else { return };
         if expected != link {
             return;
@@ -609,11 +628,18 @@ impl Session {
         self.failed_attempts = 0;
         // A server knows where to push to from the calls on a link: say hello at once.
         self.next_renew = io.now;
+        self.ask_for_relay(io, link, level);
         self.pump(io);
     }
 
     /// The link ended or could not be opened.
-    pub(crate) fn on_down(&mut self, io: &mut Io<'_>, reason: LinkError) {
+    pub(crate) fn on_down(&mut self, io: &mut Io<'_>, link: LinkId, reason: LinkError) {
+        if self.redial.take(link).is_some() {
+            return;
+        }
+        if let (Link::Connecting { .. }, Some(addr)) = (self.link, self.present_addr()) {
+            self.detour.note_refused(io.now, addr);
+        }
         self.unlinked(io, reason);
         self.pump(io);
     }
@@ -640,7 +666,7 @@ impl Session {
         let jitter = Duration::from_nanos(io.rng.below(base.as_nanos() as u64 / 2 + 1));
         self.attempts = self.attempts.saturating_add(1);
         self.link = Link::Down { retry_at: io.now + base / 2 + jitter };
-        self.requeue_all();
+        self.link_ended(io);
     }
 
     fn requeue_all(&mut self) {
@@ -657,9 +683,14 @@ impl Session {
     /// A frame from the metadata server. Garbage closes the link.
     pub(crate) fn on_frame(&mut self, io: &mut Io<'_>, link: LinkId, frame: &Frame) {
         let Link::Up { link: current, peer, .. } = self.link else { return };
-        if current != link {
+        // A server that answers only pings is as good as silent.
+        if current != link || frame.id == ECHO_ID {
             return;
         }
+        if frame.id == RELAY_ID {
+            return self.detour.note_relayed();
+        }
+        self.stop_redial(io);
         self.link = Link::Up { link, peer, heard: io.now };
         let is_removal = frame.kind == FrameKind::MdsReply
             && self.calls.get(&frame.id).is_some_and(|call| matches!(call.request, MdsRequest::UnlinkIn { .. }));
@@ -755,6 +786,7 @@ impl Session {
         match leader {
             Some(addr) => {
                 // Two servers that point at each other must not make us spin: only the first hop is free.
+                self.detour.note_leader(addr);
                 let at = self.place_of(addr);
                 let same = at == self.next_addr % self.addrs.len();
                 self.next_addr = at;

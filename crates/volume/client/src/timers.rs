@@ -37,6 +37,8 @@ pub(crate) enum Timer {
     Removed,
     /// Look for reads that are late.
     LateReads,
+    /// A probe ends, or a report on the network is due.
+    Network,
 }
 
 /// The heap.

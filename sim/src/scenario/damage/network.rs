@@ -5,13 +5,14 @@ use crate::checkers::shadow::Invariant;
 use crate::scenario::{Verdict, broken};
 use crate::world::{NodeIndex, SECOND};
 use cairn_stdx::Rng;
+use cairn_wire::mds::damage::DamageRequest;
 use cairn_wire::mds::{MdsReply, MdsRequest};
 
 /// Seeds from here on run these scenes in turn.
 pub const NETWORK_SEEDS_FROM: u64 = SEEDS_FROM + (1 << 52);
 /// All scenes of networks.
-pub const NETWORK_SCENES: [NetworkScene; 3] =
-    [NetworkScene::CutOffHost, NetworkScene::CutPair, NetworkScene::FailedResync];
+pub const NETWORK_SCENES: [NetworkScene; 4] =
+    [NetworkScene::CutOffHost, NetworkScene::CutPair, NetworkScene::FailedResync, NetworkScene::LastCopy];
 
 /// What happens in a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,6 +23,8 @@ pub enum NetworkScene {
     CutPair,
     /// A server returns with old replicas, and reaches none of their sources.
     FailedResync,
+    /// A server leaves the sets, some chunks are written, and then the other servers are lost.
+    LastCopy,
 }
 
 impl NetworkScene {
@@ -42,6 +45,7 @@ impl NetworkScene {
             Self::CutOffHost => (usual, cut_off_host),
             Self::CutPair => (usual, cut_pair),
             Self::FailedResync => (without_spare, failed_resync),
+            Self::LastCopy => (without_spare, last_copy),
         }
     }
 }
@@ -139,4 +143,57 @@ fn failed_resync(run: &mut Run) -> Verdict {
     }
     cut.heal(run);
     Ok(())
+}
+
+/// The chunks that were not written meanwhile go on with the old replica. The others wait for an operator.
+fn last_copy(run: &mut Run) -> Verdict {
+    const WRITTEN: u64 = 2;
+    write_every_chunk(run)?;
+    run.pass(3 * SECOND)?;
+    let old = run.holders(0)?[0];
+    let far = [run.node(old)];
+    let mut near = nodes_except(run, old);
+    near.push(run.writer());
+    let cut = Cut::begin(run, &near, &far);
+    (0..WRITTEN).try_for_each(|index| run.write(index * CHUNK_BLOCKS..index * CHUNK_BLOCKS + 1, false))?;
+
+    let lost: Vec<usize> = (0..run.layout.servers).filter(|server| *server != old).collect();
+    lost.iter().for_each(|server| run.kill(*server));
+    cut.heal(run);
+    let unwritten = run.begin_read(&(WRITTEN * CHUNK_BLOCKS..WRITTEN * CHUNK_BLOCKS + 4));
+    if !run.run_until(60 * SECOND, || unwritten.borrow().is_some())? {
+        return Err(broken(Invariant::I1, "a replica that has missed no write is not used"));
+    }
+    run.read(WRITTEN * CHUNK_BLOCKS..CHUNKS * CHUNK_BLOCKS)?;
+    let blocks = (WRITTEN - 1) * CHUNK_BLOCKS..(WRITTEN - 1) * CHUNK_BLOCKS + 1;
+    let written = run.begin_read(&blocks);
+    run.pass(10 * SECOND)?;
+    if run.rng.chance(1, 2) {
+        lost.iter().for_each(|server| run.start(*server));
+        let result = run.outcome("a read from servers that are back", &written)?;
+        return run.judge(blocks, result).map(drop);
+    }
+    if let Some(result) = written.take() {
+        run.judge(blocks, result)?;
+    }
+    accept_older(run, &lost, WRITTEN)
+}
+
+/// Removes the `lost` servers, and takes the old replicas of the first `count` chunks, which lack one write each.
+fn accept_older(run: &mut Run, lost: &[usize], count: u64) -> Verdict {
+    for server in lost {
+        run.await_absence(*server)?;
+        let cs = run.id(*server);
+        run.call(MdsRequest::CsAbandon { cs })?;
+        run.scenario.cluster.cs[*server].retired = true;
+    }
+    run.until(Invariant::I1, "the older replicas are offered", |run| {
+        Ok(run.losses()?.iter().filter(|loss| loss.older.is_some()).count() as u64 == count)
+    })?;
+    for loss in run.losses()? {
+        run.call(MdsRequest::Damage(DamageRequest::AcceptOlder { place: loss.place }))?;
+    }
+    run.until(Invariant::I1, "the older replicas are in use", |run| Ok(run.losses()?.is_empty()))?;
+    lost.iter().for_each(|_| run.scenario.cluster.create_cs());
+    (0..count).try_for_each(|index| run.write(index * CHUNK_BLOCKS..index * CHUNK_BLOCKS + 1, false))
 }

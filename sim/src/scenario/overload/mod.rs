@@ -3,6 +3,7 @@
 //! Each seed plays one [`Scene`] under a closed-loop load, and ends with the checks of every other seed. Design:
 //! `docs/design/simulator.md`, "Overload".
 
+pub mod bad_networks;
 mod crowds;
 mod links;
 mod liveness;
@@ -110,7 +111,7 @@ impl Layout {
     const SMALL: Self = Self { servers: 4, volumes: 1, volume_size: 4 * MIB, chunk_size: MIB };
 }
 
-/// One seed under way. Its first client has all volumes open.
+/// One seed under way. Its clients have the volumes open in turn.
 struct Run {
     scenario: Scenario,
     rng: Rng,
@@ -128,6 +129,12 @@ pub(crate) fn run(seed: u64, options: &Options) -> Outcome {
         plan.shape.clients = 2;
         let scenario = Scenario::with_plan(seed, plan, options);
         return perform(scenario, Rng::new(seed).split(41), format!("{scene:?}"), scene.play());
+    }
+    if seed >= bad_networks::SEEDS_FROM {
+        let scene = bad_networks::Scene::of(seed);
+        let mut rng = Rng::new(seed).split(41);
+        let scenario = Scenario::with_plan(seed, scene.plan(&mut rng), options);
+        return perform(scenario, rng, format!("{scene:?}"), scene.play());
     }
     let (scene, mut rng) = (SCENES[((seed - SEEDS_FROM) % SCENES.len() as u64) as usize], Rng::new(seed).split(41));
     let (layout, play): (Layout, Play) = match scene {
@@ -185,7 +192,7 @@ impl Run {
         self.scenario.set_up()?;
         // Replicas move only where a scene makes them.
         self.configure(&[("mds.rebalance.gap", 100)])?;
-        (0..self.scenario.volumes.len()).for_each(|volume| self.scenario.open(0, volume));
+        (0..self.scenario.volumes.len()).for_each(|volume| self.scenario.open(self.holder(volume), volume));
         self.scenario.wait("the volumes open", END_WITHIN, |s| s.pending.is_empty())?;
         self.watch.begin(&mut self.scenario)
     }
@@ -198,6 +205,11 @@ impl Run {
         (0..self.scenario.cluster.cs.len()).for_each(|index| self.scenario.cluster.start_cs(index));
         self.scenario.wait("operations in flight", END_WITHIN, |s| s.pending.is_empty())?;
         self.scenario.verify()
+    }
+
+    /// The client that opens a volume.
+    fn holder(&self, volume: usize) -> usize {
+        volume % self.scenario.cluster.shape.clients
     }
 
     fn world(&mut self) -> &mut World {
@@ -258,7 +270,9 @@ impl Run {
     /// Writes the first `size` bytes of every volume.
     fn fill(&mut self, size: u64) -> Verdict {
         let volumes = 0..self.scenario.volumes.len();
-        self.traffic.start(volumes.map(|volume| Flow { requests: size / MIB, ..Flow::writes(volume, MIB, 4) }));
+        let flow = |volume| Flow { client: self.holder(volume), requests: size / MIB, ..Flow::writes(volume, MIB, 4) };
+        let flows: Vec<Flow> = volumes.map(flow).collect();
+        self.traffic.start(flows);
         self.wait("the volumes are filled", END_WITHIN, |run| run.traffic.is_over())?;
         self.pass(3 * SECOND)
     }

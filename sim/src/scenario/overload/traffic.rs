@@ -31,6 +31,8 @@ struct Running {
     offset: u64,
     in_flight: u64,
     resumes_at: u64,
+    /// When each of its requests ended.
+    ends: Vec<u64>,
 }
 
 #[derive(Default)]
@@ -46,7 +48,13 @@ pub(super) struct Traffic {
 
 impl Traffic {
     pub fn start(&mut self, flows: impl IntoIterator<Item = Flow>) {
-        self.flows.extend(flows.into_iter().map(|flow| Running { flow, offset: 0, in_flight: 0, resumes_at: 0 }));
+        let running = |flow| Running { flow, offset: 0, in_flight: 0, resumes_at: 0, ends: Vec::new() };
+        self.flows.extend(flows.into_iter().map(running));
+    }
+
+    /// No flow submits more requests.
+    pub fn stop(&mut self) {
+        self.flows.iter_mut().for_each(|running| running.flow.requests = 0);
     }
 
     pub fn is_over(&self) -> bool {
@@ -63,10 +71,11 @@ impl Traffic {
                 if running.flow.think > 0 {
                     scenario.cluster.world.wake_driver(running.flow.think, TOKEN_TASKS);
                 }
+                running.ends.push(now);
                 self.finished.push((begun, now));
             }
         }
-        for (index, Running { flow, offset, in_flight, resumes_at }) in self.flows.iter_mut().enumerate() {
+        for (index, Running { flow, offset, in_flight, resumes_at, .. }) in self.flows.iter_mut().enumerate() {
             while flow.requests > 0 && *in_flight < flow.depth && now >= *resumes_at {
                 let Some(handle) = scenario.loads[flow.client].handle(flow.volume) else { break };
                 let submit = if flow.is_write { Scenario::write } else { Scenario::read };
@@ -93,6 +102,14 @@ impl Traffic {
         let mut latencies: Vec<u64> = recent.map(|(begun, ended)| ended - begun).collect();
         latencies.sort_unstable();
         latencies
+    }
+
+    /// The times between `since`, the ends of the requests of a client's last flow, and `now`.
+    pub fn pauses(&self, client: usize, since: u64, now: u64) -> Vec<u64> {
+        let running = self.flows.iter().rfind(|running| running.flow.client == client).expect("it has a flow");
+        let ends = running.ends.iter().copied().filter(|ended| *ended > since);
+        let times: Vec<u64> = [since].into_iter().chain(ends).chain([now]).collect();
+        times.windows(2).map(|pair| pair[1] - pair[0]).collect()
     }
 
     /// The longest time between `since` and `now` in which no request ended.

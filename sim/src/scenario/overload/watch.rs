@@ -13,6 +13,7 @@ pub(super) struct Watch {
     leader: Option<NodeIndex>,
     may_elect: bool,
     is_vacant: bool,
+    is_stopped: bool,
     applied: u64,
     /// Servers that a scene has stopped or killed, by index.
     hindered: BTreeSet<usize>,
@@ -28,6 +29,11 @@ impl Watch {
 
     pub fn leader(&self) -> NodeIndex {
         self.leader.expect("the watch has begun")
+    }
+
+    /// For scenes in which servers are cut off, and any may lead.
+    pub fn stop(&mut self) {
+        self.is_stopped = true;
     }
 
     /// The next election is none of the watch's business.
@@ -49,6 +55,9 @@ impl Watch {
 
     /// Follows every step of the world.
     pub fn look(&mut self, scenario: &mut Scenario) -> Verdict {
+        if self.is_stopped {
+            return Ok(());
+        }
         let seen =
             scenario.cluster.world.inspect(self.leader(), |core: &mut SimMds| (core.is_leader(), core.applied()));
         let (is_leader, applied) = seen.unwrap_or_default();

@@ -216,4 +216,8 @@ pub enum MdsReply {
     Damage(super::damage::DamageReply),
     /// About the snapshots of directories.
     DirectorySnapshot(super::directory_snapshots::DirectorySnapshotReply),
+    /// About the network.
+    Network(super::network::NetworkReply),
+    /// About the clocks.
+    Clocks(super::clocks::ClockStatus),
 }

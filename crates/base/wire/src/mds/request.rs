@@ -649,6 +649,20 @@ pub enum MdsRequest {
         lease: bool,
         presets: Box<Presets>,
     },
+    /// Probes and relays. Of [`network::LEVEL`].
+    Network(network::NetworkRequest),
+    /// The agreed time. Of [`clocks::LEVEL`].
+    Clock(clocks::ClockRequest),
+    /// The holder is about to write to a chunk for which [`ChunkEntry::has_unwritten_copies`] holds. Answered by
+    /// [`MdsReply::Chunks`] with the chunk's entry. Of [`network::LEVEL`].
+    ChunkWrite {
+        /// The volume.
+        volume: VolumeId,
+        /// The holder's epoch.
+        epoch: Epoch,
+        /// The chunk.
+        index: u64,
+    },
 }
 
 /// What [`MdsRequest::CreateWith`] gives its inode, which is never seen without them.
@@ -717,6 +731,8 @@ impl MdsRequest {
             Self::Damage(_) => Level::DAMAGE,
             Self::DirectorySnapshot(_) => Level::DIRECTORY_SNAPSHOTS,
             Self::CreateWith { .. } => Level::PRESETS,
+            Self::Network(_) | Self::ChunkWrite { .. } => network::LEVEL,
+            Self::Clock(_) => clocks::LEVEL,
             Self::TopologySince { .. } => Level::BRAKES,
             Self::SessionDead { .. } | Self::SessionContest { .. } => Level::TAKE_OVER,
             Self::SessionOpen { .. }
@@ -843,6 +859,7 @@ impl MdsRequest {
             Quota(request) => return request.is_read(),
             Damage(request) => return request.is_read(),
             DirectorySnapshot(request) => return request.is_read(),
+            Clock(request) => return *request != clocks::ClockRequest::Confirm,
             Replicas(request) => return !matches!(request, replicas::ReplicaRequest::Differences { .. }),
             _ => {}
         }
@@ -876,6 +893,7 @@ impl MdsRequest {
                 | Levels
                 | VolumesGone { .. }
                 | Probe { .. }
+                | Network(_)
         )
     }
 }

@@ -191,8 +191,17 @@ pub struct ChunkEntry {
     /// The replica set of that version.
     pub replicas: Vec<Replica>,
     /// Number of the disk that each replica is on, in their order: zero for the first one its server had, then rising.
-    /// The process of an earlier disk may still be there, and answer.
+    /// The process of an earlier disk may still be there, and answer. Those of the
+    /// [unwritten copies](Self::has_unwritten_copies) follow.
     pub disks: Vec<u32>,
+}
+
+impl ChunkEntry {
+    /// True when a server outside the set has a replica that has missed no write. The holder sends
+    /// [`super::MdsRequest::ChunkWrite`] before that changes.
+    pub fn has_unwritten_copies(&self) -> bool {
+        self.disks.len() > self.replicas.len()
+    }
 }
 
 /// Where a chunk server stands in the tree disk < host < rack < row < room < site. The disk is the server itself.
@@ -593,7 +602,8 @@ pub enum CsOrder {
         /// Current replicas to copy from, nearest first, with their addresses.
         sources: Vec<(CsId, SocketAddr)>,
         /// A source is known to have had its copy. While none is, and none has one now, the chunk was allocated and no
-        /// write to it can have been acknowledged: all its current replicas would have created it before.
+        /// write to it can have been acknowledged: all its current replicas would have created it before. Without
+        /// sources, true builds a replica in which every block is lost, and false accepts the server's own as it is.
         created: bool,
         /// Which copies come first: see [`super::PRIORITY_BLOCKED`]. It may be another one when the order is repeated.
         priority: u8,

@@ -39,6 +39,7 @@ impl CsCore {
         }
         match request {
             CsRequest::Hello { .. } => unreachable!("taken above"),
+            CsRequest::Echo { padding } => self.answer_call(caller, Ok(CsReply::Echo { padding }), out),
             CsRequest::Fence { volume, epoch } => self.fence(now, caller, volume, epoch, out),
             CsRequest::Tail { volume, epoch, skip } => {
                 let result = self.judge_call(now, volume, epoch).map(|()| self.tail_page(volume, skip));

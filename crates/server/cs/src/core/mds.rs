@@ -7,6 +7,8 @@
 //! often its members were replaced, as long as it heard of some of the present ones.
 //! Data requests never wait for any of this.
 
+mod link_watch;
+
 use super::CsCore;
 use super::comparison::Comparison;
 use super::control::Control;
@@ -18,6 +20,7 @@ use cairn_wire::mds::damage::{DamageRequest, LOST_RUNS_MAX, UnreadableBlocks};
 use cairn_wire::mds::replicas::{RANGE_REPLICAS_MAX, ReplicaReply, ReplicaRequest};
 use cairn_wire::mds::services::ServiceRequest;
 use cairn_wire::mds::{Call, ChunkReport, CsProfile, MdsError, MdsReply, MdsRequest, OrderDone, Push};
+use cairn_wire::reach::{Detour, RELAY_ID, Redial};
 use cairn_wire::{Effects, Frame, FrameKind, LinkError, LinkId, NetEffect, Now};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
@@ -130,6 +133,12 @@ pub(super) struct MdsLink {
     /// Number of this disk among those this server had.
     pub disk: u32,
     phase: Phase,
+    redial: Redial,
+    /// When the link was last looked at for being stuck.
+    looked: Instant,
+    detour: Detour,
+    /// The call of a report on the network, until it is answered.
+    network_report: Option<u64>,
     /// Addresses of all metadata servers, as they told them last.
     servers: Vec<SocketAddr>,
     /// Numbers of replaced disks, as they told them since this start.
@@ -203,6 +212,10 @@ impl MdsLink {
             cs,
             disk: 0,
             phase: Phase::Starting,
+            redial: Redial::default(),
+            looked: Instant(0),
+            detour: Detour::default(),
+            network_report: None,
             servers,
             disks: None,
             topology_wanted: false,
@@ -370,7 +383,7 @@ impl MdsLink {
             Phase::Pause { until } => Some(*until),
             Phase::Connecting { since, .. } => Some(*since + CONNECT_MAX),
             Phase::Up { .. } => Some(match &self.outstanding {
-                Some(_) => self.ping_at().min(self.heard + ANSWER_PATIENCE),
+                Some(_) => self.ping_at().min(self.heard + ANSWER_PATIENCE).min(self.look_at()),
                 // Here too.
                 None if self.labelling => self.heartbeat_at,
                 None if self.put_off > 0 => self.ask_at,
@@ -410,9 +423,14 @@ impl CsCore {
         match self.mds.phase {
             Phase::Pause { until } if now.mono >= until => self.mds_connect(now, out),
             Phase::Connecting { since, .. } if now.mono >= since + CONNECT_MAX => {
+                self.mds.note_unreachable(now.mono);
                 self.mds_give_up(now, "no connection in time", out)
             }
-            Phase::Up { link } => self.mds_ask(now, link, out),
+            Phase::Up { link } => {
+                self.redial_mds(now, out);
+                self.report_network(now, link, out);
+                self.mds_ask(now, link, out);
+            }
             Phase::Starting | Phase::Pause { .. } | Phase::Connecting { .. } => {}
         }
     }
@@ -433,6 +451,7 @@ impl CsCore {
         if let Some((_, _, sent)) = self.mds.outstanding {
             let call_max = if planted!("cs_leaves_a_busy_leader") { ANSWER_PATIENCE } else { CALL_MAX };
             if now.mono >= self.mds.heard + ANSWER_PATIENCE || now.mono >= sent + call_max {
+                self.mds.note_silent(now.mono);
                 self.mds_give_up(now, "no answer in time", out);
             } else if now.mono >= self.mds.ping_at() {
                 self.mds.pinged = now.mono;
@@ -689,10 +708,16 @@ impl CsCore {
     }
 
     /// True when the link is the one to the metadata servers.
-    pub(super) fn mds_up(&mut self, now: Now, link: LinkId) -> bool {
+    pub(super) fn mds_up(&mut self, now: Now, link: LinkId, level: Level, out: &mut Effects) -> bool {
+        if let Some(addr) = self.mds.redial.take(link)
+            && !self.switch_mds_link(now, link, addr, out)
+        {
+            return true;
+        }
         if !self.mds.is_link(link) {
             return false;
         }
+        self.ask_for_relay(now, link, level, out);
         self.mds.phase = Phase::Up { link };
         self.mds.missed = 0;
         self.mds.registered = false;
@@ -704,8 +729,9 @@ impl CsCore {
     /// True when the link was the one to the metadata servers.
     pub(super) fn mds_down(&mut self, now: Now, link: LinkId, reason: &LinkError, out: &mut Effects) -> bool {
         if !self.mds.is_link(link) {
-            return false;
+            return self.mds.redial.take(link).is_some();
         }
+        self.mds.note_link_failed(now.mono);
         // A link that was reset says nothing against its leader, unlike one that fell silent.
         self.mds.leader = self.mds.addr.filter(|_| self.mds.registered);
         self.mds_pause(now, &reason.to_string(), out);
@@ -761,6 +787,15 @@ impl CsCore {
         self.mds.phase = Phase::Pause { until: now.mono.max(since + self.mds.backoff + jitter) };
         self.mds.hops = 0;
         self.mds.backoff = (self.mds.backoff * 2).min(BACKOFF[1]);
+        self.forget_mds_link(now, out);
+    }
+
+    /// Nothing that was asked over the link will be answered.
+    fn forget_mds_link(&mut self, now: Now, out: &mut Effects) {
+        self.stop_mds_redial(out);
+        self.mds.detour.link_ended(now.mono);
+        self.mds.network_report = None;
+        self.reporter.link_ended(now.mono);
         self.mds.registered = false;
         self.mds.outstanding = None;
         (self.mds.put_off, self.mds.ask_at) = (0, Instant(0));
@@ -790,6 +825,9 @@ impl CsCore {
         let hops = self.mds.hops + 1;
         self.mds_pause(now, REASON, out);
         self.mds.leader = leader;
+        if let Some(leader) = leader {
+            self.mds.detour.note_leader(leader);
+        }
         if leader.is_some() && hops <= HOPS_MAX {
             self.mds.hops = hops;
             self.mds.phase = Phase::Pause { until: now.mono };
@@ -803,7 +841,12 @@ impl CsCore {
             return false;
         }
         self.mds.heard = now.mono;
+        self.stop_mds_redial(out);
         let problem = match frame.kind {
+            FrameKind::MdsReply if frame.id == RELAY_ID => {
+                self.mds.detour.note_relayed();
+                None
+            }
             FrameKind::MdsPush => match cairn_wire::decode::<Push>("push", &frame.prefix) {
                 Ok(Push::OrdersWaiting) => {
                     self.mds.urgent = true;
@@ -817,6 +860,10 @@ impl CsCore {
                 Err(error) => Some(error.to_string()),
             },
             FrameKind::MdsReply => match cairn_wire::decode("metadata server reply", &frame.prefix) {
+                Ok(reply) if self.mds.network_report == Some(frame.id) => {
+                    self.on_network_answer(now, reply, out);
+                    None
+                }
                 Ok(reply) => {
                     // If it was refused, the next heartbeat will tell why.
                     if let Some((_, durable)) = self.mds.periodic_mark.take_if(|(id, _)| *id == frame.id)
@@ -864,6 +911,7 @@ impl CsCore {
                 }
                 self.admitted |= self.lineage.is_acknowledged();
                 self.mds.registered = true;
+                self.reporter.report_soon(now.mono);
                 self.mds.ever_registered = true;
                 self.mds.hops = 0;
                 self.mds.backoff = BACKOFF[0];

@@ -2,10 +2,11 @@
 
 use super::CsCore;
 use cairn_stdx::planted;
-use cairn_types::{BLOCK_SIZE, ChunkId, Duration, Epoch, Instant, Sequence};
+use cairn_types::{BLOCK_SIZE, ChunkId, Duration, Epoch, Instant, Level, Sequence};
 use cairn_wire::cs::CsRequest;
 use cairn_wire::data::{DataRequest, LINK_WINDOW};
 use cairn_wire::flow::{Ticket, Transfer, Window};
+use cairn_wire::reach::{ECHO_ID, Redial, RedialStep};
 use cairn_wire::{Effects, Frame, FrameKind, LinkId, NetEffect, Now};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -51,6 +52,9 @@ struct Peer {
     used: Instant,
     /// When it last answered anything.
     heard: Option<Instant>,
+    redial: Redial,
+    /// Its release answers pings.
+    knows_echo: bool,
 }
 
 /// All such links.
@@ -61,6 +65,7 @@ pub(super) struct Peers {
     /// Servers that were waited for in vain, and when; until a link to them comes up.
     silent: BTreeMap<SocketAddr, Instant>,
     looked: Instant,
+    watched: Instant,
 }
 
 impl Peers {
@@ -78,11 +83,20 @@ impl Peers {
         self.looked = now;
         let is_receiving = |(link, peer): (&LinkId, &mut Peer)| {
             let before = peer.seen.take();
-            let received = (!peer.calls.is_empty()).then(|| transfer(*link))??.received;
+            let counters = (!peer.calls.is_empty()).then(|| transfer(*link)).flatten();
+            let is_quiet = before.is_some_and(|before| peer.heard == before.1);
+            peer.redial.observe(now, counters.filter(|_| is_quiet));
+            let received = counters?.received;
             peer.seen = Some((received, peer.heard));
             before.filter(|before| received > before.0 && peer.heard == before.1).map(|_| peer.addr)
         };
         self.links.iter_mut().filter_map(is_receiving).collect()
+    }
+
+    /// When the links that owe answers are looked at next.
+    pub(super) fn wake_at(&self) -> Option<Instant> {
+        let is_owed = self.links.values().any(|peer| !peer.calls.is_empty());
+        is_owed.then_some(self.watched + LOOK_EVERY)
     }
 
     /// When the server last answered anything over its present link.
@@ -98,6 +112,27 @@ impl Peers {
 }
 
 impl Peer {
+    fn new(now: Instant, addr: SocketAddr) -> Self {
+        Self {
+            addr,
+            begun: now,
+            up: false,
+            next_id: 1,
+            calls: BTreeMap::new(),
+            window: Window::new(WINDOW_MIN, WINDOW_START),
+            tickets: BTreeMap::new(),
+            seen: None,
+            used: now,
+            heard: None,
+            redial: Redial::default(),
+            knows_echo: false,
+        }
+    }
+
+    fn stop_redial(&mut self, out: &mut Effects) {
+        out.net.extend(self.redial.reset().into_iter().map(|link| NetEffect::Close { link }));
+    }
+
     fn does_not_open(&self, now: Now) -> bool {
         !self.up && now.mono.saturating_since(self.begun) >= OPENS_WITHIN
     }
@@ -112,11 +147,8 @@ impl CsCore {
             return peer.up.then_some(*link);
         }
         let link = self.new_link();
-        let (begun, used) = (now.mono, now.mono);
-        let (calls, tickets, window) = (BTreeMap::new(), BTreeMap::new(), Window::new(WINDOW_MIN, WINDOW_START));
-        let peer = Peer { addr, begun, up: false, next_id: 1, calls, window, tickets, seen: None, used, heard: None };
         self.peers.by_addr.insert(addr, link);
-        self.peers.links.insert(link, peer);
+        self.peers.links.insert(link, Peer::new(now.mono, addr));
         out.net.push(NetEffect::Connect { link, addr });
         None
     }
@@ -158,9 +190,55 @@ impl CsCore {
         out.send(link, FrameKind::Data, id, prefix);
     }
 
-    pub(super) fn peer_up(&mut self, now: Now, link: LinkId, out: &mut Effects) {
+    /// Pings the links that owe answers, and opens second connections beside those that are stuck.
+    pub(super) fn watch_peers(&mut self, now: Now, out: &mut Effects) {
+        if now.mono < self.peers.watched + LOOK_EVERY {
+            return;
+        }
+        self.peers.watched = now.mono;
+        for (link, peer) in self.peers.links.iter_mut().filter(|(_, peer)| !peer.calls.is_empty()) {
+            match peer.redial.next_step(now.mono) {
+                Some(RedialStep::Ping) if peer.knows_echo => {
+                    let ping = CsRequest::Echo { padding: String::new() };
+                    out.send(*link, FrameKind::CsCall, ECHO_ID, cairn_wire::encode(&ping));
+                }
+                Some(RedialStep::Dial) => {
+                    let second = LinkId(self.next_link);
+                    self.next_link += 1;
+                    peer.redial.dialed(second, peer.addr);
+                    out.net.push(NetEffect::Connect { link: second, addr: peer.addr });
+                }
+                Some(RedialStep::Ping) | None => {}
+            }
+        }
+    }
+
+    /// The link beside which `second` was opened, if it is a second connection.
+    fn first_link_of(&mut self, second: LinkId) -> Option<LinkId> {
+        self.peers.links.iter_mut().find_map(|(link, peer)| peer.redial.take(second).map(|_| *link))
+    }
+
+    /// A second connection is up. It replaces the first, unless that has moved again.
+    fn switch_peer_link(&mut self, now: Now, first: LinkId, second: LinkId, out: &mut Effects) {
+        let peer = self.peers.links.get_mut(&first).expect("the second connection is this link's");
+        if !peer.redial.should_switch(now.mono) {
+            return out.net.push(NetEffect::Close { link: second });
+        }
+        peer.stop_redial(out);
+        out.net.push(NetEffect::Close { link: first });
+        let Peer { addr, redial, knows_echo, .. } = self.peers.links.remove(&first).expect("found above");
+        self.peers.by_addr.insert(addr, second);
+        self.peers.links.insert(second, Peer { up: true, redial, knows_echo, ..Peer::new(now.mono, addr) });
+        self.source_down(now, addr, "it stalled", true, out);
+    }
+
+    pub(super) fn peer_up(&mut self, now: Now, link: LinkId, level: Level, out: &mut Effects) {
+        if let Some(first) = self.first_link_of(link) {
+            return self.switch_peer_link(now, first, link, out);
+        }
         let Some(peer) = self.peers.links.get_mut(&link) else { return };
         peer.up = true;
+        peer.knows_echo = level >= cairn_wire::mds::network::LEVEL;
         peer.used = now.mono;
         let addr = peer.addr;
         self.peers.silent.remove(&addr);
@@ -168,7 +246,9 @@ impl CsCore {
     }
 
     pub(super) fn peer_down(&mut self, now: Now, link: LinkId, reason: &str, out: &mut Effects) {
-        let Some(peer) = self.peers.links.remove(&link) else { return };
+        self.first_link_of(link);
+        let Some(mut peer) = self.peers.links.remove(&link) else { return };
+        peer.stop_redial(out);
         self.peers.by_addr.remove(&peer.addr);
         if peer.does_not_open(now) {
             self.peers.silent.insert(peer.addr, now.mono);
@@ -179,6 +259,12 @@ impl CsCore {
     /// An answer of a peer. Anything that is no answer to what was asked ends the link.
     pub(super) fn peer_frame(&mut self, now: Now, link: LinkId, frame: Frame, out: &mut Effects) {
         let Some(peer) = self.peers.links.get_mut(&link) else { return };
+        if frame.id == ECHO_ID {
+            // Its bytes are no part of an answer.
+            peer.seen = None;
+            return;
+        }
+        peer.stop_redial(out);
         peer.used = now.mono;
         peer.heard = Some(now.mono);
         if let Some(ticket) = peer.tickets.remove(&frame.id) {
@@ -223,7 +309,7 @@ impl CsCore {
     pub(super) fn drop_peer(&mut self, now: Now, addr: SocketAddr, out: &mut Effects) {
         self.peers.silent.insert(addr, now.mono);
         if let Some(link) = self.peers.by_addr.remove(&addr) {
-            self.peers.links.remove(&link);
+            self.peers.links.remove(&link).expect("both maps name the same links").stop_redial(out);
             out.net.push(NetEffect::Close { link });
         }
     }

@@ -563,8 +563,10 @@ impl CsCore {
     /// would not do: a holder with an older map could still create the chunk there and write to it without this
     /// copy.
     fn sources_exhausted(&mut self, now: Now, chunk: ChunkId, out: &mut Effects) {
-        if self.rebuilds.jobs.get(&chunk).is_some_and(|job| job.order.sources.is_empty() && job.order.created) {
-            return self.refill(now, chunk, out);
+        match self.rebuilds.jobs.get(&chunk).filter(|job| job.order.sources.is_empty()) {
+            Some(job) if job.order.created => return self.refill(now, chunk, out),
+            Some(_) => return self.accept_own_copy(now, chunk, out),
+            None => {}
         }
         let version = self.store.chunk(chunk).map(|info| info.version);
         let is_new = self.copies.get(&chunk).is_some_and(|copy| copy.base.is_none());

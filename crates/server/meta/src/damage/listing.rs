@@ -80,7 +80,10 @@ fn loss_at<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, place: Place) -> O
     let (cause, ranges) = match chunks::chunk(tx, volume, index) {
         _ if stripes::health::is_group_lost(tx, fleet, upkeep, place) => (LossCause::Shards, Vec::new()),
         Some(chunk) if stripes::health::group_of(tx, volume, &chunk).is_some() => return None,
-        Some(chunk) if repair::is_given_up(fleet, &chunk) => (LossCause::Removed, vec![(index * size, size)]),
+        Some(chunk) if repair::is_given_up(fleet, &chunk) => {
+            older = losses::older_replica(tx, fleet, upkeep, &chunk);
+            (LossCause::Removed, vec![(index * size, size)])
+        }
         chunk => {
             let chunk = chunk.filter(|chunk| losses::holds(fleet, upkeep, chunk))?;
             let lost = losses::of(tx, upkeep, place, chunk.id).filter(|_| !planted!("lost_blocks_are_not_named"))?;

@@ -9,7 +9,7 @@ use crate::nodes::fleet::Fleet;
 use crate::nodes::lineage;
 use crate::redundancy::placement::PlacementRequest;
 use crate::redundancy::upkeep::Upkeep;
-use crate::redundancy::{damaged, probation, repair};
+use crate::redundancy::{damaged, probation, repair, unwritten};
 use crate::storage::keys;
 use crate::storage::kv::Kv;
 use crate::storage::record::{Chunk, ChunkState, Order, OrderKindRecord};
@@ -136,6 +136,11 @@ impl<K: Kv> DamageHandler<'_, K> {
     /// See [`cairn_wire::mds::damage::DamageRequest::AcceptOlder`].
     pub(super) fn accept_older(&mut self, place: Place) -> Answer {
         let chunk = chunks::chunk(self.tx, place.0, place.1);
+        if let Some(old) = &chunk
+            && let Some(cs) = older_replica(self.tx, self.fleet, self.upkeep, old)
+        {
+            return self.accept_older_replica(place, old, cs);
+        }
         let lost = chunk
             .as_ref()
             .and_then(|chunk| of(self.tx, self.upkeep, place, chunk.id))
@@ -159,6 +164,26 @@ impl<K: Kv> DamageHandler<'_, K> {
         Ok(MdsReply::Done)
     }
 
+    /// All current replicas of a chunk were removed, and the stale one on `cs` takes their place as it is.
+    fn accept_older_replica(&mut self, place: Place, old: &Chunk, cs: CsId) -> Answer {
+        if old.is_replicating() {
+            return Ok(MdsReply::Done);
+        }
+        self.store(
+            place,
+            &LostBlocks { chunk: old.id, older: Some(cs), is_older_accepted: true, ..Default::default() },
+        );
+        let what = health_events::what_is(self.tx, place.0);
+        let text = format!("the older replica on {cs} is accepted for chunk {} of {what}", place.1);
+        self.tx.event(Severity::Warning, "MDS-5014", text);
+        let mut new = old.clone();
+        new.bump();
+        new.stale.retain(|stale| stale.cs != cs);
+        new.replicas.push(Replica { cs, role: ReplicaRole::Rebuilding, since: new.version });
+        self.chunks().change_chunk(place.0, place.1, old, &mut new);
+        Ok(MdsReply::Done)
+    }
+
     /// The replica on `cs` is current again, so what was accepted of it is used up.
     pub(crate) fn note_rebuilt(&mut self, place: Place, chunk: ChunkId, cs: CsId) {
         if let Some(lost) = of(self.tx, self.upkeep, place, chunk).filter(|lost| lost.older == Some(cs)) {
@@ -173,7 +198,8 @@ impl<K: Kv> DamageHandler<'_, K> {
         let policy = leases::held_inode(self.tx, client, volume, epoch, true)?.policy;
         let old = chunks::chunk(self.tx, volume, index).filter(|_| !chunks::dropping(self.tx, volume).contains(&index));
         let Some(old) = old else { return Ok(MdsReply::Chunks(Vec::new())) };
-        if !repair::is_given_up(self.fleet, &old) || old.is_replicating() {
+        let has_successor = !unwritten::successors(self.tx, self.fleet, self.upkeep, &old).is_empty();
+        if !repair::is_given_up(self.fleet, &old) || old.is_replicating() || has_successor {
             return Ok(MdsReply::Chunks(vec![chunks::map_entry(self.fleet, volume, index, &old)]));
         }
         if config::on_hold(self.tx) {
@@ -238,4 +264,40 @@ pub(crate) fn is_repaired_in_place<K: Kv>(tx: &Tx<K>, place: Place, chunk: &Chun
 pub(crate) fn is_refilling<K: Kv>(tx: &Tx<K>, upkeep: &Upkeep, place: Place, chunk: &Chunk, cs: CsId) -> bool {
     chunk.replica(cs).is_some_and(|replica| replica.since == REFILLED)
         && of(tx, upkeep, place, chunk.id).is_some_and(|lost| lost.is_refilled)
+}
+
+/// The server with the newest stale replica that can be reached, of a chunk whose current ones were all removed.
+pub(super) fn older_replica<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk) -> Option<CsId> {
+    let is_lost = repair::is_given_up(fleet, chunk) && unwritten::successors(tx, fleet, upkeep, chunk).is_empty();
+    if tx.level() < cairn_wire::mds::network::LEVEL || !is_lost {
+        return None;
+    }
+    // The list is in the order in which they left the set. One whose resync has failed had left it before.
+    let usable = chunk.stale.iter().filter(|stale| !stale.deleting && repair::standing(fleet, stale.cs).answers());
+    usable.max_by_key(|stale| !stale.failed).map(|stale| stale.cs)
+}
+
+/// True when an operator has accepted the replica on `cs` in place of current ones that were all removed.
+pub(crate) fn is_accepted<K: Kv>(
+    tx: &Tx<K>,
+    fleet: &Fleet,
+    upkeep: &Upkeep,
+    place: Place,
+    chunk: &Chunk,
+    cs: CsId,
+) -> bool {
+    let is_named = |lost: LostBlocks| lost.is_older_accepted && lost.older == Some(cs) && lost.runs.is_empty();
+    repair::is_given_up(fleet, chunk) && of(tx, upkeep, place, chunk.id).is_some_and(is_named)
+}
+
+/// True when the replica that is being made on `cs` is copied from no other.
+pub(crate) fn needs_no_source<K: Kv>(
+    tx: &Tx<K>,
+    fleet: &Fleet,
+    upkeep: &Upkeep,
+    place: Place,
+    chunk: &Chunk,
+    cs: CsId,
+) -> bool {
+    is_refilling(tx, upkeep, place, chunk, cs) || is_accepted(tx, fleet, upkeep, place, chunk, cs)
 }

@@ -20,6 +20,7 @@ impl<K: Kv> DamageHandler<'_, K> {
             return Err(MdsError::Unavailable(format!("{cs} still counts as running")));
         }
         lineage::forget_starts(self.tx, cs);
+        crate::redundancy::unwritten::note_salvaged(self.tx, cs);
         let (page, end) = (limit!(1024, 2), keys::after(&keys::server(keys::REPLICA, cs)));
         let rows = self.tx.kv().scan(&keys::replica(cs, from.0, from.1), &end, page);
         let places: Vec<Place> =

@@ -57,6 +57,11 @@ pub(crate) fn note_writer_gone<K: Kv>(tx: &mut Tx<K>, fleet: &Fleet, upkeep: &Up
     }
 }
 
+/// True from then until a holder has compared the replicas.
+pub(crate) fn is_uncompared<K: Kv>(tx: &Tx<K>, volume: VolumeId) -> bool {
+    tx.kv().get(&keys::one(keys::UNCOMPARED, volume.0)).is_some()
+}
+
 /// The replicas of a volume were compared, or it is gone.
 pub(crate) fn note_compared<K: Kv>(tx: &mut Tx<K>, fleet: &Fleet, upkeep: &Upkeep, volume: VolumeId) {
     let key = keys::one(keys::UNCOMPARED, volume.0);

@@ -13,7 +13,7 @@ use crate::storage::kv::Kv;
 use crate::storage::record::{SessionState, Standing};
 use crate::stripes;
 use crate::tx::Tx;
-use cairn_types::{ClusterId, CsId, InodeId};
+use cairn_types::{ClientId, ClusterId, CsId, HostId, InodeId, VolumeId};
 use cairn_wire::mds::{ChunkCounts, ClusterHealth, ClusterStat, CsInfo, CsState, MdsReply, SessionInfo};
 use std::collections::BTreeMap;
 
@@ -33,6 +33,32 @@ impl<K: Kv> Meta<K> {
             leases: session.leases,
         })
         .collect()
+    }
+
+    /// The host of a session that has not ended: its id and its name.
+    pub fn session_host(&self, client: ClientId) -> Option<(HostId, &str)> {
+        let session = self.sessions.get(&client).filter(|session| session.state == SessionState::Live)?;
+        Some((session.host, &session.host_name))
+    }
+
+    /// What the client of a session is, for people.
+    pub fn session_purpose(&self, client: ClientId) -> Option<&str> {
+        self.sessions.get(&client).map(|session| session.purpose.as_str())
+    }
+
+    /// True during the hold after a recovery of the metadata.
+    pub fn is_on_hold(&self) -> bool {
+        crate::config::on_hold(&self.tx)
+    }
+
+    /// The volume, file or pack that a data volume belongs to, for people.
+    pub fn describe_volume(&self, volume: VolumeId) -> String {
+        super::health_events::what_is(&self.tx, volume)
+    }
+
+    /// Rises with each change of the servers' addresses and states.
+    pub fn topology_revision(&self) -> u64 {
+        self.tx.globals.topology_revision
     }
 
     /// The chunk servers, removed ones included.

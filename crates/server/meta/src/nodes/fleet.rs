@@ -3,6 +3,7 @@
 use crate::command::{MetaEffect, Recipient};
 use crate::redundancy::placement::{Domains, Slot};
 use crate::redundancy::probation::Probation;
+use crate::redundancy::reach::Reach;
 use crate::storage::kv::Kv;
 use crate::storage::record::Server;
 use crate::tx::Tx;
@@ -22,6 +23,19 @@ pub(crate) struct Fleet {
     /// What placement sees of the servers; rebuilt from `servers` when one of them changed.
     pub slots: OnceCell<Vec<Slot>>,
     pub probation: Probation,
+    pub reach: Reach,
+}
+
+impl Fleet {
+    /// True for a server that gets no replica which nothing waits for.
+    pub fn is_avoided(&self, cs: CsId) -> bool {
+        self.probation.has(cs) || self.reach.has(cs)
+    }
+
+    /// All such servers.
+    pub fn avoided(&self) -> impl Iterator<Item = CsId> + '_ {
+        self.probation.servers().chain(self.reach.servers())
+    }
 }
 
 /// The topology changed: everyone may want to know.

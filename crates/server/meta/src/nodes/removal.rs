@@ -8,7 +8,7 @@ use crate::nodes::fleet::{self, Fleet};
 use crate::nodes::{lineage, servers};
 use crate::redundancy::placement::{self, PlacementRequest};
 use crate::redundancy::upkeep::Upkeep;
-use crate::redundancy::{background, damaged, repair};
+use crate::redundancy::{background, damaged, repair, unwritten};
 use crate::state::decode_record;
 use crate::storage::keys;
 use crate::storage::kv::Kv;
@@ -419,7 +419,8 @@ fn fate_without<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, chunk: &Chunk
         // It may have what is damaged in all that are there. One that is being made of them has nothing else; but
         // one that left the set may have been complete, and the others were damaged since.
         let is_old = chunk.has_stale(cs) || (chunk.replica(cs).is_some() && !chunk.anew.contains(&cs));
-        let is_needed = is_old && damaged::is_torn(fleet, upkeep, chunk);
+        let is_only_successor = unwritten::successors(tx, fleet, upkeep, chunk) == [cs];
+        let is_needed = is_only_successor || (is_old && damaged::is_torn(fleet, upkeep, chunk));
         return if is_needed { Fate::Unreachable } else { Fate::Kept };
     }
     if others.peek().is_none() {

@@ -11,7 +11,7 @@ use crate::nodes::fleet::{self, Fleet};
 use crate::nodes::servers;
 use crate::nodes::sessions::session_clear_step;
 use crate::redundancy::placement::Domains;
-use crate::redundancy::{queue, repair};
+use crate::redundancy::{queue, reach, repair, unwritten};
 use crate::state::{Meta, decode_record};
 use crate::storage::keys;
 use crate::storage::kv::Kv;
@@ -92,6 +92,8 @@ impl<K: Kv> Meta<K> {
         self.tx.changed();
         self.redundancy().update_brake();
         self.probation().tick();
+        reach::tick(&mut self.tx, &mut self.fleet);
+        crate::clock_steps::tick(&mut self.tx);
         self.session_handler().clear_sessions();
         self.layers().clear_abandoned();
         self.sweeps().run_sweeps(if budget.is_held { 0 } else { chunks });
@@ -187,7 +189,10 @@ impl<K: Kv> SweepHandler<'_, K> {
         }
         match copies.last() {
             Some((last, _)) if copies.len() == limit => self.tx.put_record(key, &ChunkId(keys::number(last, 5))),
-            _ => self.tx.delete(key),
+            _ => {
+                self.tx.delete(key);
+                unwritten::end_sweep(self.tx, cs);
+            }
         }
         copies.len()
     }
@@ -198,6 +203,7 @@ impl<K: Kv> SweepHandler<'_, K> {
             return;
         }
         let mut new = old.clone();
+        unwritten::sweep(self.tx, &mut new, cs);
         if self.fleet.servers[&cs].dropped {
             // Its copies are no more. The last current one stays in the record: it is what is missing.
             new.stale.retain(|stale| stale.cs != cs);

@@ -137,7 +137,7 @@ impl Home {
             coming(cs).is_some_and(|count| fits(count) && can_grow(count))
         };
         let slots = servers::slots(tx, fleet).iter().filter(|slot| self.has(fleet, slot.cs) && has_space(slot.cs));
-        let slots = slots.filter(|slot| !fleet.probation.has(slot.cs));
+        let slots = slots.filter(|slot| !fleet.is_avoided(slot.cs));
         let request = PlacementRequest { count: 1, strict_tier: true, ..*request };
         placement::choose(&request, &slots.copied().collect::<Vec<_>>()).pop()
     }

@@ -22,6 +22,15 @@ pub(crate) fn is_kept<K: Kv>(tx: &Tx<K>, upkeep: &Upkeep, chunk: &Chunk, cs: CsI
     tx.level() >= LEVEL && has_own_data && !planted!("failed_resync_deletes_the_copy")
 }
 
+/// The stale replica on `cs` was never complete, so `damage accept-older` offers any other first.
+pub(crate) fn offer_last<K: Kv>(tx: &Tx<K>, chunk: &mut Chunk, cs: CsId) {
+    let position = chunk.stale.iter().position(|stale| stale.cs == cs);
+    if let Some(position) = position.filter(|position| *position > 0 && tx.level() >= LEVEL) {
+        chunk.stale[position].failed = true;
+        chunk.stale[..=position].rotate_right(1);
+    }
+}
+
 /// The stale replica on `cs` is resynchronized again only if no other server can take the chunk.
 pub(crate) fn try_others_first(chunk: &mut Chunk, cs: CsId) {
     for stale in chunk.stale.iter_mut().filter(|stale| stale.cs == cs) {

@@ -16,7 +16,7 @@ use crate::storage::record::{Chunk, Inode, Order, OrderKindRecord};
 use crate::tx::Tx;
 use crate::volume::chunks;
 use cairn_types::{ChunkId, CsId, InodeId};
-use cairn_wire::mds::{CsOrder, ReplicaRole};
+use cairn_wire::mds::CsOrder;
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -186,10 +186,12 @@ fn rebuild_order<K: Kv>(
     sources.sort_by_key(|(cs, server)| {
         let place = &server.location;
         let near = [place.host == home.host, place.rack == home.rack, place.room == home.room, place.site == home.site];
-        (damaged::is_marked(upkeep, chunk, *cs), near.map(|same| !same), server.stats.queue_depth, *cs)
+        let is_doubtful = (damaged::is_marked(upkeep, chunk, *cs), fleet.reach.has(*cs));
+        (is_doubtful, near.map(|same| !same), server.stats.queue_depth, *cs)
     });
     let is_refilling = losses::is_refilling(tx, upkeep, (order.volume, order.index), chunk, cs);
-    if is_refilling {
+    let is_accepted = losses::is_accepted(tx, fleet, upkeep, (order.volume, order.index), chunk, cs);
+    if is_refilling || is_accepted {
         sources.clear();
     } else if sources.is_empty() || witness::is_lacking(tx, fleet, upkeep, chunk) {
         return None;
@@ -199,8 +201,7 @@ fn rebuild_order<K: Kv>(
         volume: order.volume,
         block_count: u32::try_from(inode.policy.chunk_size() / cairn_types::BLOCK_SIZE_U64).expect("256 MiB at most"),
         sources: sources.into_iter().map(|(cs, server)| (cs, server.addr)).collect(),
-        created: is_refilling
-            || chunk.replicas.iter().any(|r| r.role == ReplicaRole::Current && chunk.holders.contains(&r.cs)),
+        created: !is_accepted && (is_refilling || chunk.currents().any(|cs| chunk.holders.contains(&cs))),
         priority: priority_of(repair::evaluate(tx, fleet, upkeep, chunk).0),
     })
 }

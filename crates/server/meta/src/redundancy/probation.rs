@@ -11,7 +11,7 @@ use crate::nodes::fleet::{self, Fleet};
 use crate::nodes::servers;
 use crate::redundancy::placement::{self, PlacementRequest};
 use crate::redundancy::repair::{self, PRIORITY_MOVE, SECOND_NS};
-use crate::redundancy::{background, damaged};
+use crate::redundancy::{background, damaged, reach};
 use crate::storage::keys;
 use crate::storage::kv::Kv;
 use crate::storage::record::{Chunk, Policy, Standing};
@@ -119,6 +119,15 @@ impl<K: Kv> ProbationHandler<'_, K> {
         }
     }
 
+    /// A server has not answered the holder of a volume.
+    pub(crate) fn note_unreachable(&mut self, cs: CsId) {
+        // A server does not flap because the path to it is cut.
+        if !self.fleet.reach.is_named(cs) {
+            self.note_failure(cs);
+        }
+        reach::note_failure(self.tx, self.fleet, cs);
+    }
+
     /// Begins or extends the probation that the points of a server call for.
     fn judge(&mut self, cs: CsId, mut conduct: Conduct, why: impl FnOnce(&Self) -> String) {
         let before = self.fleet.probation.flags(cs);
@@ -184,6 +193,12 @@ impl<K: Kv> ProbationHandler<'_, K> {
         if !self.note_slowness(client, cs, ("writes", lag_ms)) {
             return Ok(MdsReply::Done);
         }
+        self.replace_from(cs, (volume, index), &policy);
+        Ok(MdsReply::Done)
+    }
+
+    /// Relieves some chunks of a volume of their replicas on `cs`, from this one on.
+    pub(crate) fn replace_from(&mut self, cs: CsId, (volume, index): (VolumeId, u64), policy: &Policy) {
         let (first, end) = (keys::replica(cs, volume, 0), keys::replica(cs, VolumeId(volume.0 + 1), 0));
         let (from, count_max) = (keys::replica(cs, volume, index), limit!(512, 2));
         let mut rows = self.tx.kv().scan(&from, &end, count_max);
@@ -193,10 +208,9 @@ impl<K: Kv> ProbationHandler<'_, K> {
                 && self.tx.globals.brake.is_none()
                 && !chunks::dropping(self.tx, volume).contains(&index)
             {
-                self.replace(cs, (volume, index), &policy);
+                self.replace(cs, (volume, index), policy);
             }
         }
-        Ok(MdsReply::Done)
     }
 
     /// Relieves a chunk of its replica on a slow server, if it lacks no other and a server can take a new one. The
@@ -213,7 +227,7 @@ impl<K: Kv> ProbationHandler<'_, K> {
             return;
         }
         let Some(spare) = spare_for(self.tx, self.fleet, &old, slow, &others, policy) else { return };
-        let prompt_count = others.iter().filter(|cs| !self.fleet.probation.has(**cs)).count();
+        let prompt_count = others.iter().filter(|cs| !self.fleet.is_avoided(**cs)).count();
         if role == ReplicaRole::Rebuilding || prompt_count >= usize::from(old.minimum).max(2) {
             let mut new = old.clone();
             new.bump();
@@ -252,7 +266,7 @@ pub(crate) fn spare_for<K: Kv>(
     members: &[CsId],
     policy: &Policy,
 ) -> Option<CsId> {
-    let excluded: Vec<CsId> = fleet.probation.servers().chain(stripes::health::barred_for(tx, fleet, chunk)).collect();
+    let excluded: Vec<CsId> = fleet.avoided().chain(stripes::health::barred_for(tx, fleet, chunk)).collect();
     let (tier, usual) = (fleet.servers[&slow].tier, chunks::wish(tx, chunk.id, policy, false));
     let request = PlacementRequest { count: 1, tier, strict_tier: true, strict_domain: true, members, ..usual };
     placement::choose(&PlacementRequest { excluded: &excluded, ..request }, servers::slots(tx, fleet)).pop()
@@ -260,10 +274,10 @@ pub(crate) fn spare_for<K: Kv>(
 
 /// As [`placement::choose`]. A server on probation is chosen only if no other keeps the tier and the failure domains.
 pub(crate) fn choose<K: Kv>(tx: &Tx<K>, fleet: &Fleet, request: &PlacementRequest<'_>) -> Vec<CsId> {
-    if fleet.probation.servers().next().is_none() {
+    if fleet.avoided().next().is_none() {
         return placement::choose(request, servers::slots(tx, fleet));
     }
-    let excluded: Vec<CsId> = fleet.probation.servers().chain(request.excluded.iter().copied()).collect();
+    let excluded: Vec<CsId> = fleet.avoided().chain(request.excluded.iter().copied()).collect();
     let preferred = PlacementRequest { excluded: &excluded, strict_tier: true, strict_domain: true, ..*request };
     let mut chosen = placement::choose(&preferred, servers::slots(tx, fleet));
     let members = [request.members, &chosen].concat();

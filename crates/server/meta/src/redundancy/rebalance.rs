@@ -233,7 +233,7 @@ pub(crate) fn balance_slack<K: Kv>(tx: &Tx<K>) -> u64 {
 /// The servers that take part, with how full they are.
 fn filled_servers(fleet: &Fleet) -> impl Iterator<Item = (u64, CsId, u8)> {
     let part = fleet.servers.iter().filter(|(_, server)| server.standing() == Standing::Good);
-    part.filter(|(cs, server)| server.stats.capacity > 0 && !fleet.probation.has(**cs))
+    part.filter(|(cs, server)| server.stats.capacity > 0 && !fleet.is_avoided(**cs))
         .map(|(cs, server)| (filled(&server.stats), *cs, server.tier))
 }
 
@@ -306,7 +306,7 @@ pub(crate) fn other_place<K: Kv>(
     let home = Home::of_chunk(tx, sessions, chunk)
         .filter(|home| home.kept(tx, fleet, &chunk.servers().collect::<Vec<_>>()) == Some(source));
     let is_allowed =
-        |cs: &CsId| !barred.contains(cs) && !fleet.probation.has(*cs) && home.is_none_or(|home| home.has(fleet, *cs));
+        |cs: &CsId| !barred.contains(cs) && !fleet.is_avoided(*cs) && home.is_none_or(|home| home.has(fleet, *cs));
     let place = candidates.iter().map(|(_, cs)| *cs).filter(is_allowed).find(|target| {
         let server = &fleet.servers[target];
         let coming = size.saturating_mul(u64::from(server.rebuilding) + 1);

@@ -116,7 +116,7 @@ impl<K: Kv> RedundancyHandler<'_, K> {
             chunk.servers().chain(stripes::health::barred_for(self.tx, self.fleet, chunk)).chain(too_full).collect();
         let moves_max = self.tx.config(MOVES).max(1);
         let is_busy =
-            |cs: &&CsId| u64::from(self.fleet.servers[*cs].rebuilding) >= moves_max || self.fleet.probation.has(**cs);
+            |cs: &&CsId| u64::from(self.fleet.servers[*cs].rebuilding) >= moves_max || self.fleet.is_avoided(**cs);
         let unavailable: Vec<CsId> = self.fleet.servers.keys().filter(is_busy).chain(&holders).copied().collect();
         let target = |excluded: &[CsId]| {
             misplaced.iter().find_map(|source| {

@@ -16,7 +16,8 @@ use crate::nodes::sessions::Sessions;
 use crate::redundancy::locality::Home;
 use crate::redundancy::placement::{self, PlacementRequest};
 use crate::redundancy::upkeep::Upkeep;
-use crate::redundancy::{damaged, old_copies, out_of_space, probation, queue, rebalance, relocate, reserve};
+use crate::redundancy::{damaged, old_copies, out_of_space, probation, queue, reach, rebalance, relocate};
+use crate::redundancy::{reserve, unwritten};
 use crate::state::short;
 use crate::storage::keys;
 use crate::storage::kv::Kv;
@@ -135,17 +136,26 @@ impl<K: Kv> RedundancyHandler<'_, K> {
         let mut lost: Vec<CsId> = being_made.map(|replica| replica.cs).collect();
         let census = self::census(self.tx, self.fleet, &self.upkeep, chunk);
         if census.online == 0 {
+            if unwritten::take_over(self.tx, self.sessions, self.fleet, &self.upkeep, place.0, chunk) {
+                return 0;
+            }
             let count = lost.len();
             lost.retain(|cs| {
-                !losses::is_refilling(self.tx, &self.upkeep, place, chunk, *cs)
+                !losses::needs_no_source(self.tx, self.fleet, &self.upkeep, place, chunk, *cs)
                     || is_lost(self.tx, self.fleet, &self.upkeep, chunk, *cs)
             });
-            if count > 0 && lost.is_empty() {
+            let awaits_successor = !unwritten::successors(self.tx, self.fleet, &self.upkeep, chunk).is_empty();
+            if (count > 0 || awaits_successor) && lost.is_empty() {
                 return RETRY_WAIT_NS;
             }
             chunk.bump();
             // They would hold places that others need, for ever; what they have stays, and is freshened one day.
-            lost.into_iter().for_each(|cs| chunk.take_out(cs, false));
+            for cs in lost {
+                chunk.take_out(cs, false);
+                if chunk.anew.contains(&cs) {
+                    old_copies::offer_last(self.tx, chunk, cs);
+                }
+            }
             return RETRY_WAIT_NS;
         }
         lost.retain(|cs| is_lost(self.tx, self.fleet, &self.upkeep, chunk, *cs));
@@ -223,15 +233,29 @@ impl<K: Kv> RedundancyHandler<'_, K> {
             if has_source && is_kept {
                 old_copies::try_others_first(&mut new, cs);
             }
+            let is_damage = old.servers().any(|other| damaged::is_marked(&self.upkeep, &old, other));
+            let was_accepted = losses::is_accepted(self.tx, self.fleet, &self.upkeep, (volume, index), &old, cs);
+            if !has_source && (was_accepted || old.anew.contains(&cs)) {
+                old_copies::offer_last(self.tx, &mut new, cs);
+            }
+            let has_good_source = has_source && old.currents().any(|source| !self.fleet.reach.has(source));
+            if has_good_source && !is_damage && !out_of_space::is_tight(self.fleet, cs, &inode.policy) {
+                reach::note_failure(self.tx, self.fleet, cs);
+            }
             old_copies::tell_if_deleted(self.tx, &self.upkeep, &old, &new, cs);
         } else {
             let replica = new.replicas.iter_mut().find(|replica| replica.cs == cs).expect("found above");
             *replica = Replica { cs, role: ReplicaRole::Current, since: done.version };
             new.is_held_by(cs);
             witness::tell_of_rebuild(self.tx, self.fleet, &self.upkeep, volume, &old);
+            let is_accepted = losses::is_accepted(self.tx, self.fleet, &self.upkeep, (volume, index), &old, cs);
             self.damage().note_rebuilt((volume, index), old.id, cs);
             let is_refilled = losses::is_refilling(self.tx, &self.upkeep, (volume, index), &old, cs);
-            if is_refilled && is_given_up(self.fleet, &old) {
+            if is_accepted {
+                // Another old replica may have writes that this one lacks, and a resync would not undo them.
+                new.stale.iter_mut().for_each(|stale| stale.deleting = true);
+            }
+            if is_accepted || (is_refilled && is_given_up(self.fleet, &old)) {
                 new.replicas.retain(|replica| old.currents().all(|removed| removed != replica.cs));
                 new.holders.retain(|holder| *holder == cs);
             }
@@ -362,7 +386,9 @@ pub(crate) fn evaluate<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Upkeep, chunk:
         true => damaged::next_covered(tx, fleet, upkeep, chunk, 1).is_some(),
         false => census.staying >= normal && (census.departing > 0 || census.staying > normal),
     };
-    let work = if census.online == 0 {
+    let work = if census.online == 0 && !unwritten::successors(tx, fleet, upkeep, chunk).is_empty() {
+        Some(PRIORITY_BLOCKED)
+    } else if census.online == 0 {
         // Nothing to copy from; the sweep after a server's return looks again. Copies that were being made end, and
         // what nobody will ever complete does not hold up a drain.
         let ends = census.silent == 0 && census.rebuilding + census.rebuilding_lost > 0;
@@ -448,7 +474,11 @@ pub(crate) fn targets<K: Kv>(
     let slots = servers::slots(tx, fleet);
     let domain = |cs: CsId| placement::domain_of(slots, cs, policy.domain as usize);
     let is_busy = |cs: &CsId| fleet.servers[cs].rebuilding >= busy_at;
-    let barred = stripes::health::barred_for(tx, fleet, chunk);
+    let mut barred = stripes::health::barred_for(tx, fleet, chunk);
+    let mut unreachable = reach::barred(tx, fleet, chunk);
+    // Writes wait anyway, so only a server that could not copy the chunk is passed over.
+    unreachable.retain(|cs| priority != PRIORITY_BLOCKED || fleet.reach.is_faulty(*cs));
+    barred.extend(&unreachable);
     let may_return = |cs: CsId, members: &[CsId]| {
         let conflict = strict && members.iter().any(|member| domain(*member) == domain(cs));
         !conflict && standing(fleet, cs) == Standing::Good && !barred.contains(&cs)
@@ -482,7 +512,11 @@ pub(crate) fn targets<K: Kv>(
     if targets.len() == missing || busy {
         return (targets, RETRY_BUSY_NS);
     }
-    let may_come = |cs: CsId| standing(fleet, cs) == Standing::Silent && !is_shunned(cs);
+    let is_away = |cs: CsId| match standing(fleet, cs) {
+        Standing::Good => unreachable.contains(&cs) && fleet.reach.is_expected_back(cs),
+        standing => standing == Standing::Silent,
+    };
+    let may_come = |cs: CsId| is_away(cs) && !is_shunned(cs);
     let is_awaited = chunk.stale.iter().any(|stale| !stale.deleting && may_come(stale.cs));
     if tx.globals.brake.is_some() || (is_awaited && priority != PRIORITY_BLOCKED) {
         return (targets, RETRY_WAIT_NS);
@@ -543,6 +577,10 @@ pub(crate) fn why_no_copy<K: Kv>(
     }
     let (targets, retry_ns) = self::targets(tx, fleet, upkeep, &chunk, &policy, missing);
     (targets.is_empty() && retry_ns == RETRY_NO_TARGET_NS).then(|| {
+        if let Some(cs) = reach::barred(tx, fleet, &chunk).into_iter().find(|cs| chunk.replica(*cs).is_none()) {
+            let what = health_events::what_is(tx, volume);
+            return format!("{what}: {cs} has failed or does not pass its probes, and no other server can take a copy");
+        }
         let wish = chunks::wish(tx, chunk.id, &policy, true);
         let why = reserve::explain(tx, fleet, &wish, normal, normal.saturating_sub(missing));
         format!("{}: {why}", health_events::what_is(tx, volume))
@@ -550,8 +588,8 @@ pub(crate) fn why_no_copy<K: Kv>(
 }
 
 /// Takes out the current replicas beyond the normal number: those on departing servers first, then those that share
-/// a domain, then those on another tier, on silent servers, on those on probation and on the fullest. Does
-/// nothing until enough others are current.
+/// a domain, then those on another tier, on silent or unreachable servers, on those on probation and on the fullest.
+/// Does nothing until enough others are current.
 fn drop_surplus<K: Kv>(
     tx: &Tx<K>,
     sessions: &Sessions,
@@ -615,6 +653,7 @@ pub(crate) fn least_wanted<K: Kv>(
     let slots = servers::slots(tx, fleet);
     let domain = |cs: CsId| placement::domain_of(slots, cs, level);
     let local = Home::of_chunk(tx, sessions, chunk).and_then(|home| home.kept(tx, fleet, kept));
+    let unreachable = reach::barred(tx, fleet, chunk);
     let rank = |cs: &CsId| {
         let shares = kept.iter().any(|other| other != cs && domain(*other) == domain(*cs));
         let server = &fleet.servers[cs];
@@ -624,7 +663,7 @@ pub(crate) fn least_wanted<K: Kv>(
         (
             shares,
             standing(fleet, *cs) == Standing::Silent,
-            fleet.probation.has(*cs),
+            (unreachable.contains(cs), fleet.probation.has(*cs)),
             relocate::is_off_tier(tx, fleet, *cs, policy),
             Some(*cs) != local,
             fill / slack,

@@ -169,6 +169,14 @@ pub const JOINED: u8 = b'@';
 pub const WRITER: u8 = b'&';
 /// Root of a deleted snapshot that still has rows: snapshot.
 pub const DELETED_SNAPSHOT: u8 = b'[';
+/// Failures of a chunk server as a target, and its wait: its id.
+pub const BACKOFF: u8 = b'0';
+/// The chunk servers whose probes fail: one record.
+pub const FAILING_PATHS: u8 = b'6';
+/// Salvaged chunk server whose sweep has not ended: chunk server.
+pub const SALVAGED: u8 = b'7';
+/// The wall time that is believed: one record.
+pub const CLOCK_ANCHOR: u8 = b'{';
 
 /// A snapshot by its name.
 pub fn snapshot(volume: VolumeId, name: &str) -> Vec<u8> {

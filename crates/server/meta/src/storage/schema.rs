@@ -2,6 +2,7 @@
 
 use super::record::{Balance, Chunk, Damage, Dentry, Globals, Inode, Order, Server, Session};
 use super::versioned::{Cut, DataRole, Draft, Job, Layer, Sealed, ServiceValue, StripeGroup, VolumeExtras};
+use crate::clock_steps::ClockAnchor;
 use crate::damage::losses::LostBlocks;
 use crate::directory_quotas::{Charge, Quota, QuotaId};
 use crate::directory_snapshots::{Attempt, Saved};
@@ -11,6 +12,7 @@ use crate::nodes::{lineage::Known, removal::Survey};
 use crate::packs::{Pack, PackSums};
 use crate::redundancy::out_of_space::Usage;
 use crate::redundancy::probation::Conduct;
+use crate::redundancy::reach::{Backoff, FailingPaths};
 use crate::volume::exclusion::Exclusion;
 use cairn_types::{ChunkId, ChunkVersion, ClientId, InodeId, LayerId, MdsId, VolumeId};
 use cairn_wire::mds::catalog::Settings;
@@ -109,4 +111,7 @@ records! {
     Saved,
     // The root and the original of a saved inode.
     (InodeId, InodeId),
+    Backoff,
+    ClockAnchor,
+    FailingPaths,
 }

@@ -17,7 +17,7 @@ use crate::redundancy::background::step_chunks;
 use crate::redundancy::locality::Home;
 use crate::redundancy::placement::PlacementRequest;
 use crate::redundancy::repair::{self, RETRY_WAIT_NS};
-use crate::redundancy::reserve;
+use crate::redundancy::{reach, reserve, unwritten};
 use crate::state::decode_record;
 use crate::storage::keys;
 use crate::storage::kv::Kv;
@@ -137,15 +137,22 @@ impl<K: Kv> ChunkHandler<'_, K> {
         let Some(id) = old.or(new.as_deref()).map(|chunk| chunk.id) else { return };
         let new = new.map(|chunk| {
             check_change(old, chunk);
+            if self.tx.level() >= cairn_wire::mds::network::LEVEL {
+                chunk.forget_deleted_holders();
+            }
             chunk.note_anew(old);
             chunk.note_gathered();
             let (state, work) = repair::evaluate(self.tx, self.fleet, self.upkeep, chunk);
             chunk.state = state;
+            let is_replaceable = || {
+                repair::is_given_up(self.fleet, chunk)
+                    && !unwritten::successors(self.tx, self.fleet, self.upkeep, chunk).is_empty()
+            };
             chunk.queued = match (work, chunk.queued) {
                 (None, _) => None,
                 (Some(priority), Some(queued)) if queued.0 == priority => Some(queued),
                 // Nothing is lost by waiting for the one server that has it all: its last words may be on their way.
-                (Some(priority), _) if state == ChunkState::Offline => {
+                (Some(priority), _) if state == ChunkState::Offline && !is_replaceable() => {
                     Some((priority, self.tx.globals.clock_ns + RETRY_WAIT_NS))
                 }
                 (Some(priority), _) => Some((priority, self.tx.globals.clock_ns)),
@@ -415,9 +422,15 @@ impl<K: Kv> VolumeHandler<'_, K> {
         let others = PlacementRequest { count: wish.count - chosen.len(), members: local.as_slice(), ..wish };
         chosen.extend(crate::redundancy::probation::choose(self.tx, &self.fleet, &others));
         let needed = policy.minimum as usize;
+        // A chunk at its minimum is better than a writer that stalls.
+        let barred = reach::barred_for_holder(&self.fleet, Some(client));
+        if chosen.iter().filter(|cs| !barred.contains(cs)).count() >= needed.max(2) {
+            chosen.retain(|cs| !barred.contains(cs));
+        }
         if let Some(index) = reserved.filter(|_| chosen.len() < wish.count) {
             let anywhere = reserve::place(self.tx, &self.sessions, &self.fleet, &wish, volume, index);
-            if anywhere.len() > chosen.len() {
+            let usable = anywhere.iter().filter(|cs| chosen.len() < needed || !barred.contains(cs));
+            if usable.count() > chosen.len() {
                 chosen = anywhere;
             }
         }
@@ -464,6 +477,7 @@ impl<K: Kv> VolumeHandler<'_, K> {
 
 /// A chunk as clients and chunk servers see it.
 pub(crate) fn map_entry(fleet: &Fleet, volume: VolumeId, index: u64, chunk: &Chunk) -> ChunkEntry {
+    let servers = chunk.replicas.iter().map(|replica| replica.cs).chain(chunk.unwritten());
     ChunkEntry {
         index,
         chunk: chunk.id,
@@ -471,7 +485,7 @@ pub(crate) fn map_entry(fleet: &Fleet, volume: VolumeId, index: u64, chunk: &Chu
         version: chunk.version,
         minimum: chunk.minimum,
         replicas: chunk.replicas.clone(),
-        disks: chunk.replicas.iter().map(|replica| disk(fleet, replica.cs)).collect(),
+        disks: servers.map(|cs| disk(fleet, cs)).collect(),
     }
 }
 

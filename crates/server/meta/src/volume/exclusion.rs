@@ -13,8 +13,8 @@ use crate::command::Answer;
 use crate::damage::witness::{self, Testimony};
 use crate::handlers::VolumeHandler;
 use crate::nodes::fleet::Fleet;
-use crate::redundancy::repair;
 use crate::redundancy::upkeep::Upkeep;
+use crate::redundancy::{repair, unwritten};
 use crate::state::decode_record;
 use crate::storage::keys;
 use crate::storage::kv::Kv;
@@ -115,7 +115,7 @@ impl<K: Kv> VolumeHandler<'_, K> {
         // What does not fit into the answer is to be fetched: the caller gets news of the map as the others do.
         let is_told = !was_begun && exclusion.next.is_none() && step.complete;
         if step.changed {
-            self.own_step(|this| this.probation().note_failure(cs));
+            self.own_step(|this| this.probation().note_unreachable(cs));
             self.tx.push_map_changed(volume, inode, Some(client).filter(|_| is_told));
         }
         if exclusion.next.is_some() {
@@ -216,6 +216,7 @@ impl<K: Kv> VolumeHandler<'_, K> {
                 new.bump();
                 new.take_out(cs, false);
                 if answering.is_some() {
+                    unwritten::note_left(self.tx, volume, &old, &mut new, cs);
                     new.queued = queued_after_failure(self.tx, &self.fleet, &self.upkeep, &new);
                 }
                 if planted!("replica_forgotten_in_version_change") && new.current() > 1 {

@@ -18,6 +18,7 @@ impl ClientCore {
 
     pub(super) fn release_idle(&mut self, now: Now, out: &mut Effects) {
         self.idle_armed = false;
+        self.look_for_waiting_requests(now.mono);
         let mut idle: Vec<(Instant, u64)> = Vec::new();
         for key in self.volumes.keys() {
             let volume = self.volumes.get_mut(key).expect("just listed");

@@ -53,6 +53,7 @@ impl Servers {
             let (State::Up { link }, Some(oldest)) = (server.state, server.oldest()) else { continue };
             let (end, is_due) = (oldest.end, now >= oldest.at + LOOK_AFTER);
             let Some(transfer) = is_due.then(|| transfer(link)).flatten() else { continue };
+            server.redial.observe(now, Some(transfer).filter(|_| server.is_watched(now)));
             let look = Look { transfer, sent_bytes: server.sent_bytes, last_frame: server.last_frame };
             server.look = Some(look);
             let Some(before) = before else { continue };
@@ -60,6 +61,7 @@ impl Servers {
             let is_receiving = transfer.received > before.transfer.received && look.last_frame == before.last_frame;
             if is_receiving || (has_sent && end > before.delivered()) {
                 (server.heard, server.oldest_since) = (now, now);
+                server.silent_before_switch = None;
             }
             if is_receiving || (has_sent && look.delivered() < before.sent_bytes) {
                 self.congestion.until = now + CONGESTED_FOR;

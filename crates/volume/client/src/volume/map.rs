@@ -6,6 +6,7 @@
 //! of those writes may be acknowledged or settled without a server that left the set: only then do they stand in the
 //! new version, and a resync of that server will copy them (rule 2).
 
+use super::unwritten::Unwritten;
 use super::write::Body;
 use super::{Fence, State, Volume, VolumeCall};
 use crate::config::{MAP_CACHE_MAX, MAP_RUN, OnNoSpace, SizeRule};
@@ -92,6 +93,9 @@ pub(super) struct Chunk {
     pub create: bool,
     /// Replicas may be below the entry's version.
     pub raise: bool,
+    pub unwritten: Unwritten,
+    /// The metadata servers are being told that it is written.
+    pub announcing: bool,
     /// A failed copy is being reported.
     pub failing: bool,
     /// Such reports that brought no newer entry.
@@ -129,7 +133,7 @@ pub(super) struct Chunk {
 
 impl Chunk {
     fn is_in_use(&self) -> bool {
-        let is_asked = self.fetching || self.allocating || self.calls > 0;
+        let is_asked = self.fetching || self.allocating || self.announcing || self.calls > 0;
         self.active > 0 || self.unsettled > 0 || is_asked || !self.waiting.is_empty()
     }
 
@@ -145,6 +149,7 @@ impl Chunk {
             (self.allocating, "being allocated"),
             (self.create, "to be created"),
             (self.raise, "to be raised"),
+            (self.announcing, "a write being announced"),
             (self.failing, "a replica being reported as failed"),
             (self.seems_lost_since.is_some(), "lost unless the map says otherwise"),
             (self.calls > 0, "being prepared"),
@@ -265,6 +270,7 @@ impl Volume {
             return;
         }
         let first = chunk.entry.is_none();
+        chunk.unwritten = if entry.has_unwritten_copies() { Unwritten::Some } else { Unwritten::None };
         chunk.absent = None;
         chunk.seems_lost_since = None;
         chunk.loss_logged = false;
@@ -317,7 +323,8 @@ impl Volume {
     /// Takes a chunk one step towards being ready.
     pub(super) fn drive(&mut self, ctx: &mut Ctx<'_>, index: u64) {
         let Some(chunk) = self.chunks.get_mut(&index) else { return };
-        if chunk.fetching || chunk.allocating || chunk.failing || chunk.calls > 0 || chunk.delayed {
+        let is_asked = chunk.fetching || chunk.allocating || chunk.announcing || chunk.failing;
+        if is_asked || chunk.calls > 0 || chunk.delayed {
             return;
         }
         if !chunk.known || chunk.fetch {
@@ -368,6 +375,9 @@ impl Volume {
         }
         if create || raise {
             self.prepare(ctx, index, &entry, create);
+            return;
+        }
+        if self.announce_writes(ctx, index) {
             return;
         }
         self.chunk(index).ready = true;

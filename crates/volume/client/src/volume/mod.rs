@@ -7,6 +7,7 @@
 //! - [`explain`]: what it waits for, in words. [`fail`]: replicas that fail, [`full`]: that have no room.
 //! - [`reconcile`]: making replicas equal after a take-over. [`lost`]: chunks that were given up.
 //! - [`blocked`]: writes that wait for their chunk, and must not hold up the others.
+//! - [`unwritten`]: the first write to a chunk after a server has left its set.
 //! - this file: the state, opening and closing.
 
 mod blocked;
@@ -22,6 +23,7 @@ mod read;
 mod reconcile;
 mod rhythm;
 mod tracker;
+mod unwritten;
 mod write;
 
 use crate::config::{OpenError, SizeRule};
@@ -70,6 +72,7 @@ pub(crate) enum VolumeCall {
     GiveUp { index: u64 },
     Refill { index: u64 },
     Locate { op: u64, index: u64 },
+    Write { index: u64 },
     Map,
 }
 
@@ -308,6 +311,11 @@ impl Volume {
     pub(crate) fn is_settled(&self) -> bool {
         let is_told = self.unreported().is_none() && self.settles_unanswered == 0;
         self.ops.is_empty() && self.tracker.load().0 == 0 && is_told
+    }
+
+    /// When the oldest operation of a user that has not ended was submitted.
+    pub(crate) fn waiting_since(&self) -> Option<Instant> {
+        self.ops.values().filter(|op| matches!(op.done, Done::User(_))).map(|op| op.submitted).min()
     }
 
     fn waiter(&self, call: VolumeCall) -> Waiter {
@@ -725,6 +733,7 @@ impl Volume {
             VolumeCall::GiveUp { index } => self.on_given_up(ctx, index, result),
             VolumeCall::Refill { index } => self.on_refilled(ctx, index, result),
             VolumeCall::Locate { op, index } => self.on_located(ctx, op, index, result),
+            VolumeCall::Write { index } => self.on_announced(ctx, index, result),
             VolumeCall::Map => self.on_reconcile_map(ctx, result),
         }
         self.pump(ctx);

@@ -12,7 +12,7 @@ use crate::io::Ctx;
 use cairn_env::block::{BlockDone, BlockError, BlockOp, BlockReply, BlockResult, Extent};
 use cairn_env::{Buf, BufMut};
 use cairn_stdx::planted;
-use cairn_types::{BLOCK_SIZE, BLOCK_SIZE_U64, Reserve};
+use cairn_types::{BLOCK_SIZE, BLOCK_SIZE_U64, Instant, Reserve};
 use cairn_wire::data::DATA_BLOCKS_MAX;
 use cairn_wire::mds::{LeaseMode, MdsError, MdsReply, MdsRequest};
 
@@ -120,6 +120,7 @@ enum Stage {
 
 pub(super) struct Op {
     pub kind: Kind,
+    pub submitted: Instant,
     stage: Stage,
     locked: bool,
     /// Belongs to the reconciliation: not held back while the volume is paused.
@@ -291,6 +292,7 @@ impl Volume {
         };
         let op = Op {
             kind,
+            submitted: ctx.io.now,
             stage: Stage::Queued,
             locked: lock.is_some(),
             internal,

@@ -372,6 +372,9 @@ impl Volume {
             self.refetch_later(ctx, index);
             return;
         }
+        if self.await_announcement(ctx, index, id) {
+            return;
+        }
         let hint = self.chunks[&index].hint;
         if hint {
             self.refresh(ctx, index);

@@ -230,6 +230,16 @@ impl CsCore {
         self.advance(now, chunk, out);
     }
 
+    /// All current replicas were removed, and an operator accepts the older one here as it is.
+    pub(super) fn accept_own_copy(&mut self, now: Now, chunk: ChunkId, out: &mut Effects) {
+        if self.copies.get(&chunk).is_some_and(|copy| copy.base.is_some()) {
+            out.log.push(format!("{chunk}: keeping a replica that may be outdated, as an operator has decided"));
+            self.end_rebuild(now, chunk, out);
+        } else {
+            self.rebuild_failed(chunk, "the older replica here was never complete".to_owned(), out);
+        }
+    }
+
     /// The chunk replaces one whose servers were all removed: each block is given up that no client has written.
     pub(super) fn refill(&mut self, now: Now, chunk: ChunkId, out: &mut Effects) {
         let (Some(job), Some(copy)) = (self.rebuilds.jobs.get_mut(&chunk), self.copies.get(&chunk)) else { return };

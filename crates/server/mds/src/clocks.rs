@@ -1,0 +1,188 @@
+//! The metadata servers compare their clocks, and each uses the time of the majority.
+//! Design: `docs/design/clocks.md`.
+
+use crate::base::Base;
+use crate::core::MdsCore;
+use cairn_stdx::planted;
+use cairn_types::{ClientId, Duration, Instant, MdsId, NodeId};
+use cairn_wire::mds::clocks::{ClockRequest, ClockStatus, LEVEL, WrongClock, agree, offset_seconds};
+use cairn_wire::mds::{Call, MdsRequest};
+use cairn_wire::{Effects, FrameKind, Now};
+use std::collections::BTreeMap;
+
+const TELL_PERIOD: Duration = Duration::from_secs(2);
+/// A clock that was not told again for so long is unknown.
+const READING_TERM: Duration = Duration::from_secs(15);
+/// Wrong clocks of chunk servers and clients that are kept.
+const WRONG_MAX: usize = 1024;
+
+/// What a clock has shown, and when on this server's monotonic one.
+#[derive(Clone, Copy, Debug)]
+struct Reading {
+    wall_ns: u64,
+    at: Instant,
+}
+
+impl Reading {
+    fn of(now: Now) -> Self {
+        Self { wall_ns: now.wall_ns, at: now.mono }
+    }
+
+    fn time_ns(&self, now: Instant) -> u64 {
+        self.wall_ns.saturating_add(now.saturating_since(self.at).as_nanos() as u64)
+    }
+
+    fn is_fresh(&self, now: Instant) -> bool {
+        now < self.at + READING_TERM
+    }
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Clocks {
+    /// This host's clock at the present event.
+    own_ns: u64,
+    /// Empty below [`LEVEL`].
+    voters: Vec<MdsId>,
+    members: BTreeMap<MdsId, Reading>,
+    /// Chunk servers and clients whose clocks are wrong.
+    wrong: BTreeMap<NodeId, Reading>,
+    last_agreed: Option<Reading>,
+    next_tell: Instant,
+}
+
+impl Clocks {
+    /// Replaces the clock of this host with the agreed time, or with the last one while no majority agrees.
+    pub fn correct(&mut self, own: MdsId, now: Now) -> Now {
+        self.own_ns = now.wall_ns;
+        if let Some(wall_ns) = self.agreed_ns(own, now.mono) {
+            self.last_agreed = Some(Reading { wall_ns, at: now.mono });
+        }
+        let believed_ns = self.last_agreed.map(|reading| reading.time_ns(now.mono));
+        let wall_ns = believed_ns.filter(|believed_ns| !agree(*believed_ns, now.wall_ns)).unwrap_or(now.wall_ns);
+        Now { wall_ns, ..now }
+    }
+
+    /// This server's own time is preferred.
+    fn agreed_ns(&self, own: MdsId, now: Instant) -> Option<u64> {
+        let time_of = |mds: &MdsId| match self.members.get(mds) {
+            _ if *mds == own => Some(self.own_ns),
+            reading => reading.filter(|reading| reading.is_fresh(now)).map(|reading| reading.time_ns(now)),
+        };
+        let times = || self.voters.iter().filter_map(time_of);
+        let has_majority = |time_ns: &u64| {
+            let agreeing = times().filter(|other_ns| agree(*time_ns, *other_ns)).count();
+            2 * agreeing > self.voters.len() || planted!("leader_trusts_its_own_clock")
+        };
+        std::iter::once(self.own_ns).chain(times()).find(has_majority)
+    }
+
+    /// The time while no majority agrees. A date that is too late shortens no retention.
+    fn best_guess_ns(&self, now: Instant) -> u64 {
+        let told = self.members.values().map(|reading| reading.time_ns(now));
+        self.last_agreed.map_or_else(|| told.fold(self.own_ns, u64::max), |reading| reading.time_ns(now))
+    }
+
+    pub fn told(&mut self, mds: MdsId, wall_ns: u64, now: Instant) {
+        self.members.insert(mds, Reading { wall_ns, at: now });
+    }
+
+    /// A link to another metadata server is up.
+    pub fn tell_soon(&mut self) {
+        self.next_tell = Instant(0);
+    }
+
+    /// Takes the clock in a heartbeat or a renewal.
+    pub fn note_caller(&mut self, node: NodeId, wall_ns: u64, now: Now) {
+        if agree(wall_ns, now.wall_ns) {
+            self.wrong.remove(&node);
+        } else if self.wrong.len() < WRONG_MAX || self.wrong.contains_key(&node) {
+            self.wrong.insert(node, Reading { wall_ns, at: now.mono });
+        }
+    }
+}
+
+impl<B: Base> MdsCore<B> {
+    /// Tells the other metadata servers this host's clock.
+    pub(crate) fn look_at_clocks(&mut self, now: Instant, effects: &mut Effects) {
+        if self.meta.level() < LEVEL {
+            return;
+        }
+        let is_due = now >= self.clocks.next_tell;
+        if !is_due && !self.clocks.voters.is_empty() {
+            return;
+        }
+        self.clocks.next_tell = now + TELL_PERIOD;
+        let members = self.consensus.status().members;
+        self.clocks.voters = members.voters.keys().copied().collect();
+        self.clocks.members.retain(|_, reading| reading.is_fresh(now));
+        self.clocks.wrong.retain(|_, reading| reading.is_fresh(now));
+        let request = MdsRequest::Clock(ClockRequest::Tell);
+        let call = Call { session: ClientId(0), sequence: 0, acknowledged: 0, wall_ns: self.clocks.own_ns, request };
+        for mds in members.voters.keys().chain(members.learners.keys()) {
+            if let Some(link) = self.group.link(*mds).filter(|link| self.calls.level(*link) >= Some(LEVEL)) {
+                effects.send(link, FrameKind::MdsCall, 0, cairn_wire::encode(&call));
+            }
+        }
+    }
+
+    pub(crate) fn clock_status(&self, now: Now) -> ClockStatus {
+        let agreed_ns = self.clocks.agreed_ns(self.config.id, now.mono);
+        let reference_ns = agreed_ns.unwrap_or_else(|| self.clocks.best_guess_ns(now.mono));
+        let own = (NodeId::Mds(self.config.id), Reading { wall_ns: self.clocks.own_ns, ..Reading::of(now) });
+        let members = self.clocks.members.iter().map(|(mds, reading)| (NodeId::Mds(*mds), *reading));
+        let others = self.clocks.wrong.iter().map(|(node, reading)| (*node, *reading));
+        let mut wrong: BTreeMap<String, WrongClock> = BTreeMap::new();
+        for (node, reading) in others.chain(members).chain([own]) {
+            let time_ns = reading.time_ns(now.mono);
+            if let Some(host) =
+                self.host_name(node).filter(|_| reading.is_fresh(now.mono) && !agree(time_ns, reference_ns))
+            {
+                let offset_seconds = offset_seconds(time_ns, reference_ns);
+                wrong.entry(host.clone()).or_insert(WrongClock { host, node, offset_seconds });
+            }
+        }
+        ClockStatus {
+            agreed_ns,
+            believed_ns: reference_ns,
+            step: self.meta.clock_step(reference_ns),
+            wrong: wrong.into_values().collect(),
+            is_recovery_hold: self.meta.is_on_hold(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECOND_NS: u64 = 1_000_000_000;
+    const RIGHT_NS: u64 = 1_800_000_000 * SECOND_NS;
+    const WRONG_NS: u64 = 1_900_000_000 * SECOND_NS;
+    const OWN: MdsId = MdsId(1);
+
+    fn three_servers(told_ns: [u64; 2]) -> Clocks {
+        let mut clocks = Clocks { voters: [1, 2, 3].map(MdsId).to_vec(), ..Clocks::default() };
+        clocks.told(MdsId(2), told_ns[0], Instant(0));
+        clocks.told(MdsId(3), told_ns[1], Instant(0));
+        clocks
+    }
+
+    fn used_ns(clocks: &mut Clocks, second: u64, own_ns: u64) -> u64 {
+        clocks.correct(OWN, Now { mono: Instant(second * SECOND_NS), wall_ns: own_ns }).wall_ns
+    }
+
+    #[test]
+    fn a_server_whose_clock_is_wrong_uses_that_of_the_majority() {
+        assert_eq!(used_ns(&mut three_servers([RIGHT_NS, RIGHT_NS]), 1, WRONG_NS), RIGHT_NS + SECOND_NS);
+        assert_eq!(used_ns(&mut three_servers([RIGHT_NS, WRONG_NS]), 1, RIGHT_NS + 7), RIGHT_NS + 7);
+    }
+
+    #[test]
+    fn without_a_majority_nothing_is_agreed_and_the_last_agreed_time_runs_on() {
+        let mut clocks = three_servers([RIGHT_NS, RIGHT_NS]);
+        used_ns(&mut clocks, 0, RIGHT_NS);
+        clocks.told(MdsId(2), RIGHT_NS + 60 * SECOND_NS, Instant(60 * SECOND_NS));
+        assert_eq!(used_ns(&mut clocks, 61, WRONG_NS), RIGHT_NS + 61 * SECOND_NS);
+        assert_eq!(clocks.agreed_ns(OWN, Instant(61 * SECOND_NS)), None);
+    }
+}

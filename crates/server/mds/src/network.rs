@@ -1,0 +1,255 @@
+//! What a metadata server does about a network that half works. Design: `docs/design/network.md`.
+//!
+//! The leader collects the results of probes in a [`matrix`], decides who probes what next in [`assignment`], and puts
+//! lasting failures down to hosts in [`faults`]. In [`own_paths`] it judges itself. A follower is a [`relay`].
+//! All of it is volatile, except for the servers that placement has to avoid.
+
+mod assignment;
+mod directory;
+mod faults;
+mod matrix;
+mod own_paths;
+mod relay;
+mod status;
+
+use crate::base::Base;
+use crate::calls::{Asked, send_answer};
+use crate::core::MdsCore;
+use assignment::{Planner, ProbeBudget};
+use cairn_meta::{Command, FailingPaths};
+use cairn_types::{ClientId, CsId, Duration, Instant, Level, NodeId};
+use cairn_wire::mds::network::{LEVEL, NetworkReply, NetworkRequest, PROBES_MAX, ProbeOutcome, Report};
+use cairn_wire::mds::{MdsError, MdsReply};
+use cairn_wire::{Effects, LinkId, NetEvent, Now};
+use directory::{Directory, HostKey};
+use faults::Fault;
+pub(crate) use matrix::Credibility;
+use matrix::Matrix;
+use own_paths::OwnPaths;
+use relay::Relays;
+use std::collections::BTreeSet;
+
+const LOOK_PERIOD: Duration = Duration::from_millis(500);
+const PROPOSAL_PAUSE: Duration = Duration::from_millis(20);
+/// A new leader needs this long to find the failures that the last one had recorded.
+const LEARNING_TIME: Duration = Duration::from_secs(15);
+/// A client that has told its trouble to the last leader tells the new one within this time.
+const FIRST_REPORT_TIME: Duration = Duration::from_secs(1);
+/// Pairs of a client and a server in one [`Command::FailingPaths`].
+const CUTS_MAX: usize = 4096;
+
+#[derive(Default)]
+pub(crate) struct Network {
+    relays: Relays,
+    /// Links that others have opened for a probe. Their end means nothing.
+    probed_links: BTreeSet<LinkId>,
+    own_paths: OwnPaths,
+    directory: Directory,
+    matrix: Matrix,
+    budget: ProbeBudget,
+    faults: Vec<Fault>,
+    leads_since: Instant,
+    next_look: Instant,
+    /// When the failing paths were last proposed.
+    proposed: Instant,
+}
+
+impl Network {
+    pub fn begin_to_lead(&mut self, now: Instant) {
+        self.directory = Directory::default();
+        self.matrix = Matrix::default();
+        self.faults.clear();
+        self.leads_since = now;
+    }
+
+    /// The servers that placement has to avoid.
+    fn failing_paths(&self) -> FailingPaths {
+        let faulty = self.faults.iter().flat_map(|fault| fault.unusable_servers(&self.directory)).collect();
+        let pairs = self.faults.iter().filter_map(Fault::storage_pair).collect();
+        FailingPaths { faulty, cut: self.matrix.cut_clients().take(CUTS_MAX).collect(), pairs }
+    }
+}
+
+impl<B: Base> MdsCore<B> {
+    /// Takes the events of relayed links and of probes, and returns all others.
+    pub(crate) fn network_event(&mut self, now: Now, event: NetEvent, effects: &mut Effects) -> Option<NetEvent> {
+        let link = event.link();
+        if self.network.own_paths.prober.has(link) {
+            self.network.own_paths.prober.on_event(now.mono, &event, effects);
+            self.record_own_probes(now);
+            return None;
+        }
+        if self.network.probed_links.remove(&link) && matches!(event, NetEvent::Down { .. }) {
+            self.calls.forget_peer(link);
+            return None;
+        }
+        self.relay_event(now, event, effects)
+    }
+
+    /// No refusal applies to these calls, and none waits for the log.
+    pub(crate) fn network_call(&mut self, now: Now, asked: Asked, request: NetworkRequest, effects: &mut Effects) {
+        let answer = match request {
+            NetworkRequest::Echo { padding } => {
+                if self.calls.is_unused(asked.link) {
+                    self.network.probed_links.insert(asked.link);
+                }
+                Ok(NetworkReply::Echo { padding })
+            }
+            NetworkRequest::Relay { unreachable } => return self.begin_relay(now, asked.link, &unreachable, effects),
+            NetworkRequest::Relayed { caller, level } => {
+                return self.accept_relayed(asked.link, caller, level, effects);
+            }
+            _ if !self.leading => Err(self.not_leader()),
+            _ if let Some(why) = self.needs_level(LEVEL) => Err(MdsError::Refused(why)),
+            NetworkRequest::Report(report) => self.take_report(now, report),
+            NetworkRequest::Status => Ok(NetworkReply::Status(self.network_status(now.mono))),
+        };
+        send_answer(asked, &answer.map(MdsReply::Network), effects);
+    }
+
+    fn accept_relayed(&mut self, link: LinkId, caller: NodeId, level: Level, effects: &mut Effects) {
+        if !matches!(self.calls.peer(link), Some(NodeId::Mds(_))) || matches!(caller, NodeId::Mds(_)) {
+            effects.log.push(format!("link {link:?} claims to relay for {caller}"));
+            return self.close(link, effects);
+        }
+        self.calls.link_up(link, caller, level);
+    }
+
+    fn host_of(&self, node: NodeId) -> Option<HostKey> {
+        match node {
+            NodeId::Client(client) => self.meta.session_host(client).map(|(host, _)| HostKey::Id(host)),
+            NodeId::Cs(_) | NodeId::Mds(_) => self.network.directory.get(node).map(|server| server.host),
+        }
+    }
+
+    /// The name of the host of a server or a session.
+    pub(crate) fn host_name(&self, node: NodeId) -> Option<String> {
+        if let NodeId::Client(client) = node {
+            return self.meta.session_host(client).map(|(_, name)| name.to_owned());
+        }
+        self.network.directory.host(self.host_of(node)?).map(|host| host.name.clone())
+    }
+
+    /// True for a server that this leader hears, directly or through a relay.
+    fn hears(&self, node: NodeId, now: Instant) -> bool {
+        match node {
+            NodeId::Cs(cs) => self.is_active(cs) && self.liveness.is_heard(cs, now),
+            NodeId::Mds(mds) => mds == self.config.id || self.network.own_paths.active.contains(&mds),
+            NodeId::Client(_) => false,
+        }
+    }
+
+    fn take_report(&mut self, now: Now, report: Report) -> Result<NetworkReply, MdsError> {
+        if report.probes.len() > PROBES_MAX || report.suspects.len() > PROBES_MAX {
+            return Err(MdsError::Invalid(format!("a report has at most {PROBES_MAX} probes and suspects")));
+        }
+        self.network.directory.refresh(now.mono, &self.meta);
+        let Some(host) = self.host_of(report.reporter) else {
+            return Ok(NetworkReply::Assignment(assignment::for_unknown(report.reporter)));
+        };
+        self.network.matrix.hear(now.mono, host, &report);
+        for (target, outcome) in &report.probes {
+            self.record_probe(now.mono, report.reporter, *target, *outcome);
+        }
+        let has_failure = report.probes.iter().any(|(_, outcome)| *outcome != ProbeOutcome::Passed);
+        if has_failure && matches!(report.reporter, NodeId::Client(_)) {
+            // The client is about to have the server removed, and this leader may be about to hand over.
+            self.propose_failing_paths(now.mono);
+        }
+        if !report.suspects.is_empty() {
+            self.network.own_paths.probe_soon();
+            self.stay_alert(now);
+        }
+        let mut budget = self.network.budget;
+        let suspects = self.suspects_of(&report);
+        let planner = Planner {
+            now: now.mono,
+            reporter: report.reporter,
+            host,
+            leader: NodeId::Mds(self.config.id),
+            directory: &self.network.directory,
+            matrix: &self.network.matrix,
+            hears: &|node| self.hears(node, now.mono),
+        };
+        let (assignment, turn) = planner.plan(&suspects, &mut budget);
+        self.network.budget = budget;
+        self.network.matrix.note_assigned(now.mono, report.reporter, &assignment.targets, &self.network.directory);
+        self.network.matrix.set_turn(report.reporter, turn);
+        Ok(NetworkReply::Assignment(assignment))
+    }
+
+    fn record_probe(&mut self, now: Instant, reporter: NodeId, target: NodeId, outcome: ProbeOutcome) {
+        let is_heard = self.hears(target, now);
+        let network = &mut self.network;
+        let Some(server) = network.directory.get(target) else { return };
+        if network.matrix.path(reporter, target).is_none() {
+            // An earlier leader has assigned it.
+            network.matrix.note_assigned(now, reporter, &[(target, server.addr)], &network.directory);
+        }
+        network.matrix.record(now, (reporter, target), outcome, is_heard);
+    }
+
+    /// A client's own suspects, and the servers that an earlier leader has found it cut off from.
+    fn suspects_of(&self, report: &Report) -> Vec<CsId> {
+        let NodeId::Client(client) = report.reporter else { return Vec::new() };
+        let recorded = self.meta.failing_paths().cut.range((client, CsId(0))..=(client, CsId(u32::MAX)));
+        let is_unknown = |cs: &CsId| self.network.matrix.path(report.reporter, NodeId::Cs(*cs)).is_none();
+        let inherited = recorded.map(|(_, cs)| *cs).filter(is_unknown);
+        report.suspects.iter().copied().chain(inherited).collect()
+    }
+
+    /// What the probes of a client say of its report that `cs` has failed.
+    pub(crate) fn credibility(&self, now: Instant, client: ClientId, cs: CsId) -> Credibility {
+        let Some(accused) = self.host_of(NodeId::Cs(cs)) else { return Credibility::Unknown };
+        let reporter = NodeId::Client(client);
+        let has_taken_over = self.network.directory.metadata_servers().nth(1).is_some();
+        let is_new = has_taken_over && now < self.network.leads_since + FIRST_REPORT_TIME;
+        if is_new && self.network.matrix.reporter(reporter).is_none() {
+            return Credibility::Pending;
+        }
+        self.network.matrix.credibility(now, reporter, accused, &|node| self.hears(node, now))
+    }
+
+    /// True when a probe of the client has found that it does not reach `cs`.
+    pub(crate) fn is_cut(&self, client: ClientId, cs: CsId) -> bool {
+        self.network.matrix.path(NodeId::Client(client), NodeId::Cs(cs)).is_some_and(|path| path.failures > 0)
+    }
+
+    /// The leader's periodic work.
+    pub(crate) fn look_at_network(&mut self, now: Now, effects: &mut Effects) {
+        if self.meta.level() < LEVEL {
+            return;
+        }
+        self.network.directory.refresh(now.mono, &self.meta);
+        self.look_at_own_paths(now, effects);
+        if now.mono < self.network.next_look {
+            return;
+        }
+        self.network.next_look = now.mono + LOOK_PERIOD;
+        let meta = &self.meta;
+        self.network.matrix.expire(now.mono, |client| meta.session_alive(client));
+        self.network.faults = faults::find(&self.network.matrix, now.mono);
+        self.propose_failing_paths(now.mono);
+    }
+
+    fn propose_failing_paths(&mut self, now: Instant) {
+        let mut paths = self.network.failing_paths();
+        let recorded = self.meta.failing_paths();
+        if now < self.network.leads_since + LEARNING_TIME {
+            paths.faulty.extend(&recorded.faulty);
+            paths.pairs.extend(&recorded.pairs);
+            paths.cut.extend(recorded.cut.iter().take(CUTS_MAX - paths.cut.len()));
+        }
+        // A thousand clients may report the same server at once.
+        let is_too_soon = now < self.network.proposed + PROPOSAL_PAUSE;
+        if paths != *recorded && !is_too_soon && self.admission.backlog(now) < LOOK_PERIOD {
+            self.network.proposed = now;
+            self.propose_own(&Command::FailingPaths(paths));
+        }
+    }
+
+    /// True when a fault of the network or a waiting request rules out a healthy cluster.
+    pub(crate) fn has_network_trouble(&self, now: Instant) -> bool {
+        self.leading && (!self.network.faults.is_empty() || self.network.matrix.stalls(now).next().is_some())
+    }
+}

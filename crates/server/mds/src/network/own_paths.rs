@@ -1,0 +1,190 @@
+//! The leader judges its own network, and hands over to a follower that its users reach.
+
+use super::directory::HostKey;
+use crate::base::Base;
+use crate::core::MdsCore;
+use cairn_stdx::planted;
+use cairn_types::{Duration, Instant, MdsId, NodeId};
+use cairn_wire::mds::network::{ProbeOutcome, Report};
+use cairn_wire::reach::{PROBE_TIME_MAX, Prober};
+use cairn_wire::{Effects, Now};
+use std::collections::BTreeSet;
+
+/// The pause between the probes of the followers.
+const PERIOD: Duration = Duration::from_secs(3);
+/// That pause while a client has trouble, or a probe has failed.
+const PERIOD_URGENT: Duration = Duration::from_millis(500);
+/// The hosts that reach the leader have so long to say so, after the first has failed.
+const POLL_TIME: Duration = Duration::from_secs(4);
+/// The pause after a hand-over doubles between these, since the next leader may be no better off.
+const PAUSE_MIN: Duration = Duration::from_secs(5);
+const PAUSE_MAX: Duration = Duration::from_secs(600);
+/// When most storage hosts fall silent together, the leader doubts itself for so long.
+const DOUBT_MAX: Duration = Duration::from_secs(30);
+
+#[derive(Default)]
+pub(super) struct OwnPaths {
+    pub prober: Prober,
+    /// The other metadata servers that answer this leader.
+    pub active: BTreeSet<MdsId>,
+    probed: Instant,
+    is_urgent: bool,
+    handed_over: Instant,
+    pause: Duration,
+}
+
+impl OwnPaths {
+    pub fn probe_soon(&mut self) {
+        self.is_urgent = true;
+    }
+
+    fn note_hand_over(&mut self, now: Instant) {
+        let is_repeated = now < self.handed_over + 2 * PAUSE_MAX;
+        self.pause = if is_repeated { (2 * self.pause).clamp(PAUSE_MIN, PAUSE_MAX) } else { PAUSE_MIN };
+        self.handed_over = now;
+    }
+}
+
+impl<B: Base> MdsCore<B> {
+    fn own_node(&self) -> NodeId {
+        NodeId::Mds(self.config.id)
+    }
+
+    pub(super) fn look_at_own_paths(&mut self, now: Now, effects: &mut Effects) {
+        let peers = self.consensus.status().peers;
+        let active = peers.iter().filter(|peer| peer.active && peer.id != self.config.id);
+        self.network.own_paths.active = active.map(|peer| peer.id).collect();
+        self.record_own_probes(now);
+        self.probe_followers(now.mono, effects);
+        let own_paths = &self.network.own_paths;
+        if now.mono < own_paths.handed_over + own_paths.pause || planted!("unreachable_leader_stays") {
+            return;
+        }
+        let Some((next, why)) = self.better_leader(now.mono) else { return };
+        if self.consensus.transfer_leader(next).is_ok() {
+            self.network.own_paths.note_hand_over(now.mono);
+            effects.log.push(format!("{why}: transferring leadership to {next}; check the network of this host"));
+        }
+    }
+
+    /// Runs on a follower too, which may have probes left from its time as the leader.
+    pub(crate) fn expire_own_probes(&mut self, now: Instant, effects: &mut Effects) {
+        let prober = &mut self.network.own_paths.prober;
+        prober.expire(now, false, effects);
+        if let Some(deadline) = prober.wake_at() {
+            effects.wake_at(deadline);
+        }
+    }
+
+    pub(super) fn record_own_probes(&mut self, now: Now) {
+        for (target, outcome) in self.network.own_paths.prober.take_results() {
+            let is_heard = self.hears(target, now.mono);
+            self.network.matrix.record(now.mono, (self.own_node(), target), outcome, is_heard);
+        }
+    }
+
+    fn probe_followers(&mut self, now: Instant, effects: &mut Effects) {
+        let own = self.own_node();
+        let network = &mut self.network;
+        let period = if network.own_paths.is_urgent { PERIOD_URGENT } else { PERIOD };
+        let Some(server) = network.directory.get(own).filter(|_| now >= network.own_paths.probed + period) else {
+            return;
+        };
+        network.own_paths.probed = now;
+        network.own_paths.is_urgent = false;
+        let is_free = |target: &NodeId| network.matrix.path(own, *target).is_none_or(|path| !path.is_pending(now));
+        let followers = network.directory.metadata_servers().filter(is_free);
+        let addressed = followers.filter_map(|target| Some((target, network.directory.get(target)?.addr)));
+        let targets: Vec<_> = addressed.filter(|(_, addr)| addr.ip() != server.addr.ip()).collect();
+        let report =
+            Report { reporter: own, probes: Vec::new(), suspects: Vec::new(), waiting: None, is_relayed: false };
+        network.matrix.hear(now, server.host, &report);
+        network.matrix.note_assigned(now, own, &targets, &network.directory);
+        for target in targets {
+            network.own_paths.prober.start(self.group.new_link(), target, now + PROBE_TIME_MAX, effects);
+        }
+    }
+
+    /// The voter to hand over to, and why.
+    fn better_leader(&self, now: Instant) -> Option<(MdsId, String)> {
+        let loses_large = self.loses_large_packets();
+        let unreached = self.hosts_that_fail_leader(now);
+        if !loses_large && unreached.is_empty() {
+            return None;
+        }
+        let status = self.consensus.status();
+        let voters = status.peers.iter().filter(|peer| status.members.voters.contains_key(&peer.id));
+        let candidates = voters.filter(|peer| self.network.own_paths.active.contains(&peer.id));
+        let ranked = candidates.map(|peer| (self.count_reaching(peer.id, &unreached), peer.matched, peer.id));
+        let (reached_by, _, next) = ranked.max()?;
+        if loses_large {
+            return Some((next, "large packets between this server and the others are lost".to_owned()));
+        }
+        (2 * reached_by > unreached.len())
+            .then(|| (next, format!("{} hosts do not reach this server", unreached.len())))
+    }
+
+    /// True when that is so on the paths to several followers, and to all that answer.
+    fn loses_large_packets(&self) -> bool {
+        let active = self.network.own_paths.active.iter();
+        let paths: Vec<_> =
+            active.filter_map(|mds| self.network.matrix.path(self.own_node(), NodeId::Mds(*mds))).collect();
+        paths.len() > 1 && paths.iter().all(|path| path.outcome() == Some(ProbeOutcome::LargeLost))
+    }
+
+    /// The hosts whose probes of this leader keep failing, if they are several and more than those whose probes pass.
+    fn hosts_that_fail_leader(&self, now: Instant) -> BTreeSet<HostKey> {
+        let matrix = &self.network.matrix;
+        let confirmed = || matrix.failing_to(self.own_node()).filter(|(_, path)| path.is_confirmed());
+        let failing: BTreeSet<HostKey> = confirmed().map(|(_, path)| path.from).collect();
+        let since = confirmed().map(|(_, path)| path.fails_since).min().unwrap_or(now);
+        if failing.len() < 2 || now < since + POLL_TIME {
+            return BTreeSet::new();
+        }
+        let to_leader = matrix.reporters().filter_map(|(_, reporter)| reporter.paths.get(&self.own_node()));
+        let passed =
+            to_leader.filter(|path| path.has_passed_since(since.max(super::matrix::earlier(now, 2 * POLL_TIME))));
+        let passing: BTreeSet<HostKey> = passed.map(|path| path.from).collect();
+        if failing.len() > passing.difference(&failing).count() { failing } else { BTreeSet::new() }
+    }
+
+    /// How many of `hosts` reach a follower, or are its own.
+    fn count_reaching(&self, mds: MdsId, hosts: &BTreeSet<HostKey>) -> usize {
+        let target = NodeId::Mds(mds);
+        let paths = self.network.matrix.reporters().filter_map(|(_, reporter)| reporter.paths.get(&target));
+        let passed = paths.filter(|path| path.outcome() == Some(ProbeOutcome::Passed)).map(|path| path.from);
+        let reaching: BTreeSet<HostKey> = passed.chain(self.host_of(target)).collect();
+        reaching.intersection(hosts).count()
+    }
+
+    /// True while the silence of a session may be this leader's own fault.
+    pub(crate) fn doubts_itself(&self, now: Instant) -> bool {
+        if planted!("leader_ends_sessions_in_doubt") {
+            return false;
+        }
+        let is_in_trouble = self.loses_large_packets() || !self.hosts_that_fail_leader(now).is_empty();
+        let has_just_begun = || {
+            let own = self.own_node();
+            let mut failing = self.network.matrix.failing().filter(|(node, target, _)| *node == own || *target == own);
+            failing.all(|(_, _, path)| now < path.fails_since + DOUBT_MAX)
+        };
+        self.liveness.brake.is_on() || self.has_lost_most_hosts(now) || (is_in_trouble && has_just_begun())
+    }
+
+    /// True when several storage hosts have fallen silent lately, and more than are still heard on other hosts.
+    fn has_lost_most_hosts(&self, now: Instant) -> bool {
+        let own_host = self.host_of(self.own_node());
+        let mut heard_count = 0;
+        let mut lost_count = 0;
+        for host in self.network.directory.hosts().iter().filter(|host| Some(host.key) != own_host) {
+            let chunk_servers =
+                || host.servers.iter().filter_map(|node| if let NodeId::Cs(cs) = node { Some(*cs) } else { None });
+            if chunk_servers().any(|cs| self.hears(NodeId::Cs(cs), now)) {
+                heard_count += 1;
+            } else if chunk_servers().any(|cs| self.liveness.fell_silent_within(cs, now, DOUBT_MAX)) {
+                lost_count += 1;
+            }
+        }
+        lost_count > 1 && lost_count > heard_count
+    }
+}

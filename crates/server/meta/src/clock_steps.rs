@@ -1,0 +1,126 @@
+//! Notices when the clocks of the whole cluster step against the time for which it has run.
+//! Design: `docs/design/clocks.md`.
+
+use crate::command::Answer;
+use crate::state::Meta;
+use crate::storage::keys;
+use crate::storage::kv::Kv;
+use crate::tx::Tx;
+use cairn_types::Duration;
+use cairn_wire::mds::clocks::{ClockStep, HOLD_MAX, LEVEL, STEP_MAX, TOLERANCE, offset_seconds};
+use cairn_wire::mds::services::Change;
+use cairn_wire::mds::{MdsReply, Severity};
+use serde::{Deserialize, Serialize};
+
+/// Smaller steps are accepted this often at most, so that a series of them adds up to one.
+const ACCEPT_EVERY: Duration = Duration::from_secs(600);
+
+/// A wall time that is believed, and the cluster's own clock at that moment.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ClockAnchor {
+    wall_ns: u64,
+    clock_ns: u64,
+    /// Since when, on the cluster's own clock, the wall time has been too far from it.
+    stepped_ns: Option<u64>,
+}
+
+impl ClockAnchor {
+    /// How far `wall_ns` is ahead of the time that is expected at `clock_ns`.
+    fn offset_seconds(&self, wall_ns: u64, clock_ns: u64) -> i64 {
+        offset_seconds(wall_ns, self.wall_ns.saturating_add(clock_ns.saturating_sub(self.clock_ns)))
+    }
+
+    fn step(&self, wall_ns: u64, clock_ns: u64) -> Option<ClockStep> {
+        let seconds = self.offset_seconds(wall_ns, clock_ns);
+        let held_for = Duration::from_nanos(self.stepped_ns.map_or(0, |since_ns| clock_ns.saturating_sub(since_ns)));
+        let step = ClockStep { seconds, hold_seconds: HOLD_MAX.saturating_sub(held_for).as_secs() };
+        (seconds.unsigned_abs() > STEP_MAX.as_secs()).then_some(step)
+    }
+}
+
+fn store<K: Kv>(tx: &mut Tx<K>, anchor: ClockAnchor) {
+    tx.put_row(&[keys::CLOCK_ANCHOR], &anchor);
+}
+
+fn accept_present_time<K: Kv>(tx: &mut Tx<K>) {
+    store(tx, ClockAnchor { wall_ns: tx.globals.wall_ns, clock_ns: tx.globals.clock_ns, stepped_ns: None });
+}
+
+fn end_hold<K: Kv>(tx: &mut Tx<K>, why: &str) {
+    accept_present_time(tx);
+    tx.event(Severity::Info, "MDS-1071", format!("expiry goes on, because {why}"));
+    tx.note(Change::Config);
+}
+
+/// Begins or ends the hold. `tx.globals` has the times of this tick.
+pub(crate) fn tick<K: Kv>(tx: &mut Tx<K>) {
+    if tx.level() < LEVEL {
+        return;
+    }
+    let Some(anchor) = tx.row::<ClockAnchor>(&[keys::CLOCK_ANCHOR]) else { return accept_present_time(tx) };
+    let wall_ns = tx.globals.wall_ns;
+    let clock_ns = tx.globals.clock_ns;
+    match (anchor.step(wall_ns, clock_ns), anchor.stepped_ns) {
+        (Some(step), None) => {
+            store(tx, ClockAnchor { stepped_ns: Some(clock_ns), ..anchor });
+            let direction = if step.seconds > 0 { "forward" } else { "back" };
+            let text = format!(
+                "the time has stepped {direction} by {} hours, or the cluster was down for so long; nothing expires \
+                 for 7 days, or until `cairn clock confirm`",
+                step.seconds.unsigned_abs() / 3600
+            );
+            tx.event(Severity::Warning, "MDS-1070", text);
+        }
+        (Some(step), Some(_)) if step.hold_seconds == 0 => end_hold(tx, "the new time has lasted for 7 days"),
+        (Some(_), Some(_)) => {}
+        (None, Some(_)) => end_hold(tx, "the step of the time was undone"),
+        (None, None) => {
+            let is_off = anchor.offset_seconds(wall_ns, clock_ns).unsigned_abs() > TOLERANCE.as_secs();
+            if is_off && Duration::from_nanos(clock_ns.saturating_sub(anchor.clock_ns)) >= ACCEPT_EVERY {
+                accept_present_time(tx);
+            }
+        }
+    }
+}
+
+/// See [`cairn_wire::mds::clocks::ClockRequest::Confirm`].
+pub(crate) fn confirm<K: Kv>(tx: &mut Tx<K>) -> Answer {
+    let anchor = tx.row::<ClockAnchor>(&[keys::CLOCK_ANCHOR]);
+    if anchor.is_some_and(|anchor| anchor.step(tx.globals.wall_ns, tx.globals.clock_ns).is_some()) {
+        end_hold(tx, "an operator has confirmed the time");
+    }
+    Ok(MdsReply::Done)
+}
+
+impl<K: Kv> Meta<K> {
+    /// The step for which expiry is held, if the time is `wall_ns`.
+    pub fn clock_step(&self, wall_ns: u64) -> Option<ClockStep> {
+        self.tx.row::<ClockAnchor>(&[keys::CLOCK_ANCHOR])?.step(wall_ns, self.tx.globals.clock_ns)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::storage::versioned::decode_row;
+
+    const SECOND_NS: u64 = 1_000_000_000;
+    const DAY_NS: u64 = 86_400 * SECOND_NS;
+
+    #[test]
+    fn a_stored_anchor_is_read() {
+        let anchor: ClockAnchor = decode_row(&[1, 5, 6, 1, 7]);
+        assert_eq!(anchor, ClockAnchor { wall_ns: 5, clock_ns: 6, stepped_ns: Some(7) });
+    }
+
+    #[test]
+    fn a_step_is_measured_against_the_running_time_and_its_hold_runs_out() {
+        let anchor = ClockAnchor { wall_ns: 100 * DAY_NS, clock_ns: 0, stepped_ns: None };
+        assert_eq!(anchor.step(130 * DAY_NS, 30 * DAY_NS), None);
+        assert_eq!(anchor.step(130 * DAY_NS, DAY_NS).map(|step| step.seconds), Some(29 * 86_400));
+        assert_eq!(anchor.step(90 * DAY_NS, 0).map(|step| step.seconds), Some(-10 * 86_400));
+        let held = ClockAnchor { stepped_ns: Some(0), ..anchor };
+        let hold_seconds = |days: u64| held.step((200 + days) * DAY_NS, days * DAY_NS).map(|step| step.hold_seconds);
+        assert_eq!([1, 7].map(hold_seconds), [Some(6 * 86_400), Some(0)]);
+    }
+}
