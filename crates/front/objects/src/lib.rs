@@ -10,6 +10,7 @@ pub mod admin;
 pub mod audit;
 mod body;
 pub mod catalog;
+pub mod clock;
 pub mod damage;
 pub mod encryption;
 mod error;

@@ -141,6 +141,8 @@ impl Node {
                 keepers: RefCell::default(),
                 is_stopping: Cell::new(false),
             });
+            crate::clock::refresh(&handle).await?;
+            spawn_local(crate::clock::follow(handle.clone()));
             inner.read_plan().await?;
             spawn_local(Rc::clone(&inner).answer(incoming));
             let (sender, mut calls) = mpsc::unbounded_channel::<crate::objects::Job>();

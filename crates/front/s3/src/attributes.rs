@@ -4,8 +4,8 @@ use crate::call::{Call, header};
 use crate::error::Result;
 use crate::{acl, documents};
 use cairn_objects::catalog::Bucket;
+use cairn_objects::clock;
 use cairn_objects::model::{Attributes, Retention};
-use cairn_objects::now_ms;
 use hyper::HeaderMap;
 use s3s::dto::{ObjectLockConfiguration, Tag, Tagging, Timestamp, TimestampFormat};
 use std::time::{Duration, UNIX_EPOCH};
@@ -111,7 +111,7 @@ pub fn is_on(status: &str) -> Option<bool> {
 pub fn retention(is_compliance: bool, until: &Timestamp) -> Result<Retention> {
     let until_ms = millis(until);
     // The upper limit is the last year that a date can be written for.
-    if until_ms <= now_ms() || until_ms > 253_402_300_799_000 {
+    if until_ms <= clock::present_ms() || until_ms > 253_402_300_799_000 {
         return Err(fail!(InvalidArgument, "the retain-until date must be in the future"));
     }
     Ok(Retention { is_compliance, until_ms })
@@ -123,7 +123,7 @@ pub fn default_retention(bucket: &Bucket) -> Result<Option<Retention>> {
         let days = rule.days.unwrap_or(0) as u64 + rule.years.unwrap_or(0) as u64 * 365;
         Retention {
             is_compliance: rule.mode.is_some_and(|it| it.as_str() == "COMPLIANCE"),
-            until_ms: now_ms() + days * DAY_MS,
+            until_ms: clock::creation_ms() + days * DAY_MS,
         }
     }))
 }

@@ -6,7 +6,7 @@ use crate::documents;
 use crate::error::Result;
 use cairn_objects::catalog::Bucket;
 use cairn_objects::model::{Condition, Grantee, Object, Which};
-use cairn_objects::{After, Entry, Error, Kind, Listing, Objects, now_ms};
+use cairn_objects::{After, Entry, Error, Kind, Listing, Objects, clock};
 use cairn_service::{Backoff, Duty};
 use s3s::dto::{BucketLifecycleConfiguration, LifecycleRule, Tag, TimestampFormat};
 use std::collections::BTreeSet;
@@ -187,7 +187,7 @@ impl Pass<'_> {
         if age != Age::Upload && self.rules.rules.iter().any(|rule| !Filter::of(rule).tags.is_empty()) {
             object.attributes.tags = objects.get(bucket, key, version, false).await?.object.attributes.tags;
         }
-        if !self.rules.is_due(key, &object, age, now_ms()) {
+        if !clock::expiry_ms().is_ok_and(|now| self.rules.is_due(key, &object, age, now)) {
             return Ok(());
         }
         if age == Age::Upload {
@@ -251,6 +251,11 @@ async fn apply_to_bucket(objects: &Objects, bucket: &Bucket, day_ms: u64) -> Res
 
 /// A bucket that fails keeps no other from its turn.
 async fn apply_to_all(objects: &Objects, day: Duration) -> std::result::Result<(), String> {
+    clock::refresh(objects.catalog().handle()).await.map_err(|error| error.to_string())?;
+    if let Err(hold) = clock::expiry_ms() {
+        tracing::info!("the lifecycle rules wait, because {hold}");
+        return Ok(());
+    }
     let buckets = async { objects.catalog().refresh().await?.buckets().await }.await;
     let (buckets, mut failures) = (buckets.map_err(|error| error.to_string())?, Vec::new());
     for bucket in buckets.iter().filter(|bucket| documents::has::<BucketLifecycleConfiguration>(bucket)) {

@@ -120,7 +120,7 @@ pub(crate) async fn save(attempt: &Attempt, key: Option<String>) -> Result<()> {
     }
     let ids = repository.ids(Some(&series)).await?;
     newest::check(attempt, &series, &ids).await?;
-    let id = series.backup(save::next_time(&ids));
+    let id = series.backup(save::next_time(&attempt.local, &ids).await?);
     attempt.save((0, 0), &id).await?;
     let uploader = Uploader::new(objects, id.time_ns, 0);
     let mut file = Appender { uploader, tree: Tree::default(), page: Page::default(), size: 0 };

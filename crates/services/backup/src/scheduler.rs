@@ -208,7 +208,9 @@ async fn run_metadata(local: &Local, target: &BackupTarget) -> Result<()> {
 
 /// Queues a backup of all that a policy selects. Without `force`, what has a backup of this period gets none.
 pub(crate) async fn run_policy(local: &Local, policy: &BackupPolicy, force: bool) -> Result<Run> {
-    let (store, timing, now) = (crate::store(local), policy.schedule(), wall_ns());
+    let store = crate::store(local);
+    let timing = policy.schedule();
+    let now = local.clock().await?.present_ns();
     let target = targets::get(&store, Some(&policy.target)).await?;
     let late_ns = Some(late_ns(timing.period_seconds(), now));
     let order = Order { policy: Some(&policy.name), late_ns, ..Order::new(&target) };

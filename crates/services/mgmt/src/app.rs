@@ -199,13 +199,16 @@ async fn clean_up(core: &Core) {
     let sweep_restores = || core.handle.run(async |local: Local| cairn_admin::directory_snapshots::sweep(&local).await);
     tokio::select! {
         never = audit.every(RECOVER_AUDIT_PERIOD, || audit::recover(&core.store)) => match never {},
-        never = expiry.every(DELETE_EXPIRED_PERIOD, || delete_expired(&core.store)) => match never {},
+        never = expiry.every(DELETE_EXPIRED_PERIOD, || delete_expired(&core.handle, &core.store)) => match never {},
         never = images.every(SWEEP_PERIOD, sweep) => match never {},
         never = restores.every(SWEEP_PERIOD, sweep_restores) => match never {},
     }
 }
 
-async fn delete_expired(store: &Store) -> cairn_admin::Result<()> {
+async fn delete_expired(handle: &Handle, store: &Store) -> cairn_admin::Result<()> {
+    if !handle.clock().await?.allows_expiry("the deletion of old sessions") {
+        return Ok(());
+    }
     let sessions = cairn_admin::access::sessions::delete_expired(store).await;
     sessions.and(idempotency::delete_expired(store).await.map_err(Into::into))
 }

@@ -150,11 +150,14 @@ pub(crate) async fn run(
     position: usize,
     force: bool,
 ) -> Result<PolicyRun> {
-    let (policy, run_ns, mut outcome) = (&stored.value, wall_ns(), PolicyRun::default());
+    let policy = &stored.value;
+    let run_ns = wall_ns();
+    let now = local.clock().await?.present_ns();
+    let mut outcome = PolicyRun::default();
     let path = &policy.directories[position];
     let steps = match snapshots(local, policy, path).await {
-        Ok(own) if force || own.last().is_none_or(|last| !policy.is_current(&last.name, run_ns)) => {
-            let taken = take(local, path, &policy.snapshot_name(run_ns), &mut outcome.created).await;
+        Ok(own) if force || own.last().is_none_or(|last| !policy.is_current(&last.name, now)) => {
+            let taken = take(local, path, &policy.snapshot_name(now), &mut outcome.created).await;
             // A directory that has too many snapshots to get another still loses those that have expired.
             vec![taken, prune(local, policy, path, &mut outcome.deleted).await]
         }
@@ -178,7 +181,8 @@ async fn take(local: &Local, path: &str, name: &str, created: &mut Vec<String>) 
 }
 
 async fn prune(local: &Local, policy: &Policy, path: &str, deleted: &mut Vec<String>) -> Result<()> {
-    for snapshot in expired(policy, snapshots(local, policy, path).await?) {
+    let expired = expired(policy, snapshots(local, policy, path).await?);
+    for snapshot in local.clock().await?.deletable("the retention of snapshots", expired) {
         match directory_snapshots::delete(local, snapshot.id).await {
             Ok(()) => deleted.push(format!("{path}@{}", snapshot.name)),
             Err(error) if error.is_not_found() => {}

@@ -7,7 +7,7 @@ use cairn_admin::{Local, Result, locks, volumes};
 use cairn_env_real::clock::wall_ns;
 use cairn_records::mirrors::Mirrored;
 pub use cairn_records::volumes::{Hold, hold_key};
-use cairn_service::{Batch, Handle, Record, Store, Stored};
+use cairn_service::{AgreedClock, Batch, Handle, Record, Store, Stored};
 use cairn_types::{Level, VolumeId};
 use cairn_wire::mds::layers::SnapshotInfo;
 use cairn_wire::mds::volume_keys::MIRRORS;
@@ -46,6 +46,7 @@ pub(crate) struct Run<'a> {
     pub local: &'a Local,
     pub store: Store,
     pub policy: &'a Policy,
+    pub clock: AgreedClock,
     pub outcome: RefCell<PolicyRun>,
 }
 
@@ -90,7 +91,8 @@ async fn run_volumes(local: &Local, store: &Store, stored: &Stored<Policy>, forc
     let (name, run_ns) = (&stored.value.name, wall_ns());
     let policies = policy::list(store).await?;
     let groups = groups(local, store, &policies, name).await?;
-    let run = Run { local, store: store.clone(), policy: &stored.value, outcome: RefCell::default() };
+    let clock = local.clock().await?;
+    let run = Run { local, store: store.clone(), policy: &stored.value, clock, outcome: RefCell::default() };
     let apply = async |group: &Vec<VolumeInfo>| {
         run.note(&group[0], run.cut(group, force).await);
         for volume in group {
@@ -181,7 +183,7 @@ pub async fn count_expired(local: &Local, policy: &Policy) -> Result<u64> {
     policies.retain(|it| it.policy.name != policy.name);
     policies.push(PolicyInfo::new(policy.clone(), None));
     let volumes = groups(local, &store, &policies, &policy.name).await?.concat();
-    let run = Run { local, store, policy, outcome: RefCell::default() };
+    let run = Run { local, store, policy, clock: local.clock().await?, outcome: RefCell::default() };
     for volume in volumes {
         count += run.expired(volume.volume).await?.len() + copy::count_expired(&run, volume.volume).await?;
     }
@@ -207,7 +209,9 @@ impl Run<'_> {
     }
 
     async fn cut(&self, group: &[VolumeInfo], force: bool) -> Result<()> {
-        let (policy, now, mut is_due) = (self.policy, wall_ns(), force);
+        let policy = self.policy;
+        let now = self.clock.present_ns();
+        let mut is_due = force;
         for volume in group {
             let snapshots = self.snapshots(volume.volume).await?;
             is_due |= !snapshots.last().is_some_and(|last| policy.is_current(&last.label.name, now));
@@ -262,7 +266,7 @@ impl Run<'_> {
     }
 
     pub async fn delete(&self, snapshots: Vec<SnapshotInfo>) -> Result<()> {
-        for snapshot in snapshots {
+        for snapshot in self.clock.deletable("the retention of snapshots", snapshots) {
             match self.local.cluster.delete_snapshot(snapshot.layer).await {
                 Err(error) if error.is_not_found() => continue,
                 deleted => deleted?,

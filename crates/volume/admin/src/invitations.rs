@@ -6,7 +6,6 @@ use crate::nodes::{current, event, keys_of};
 use crate::{Error, Local, Result, cluster};
 use base64_simd::URL_SAFE_NO_PAD;
 use cairn_client::{LocalClient, roster};
-use cairn_env_real::clock;
 use cairn_env_real::trust::{Invitation, Node, NodeKey, Roster, Trust};
 use cairn_types::ClusterId;
 use cairn_wire::auth::{ClusterKey, is_cluster_name};
@@ -117,7 +116,8 @@ pub async fn invite(local: &Local, count: usize, seconds: u64) -> Result<Vec<Joi
     if servers.is_empty() {
         return Err(Error::Refused("no metadata server has registered its key yet; try again in a moment".to_owned()));
     }
-    let (cluster_key, now) = (local.client.trust().cluster_key().to_hex(), clock::wall_ns());
+    let cluster_key = local.client.trust().cluster_key().to_hex();
+    let now = local.clock().await?.present_ns();
     let expires_ns = now + seconds * 1_000_000_000;
     let new = |_| Token {
         cluster_name: stat.name.clone(),

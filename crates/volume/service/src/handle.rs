@@ -1,7 +1,7 @@
 //! A handle through which any thread runs asynchronous work on a client's thread.
 
 use crate::feed::Hub;
-use crate::{Error, Store};
+use crate::{AgreedClock, Error, Store};
 use cairn_client::{Client, ClientConfig, CloseError, ConnectError, LocalClient};
 use cairn_env_real::runtime;
 use cairn_export::Cluster;
@@ -29,6 +29,16 @@ pub struct Local {
     pub client: LocalClient,
     /// Volumes, snapshots and jobs.
     pub cluster: Cluster,
+}
+
+impl Local {
+    /// See [`AgreedClock::read`].
+    ///
+    /// # Errors
+    /// When the metadata servers do not answer.
+    pub fn clock(&self) -> Pin<Box<dyn Future<Output = Result<AgreedClock, Error>> + '_>> {
+        Box::pin(AgreedClock::read(&self.cluster))
+    }
 }
 
 struct Shared {
@@ -130,6 +140,14 @@ impl Handle {
     /// [`Error::Cluster`] or [`Error::Stopped`].
     pub async fn call(&self, request: MdsRequest) -> Result<MdsReply, Error> {
         self.run(async move |local: Local| Ok(local.cluster.call(request).await?)).await
+    }
+
+    /// See [`AgreedClock::read`].
+    ///
+    /// # Errors
+    /// As [`Handle::call`].
+    pub async fn clock(&self) -> Result<AgreedClock, Error> {
+        self.run(async |local: Local| local.clock().await).await
     }
 
     /// Sends a request of the services that has a reply of its own.

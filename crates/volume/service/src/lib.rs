@@ -6,8 +6,10 @@
 //! - [`Subscription`] follows the changes of the metadata.
 //! - [`Leadership`] picks one instance of a service for work that must not run twice.
 //! - [`Duty`] runs background work, and [`schedule`] starts work when it is due.
+//! - [`AgreedClock`] says whether anything may expire now.
 //! - [`queue`] keeps the jobs of a service, and [`mailbox`] asks other hosts.
 
+pub mod clock;
 pub mod duty;
 mod error;
 mod feed;
@@ -23,6 +25,7 @@ pub mod table;
 mod volume;
 
 pub use cairn_wire::mds::services::Change;
+pub use clock::AgreedClock;
 pub use duty::{Backoff, Duty};
 pub use error::Error;
 pub use feed::{Changes, Subscription};

@@ -5,7 +5,7 @@
 
 use crate::index::Index;
 use crate::protocol::{BLOCK_SIZE, Blob, PIECE_SIZE, TAG_SIZE};
-use crate::{Error, keys, now_ms};
+use crate::{Error, clock, keys};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -112,7 +112,7 @@ pub fn claim(index: &mut Index, blob: Blob, size: u64) -> Result<(), Error> {
 }
 
 pub fn release(index: &mut Index, blob: Blob) {
-    index.put(keys::garbage(blob), &now_ms());
+    index.put(keys::garbage(blob), &clock::present_ms());
 }
 
 /// Deletes some of the garbage from key `from` on that is older than `before_ms` and not in use. Returns the places

@@ -6,7 +6,7 @@ use crate::catalog::{Catalog, Layout, Purge, purges_of, usage_key};
 use crate::index::Index;
 use crate::model::Usage;
 use crate::shard_map::Share;
-use crate::{Error, keys, now_ms};
+use crate::{Error, clock, keys};
 use cairn_service::{Backoff, Batch, Duty, Store};
 use cairn_wire::mds::services::TRANSACTION_ITEMS_MAX;
 use std::collections::BTreeMap;
@@ -46,7 +46,7 @@ impl Shard {
             // Transfers that began under the last owner get time to report.
             tokio::time::sleep(GRACE).await;
             loop {
-                self.step("collect garbage", self.contents.collect(now_ms())).await;
+                self.step("collect garbage", self.contents.collect(clock::present_ms())).await;
                 self.step("compact segments", self.contents.compact()).await;
                 self.contents.segments.volumes.close_idle();
                 tokio::time::sleep(PERIOD).await;

@@ -1,12 +1,13 @@
 //! The transactions on objects and uploads. Each runs on the thread of the index, as a whole or not at all.
 
 use super::blobs::{self, INLINE_MAX, Place, StoredPiece};
+use crate::clock::{creation_ms, lock_ms};
 use crate::index::Index;
 use crate::keys::{self, UPLOADS, VERSIONS};
 use crate::model::{Attributes, Condition, Object, Part, Usage, Versioning, Which};
 use crate::protocol::{Blob, KeyRequest, Reply, Target, verified_tags};
 use crate::shard_map::Share;
-use crate::{Error, Version, now_ms};
+use crate::{Error, Version};
 use std::collections::BTreeMap;
 
 /// Entries that one transaction removes from a deleted bucket.
@@ -117,7 +118,7 @@ fn add_version(index: &mut Index, at: &Target, mut object: Object, condition: &C
     if object.is_null
         && let Some(old) = find(index, at.bucket, &at.key, Which::Null)?
     {
-        if old.is_locked(now_ms(), false) {
+        if old.is_locked(lock_ms(), false) {
             return Err(Error::Locked);
         }
         remove_version(index, at.bucket, &at.key, &old)?;
@@ -128,7 +129,7 @@ fn add_version(index: &mut Index, at: &Target, mut object: Object, condition: &C
         // With its reserved number it would not be the latest version.
         return Err(Error::Conflict);
     }
-    object.modified_ms = now_ms();
+    object.modified_ms = creation_ms();
     index.put(keys::entry(VERSIONS, at.bucket, &at.key, object.sequence), &object);
     Ok(described(object))
 }
@@ -155,7 +156,7 @@ fn import(index: &mut Index, at: &Target, version: Version, condition: &Conditio
     if object.is_null
         && let Some(old) = find(index, at.bucket, &at.key, Which::Null)?
     {
-        if old.sequence > object.sequence || old.is_locked(now_ms(), false) {
+        if old.sequence > object.sequence || old.is_locked(lock_ms(), false) {
             return Err(Error::Conflict);
         }
         remove_version(index, at.bucket, &at.key, &old)?;
@@ -238,7 +239,7 @@ pub fn apply(index: &mut Index, at: &Target, request: KeyRequest) -> Result<Repl
                 return add_version(index, at, marker, &Condition::default());
             }
             let Some(object) = found else { return Ok(Reply::Done) };
-            if object.is_locked(now_ms(), bypass_governance) {
+            if object.is_locked(lock_ms(), bypass_governance) {
                 return Err(Error::Locked);
             }
             remove_version(index, at.bucket, &at.key, &object)?;
@@ -252,7 +253,7 @@ pub fn apply(index: &mut Index, at: &Target, request: KeyRequest) -> Result<Repl
         }
         KeyRequest::CreateUpload { mut object } => {
             check_open(index, at)?;
-            (object.sequence, object.modified_ms) = (next_sequence(index)?, now_ms());
+            (object.sequence, object.modified_ms) = (next_sequence(index)?, creation_ms());
             index.put(keys::entry(UPLOADS, at.bucket, &at.key, object.sequence), &object);
             Ok(described(*object))
         }
@@ -268,7 +269,7 @@ pub fn apply(index: &mut Index, at: &Target, request: KeyRequest) -> Result<Repl
             }
             blobs::claim(index, Blob { body, nonce: part.nonce }, part.size)?;
             account(index, at.bucket, 0, part.size.cast_signed())?;
-            index.put(keys::part(body, part.number), &Part { modified_ms: now_ms(), ..part });
+            index.put(keys::part(body, part.number), &Part { modified_ms: creation_ms(), ..part });
             Ok(Reply::Done)
         }
         KeyRequest::Complete { upload, parts, etag, checksum, default_retention, condition } => {

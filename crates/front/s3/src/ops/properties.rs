@@ -9,7 +9,7 @@ use crate::permissions::Access;
 use crate::{acl, controls};
 use cairn_objects::catalog::Bucket;
 use cairn_objects::model::{Attributes, Object, Permission};
-use cairn_objects::{Error, now_ms};
+use cairn_objects::{Error, clock};
 use s3s::dto::*;
 use std::sync::Arc;
 
@@ -122,7 +122,7 @@ pub async fn put_object_retention(call: &mut Call, input: PutObjectRetentionInpu
             }
             _ => return Err(malformed()),
         };
-        if let Some(old) = attributes.retention.filter(|old| old.until_ms > now_ms()) {
+        if let Some(old) = attributes.retention.filter(|old| old.until_ms > clock::lock_ms()) {
             let only_extends =
                 new.is_some_and(|new| new.is_compliance == old.is_compliance && new.until_ms >= old.until_ms);
             if !only_extends && (old.is_compliance || !bypasses_governance(call, bucket, &input.key)) {

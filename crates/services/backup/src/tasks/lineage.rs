@@ -85,7 +85,8 @@ impl<'a> Lineage<'a> {
     ) -> Result<(u64, Option<Manifest>)> {
         let ids = self.repository.ids(Some(&self.series)).await?;
         newest::check(self.attempt, &self.series, &ids).await?;
-        let (time_ns, mut base) = (save::next_time(&ids), None);
+        let time_ns = save::next_time(&self.attempt.local, &ids).await?;
+        let mut base = None;
         for id in ids.iter().rev().take(if is_full { 0 } else { BASES_MAX }) {
             base = self.base(id.time_ns).await?.filter(&is_comparable);
             if base.is_some() {

@@ -52,7 +52,7 @@ pub(crate) async fn expire(
     let expired = expired(repository, series, rules).await?;
     let in_use = backups_in_use(store, &ours.target).await?;
     let expired = Vec::from_iter(expired.into_iter().filter(|id| !in_use.contains_key(id)).take(EXPIRED_MAX));
-    if !expired.is_empty() {
+    if !expired.is_empty() && local.clock().await?.allows_expiry("the retention of backups") {
         backup_jobs::submit(store, vec![job(local, &ours.target, &ours.volume, expired)]).await?;
     }
     Ok(())

@@ -75,8 +75,10 @@ pub(crate) async fn delete_snapshots(
 }
 
 /// The time for a new backup of a series that has these.
-pub(crate) fn next_time(ids: &[BackupId]) -> u64 {
-    now_ns().max(ids.last().map_or(0, |last| last.time_ns.saturating_add(1_000_000)))
+pub(crate) async fn next_time(local: &Local, ids: &[BackupId]) -> Result<u64> {
+    // Names hold no more than milliseconds.
+    let now_ns = local.clock().await?.present_ns() / 1_000_000 * 1_000_000;
+    Ok(now_ns.max(ids.last().map_or(0, |last| last.time_ns.saturating_add(1_000_000))))
 }
 
 fn record(snapshot: &SnapshotInfo) -> SnapshotRecord {

@@ -167,6 +167,7 @@ impl<'a> Round<'a> {
     /// Only after the whole group has arrived, so that its replicas always have a recovery point in common.
     async fn prune(&mut self) -> Result<()> {
         let site = &self.bridge.site;
+        let clock = cairn_service::AgreedClock::read(&site.cluster).await?;
         let spacing = mixed_intervals(self.members.iter().map(|(out, _)| out.schedule)).map_or(0, |it| it.1);
         for (out, sender) in &mut self.members {
             let of = |test: &dyn Fn(&str) -> bool| -> Vec<Label> {
@@ -182,6 +183,8 @@ impl<'a> Round<'a> {
                 let copies = of(&|name| cairn_policy::owns(&policy.name, name));
                 expired.extend(policy.keep.expired(policy.time_zone.as_deref(), copies, |it| it.created_ns));
             }
+            expired.sort_by_key(|label| label.created_ns);
+            let expired = clock.deletable("the retention of recovery points", expired);
             sender.prune(&mut self.link, expired.into_iter().map(|it| it.name).collect()).await?;
             let mut ours = site.snapshots(out.id()).await?;
             // What this side had when it became the primary stays until the retention ends it, whoever took it.
@@ -192,7 +195,8 @@ impl<'a> Round<'a> {
             let kept = retained(history, out.schedule.keep, spacing);
             for old in &ours[..ours.iter().rposition(|it| sender.has(it)).unwrap_or(0)] {
                 let is_new = old.label.id.cluster == site.id() && !inherited.contains(&old.layer);
-                if (is_new && sender.has(old)) || !kept.contains(&old.label.created_ns) {
+                let has_expired = !kept.contains(&old.label.created_ns) && clock.expiry_ns().is_ok();
+                if (is_new && sender.has(old)) || has_expired {
                     optional(site.cluster.delete_snapshot(old.layer).await)?;
                 }
             }

@@ -13,6 +13,7 @@ use crate::Snapshot;
 use cairn_client::{LocalVolume, SizeRule};
 use cairn_env::block::BlockError;
 use cairn_metrics::HISTORY_VOLUME;
+use cairn_service::clock::ExpiryHold;
 use cairn_service::{Backoff, Duty, Error, Handle, Local};
 use cairn_types::{InodeId, VolumeId};
 use cairn_wire::mds::{LeaseMode, MdsError, MdsReply, MdsRequest, VolumeOptions};
@@ -151,8 +152,12 @@ impl History {
         if pool.free < FREE_MIN || stat.chunks.blocked + stat.chunks.offline > 0 || segments.is_empty() {
             return Ok(());
         }
-        let (now, limits) =
-            (cairn_env_real::clock::wall_ns() / 1_000_000_000, settings.limits(settings.space(pool.capacity)));
+        // Samples with a wrong date would push the others out. The limits count segments, so no other hold matters.
+        if let Err(hold @ ExpiryHold::WrongClock(_)) = self.handle.clock().await?.expiry_ns() {
+            return Err(failed(hold));
+        }
+        let now = cairn_env_real::clock::wall_ns() / 1_000_000_000;
+        let limits = settings.limits(settings.space(pool.capacity));
         let update = async move |archive: &mut Archive<'_>| archive.update(now, &segments, limits).await;
         self.with_archive(LeaseMode::Exclusive, update).await.map(drop)
     }

@@ -2,18 +2,17 @@
 
 use super::{PREFIX, SECOND_NS, TrashRecord, contains, purge, store};
 use crate::locks::Mark;
-use crate::{Error, Local, Result, config, volumes};
+use crate::{Error, Local, Result, volumes};
 use cairn_env_real::clock::wall_ns;
 use cairn_env_real::runtime;
 use cairn_service::{Backoff, Batch, Duty, Handle, Stored};
 use cairn_types::VolumeId;
 use cairn_wire::mds::Severity;
-use cairn_wire::mds::parameters::RECOVERY_HOLD as HOLD;
 use cairn_wire::mds::safeguards::{PROTECTIONS, purge_key};
 use std::time::Duration;
 
 /// The wall clock may be set meanwhile, so no wait is longer.
-const WAIT_MAX: Duration = Duration::from_secs(600);
+const WAIT_MAX: Duration = Duration::from_secs(60);
 const RETRY_PAUSE_MIN: Duration = Duration::from_secs(1);
 /// The pauses between attempts at what is overdue.
 const SWEEP_BACKOFF: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(60));
@@ -79,12 +78,12 @@ async fn follow(handle: &Handle, duty: &Duty) -> Result<()> {
 /// refusal, such as that of a protected snapshot.
 async fn sweep(local: &Local) -> Result<(u64, Result<()>)> {
     let mut purged = Ok(());
-    let (records, now) = (store(local).list::<TrashRecord>(PREFIX).await?, wall_ns());
+    let records = store(local).list::<TrashRecord>(PREFIX).await?;
+    let clock = local.clock().await?;
+    let now = wall_ns();
     let (overdue, later): (Vec<_>, Vec<_>) = records.iter().partition(|it| it.value.expires_ns <= now);
-    // Recovered metadata may have a volume in the trash that had been restored since their backup.
-    let values = config::values(&local.client).await?;
-    if !values.iter().any(|(key, value)| key == HOLD && value != "0") {
-        for stored in overdue {
+    if clock.allows_expiry("the expiry of the trash") {
+        for stored in overdue.into_iter().filter(|it| clock.expiry_ns().is_ok_and(|now| it.value.expires_ns <= now)) {
             if let Err(error) = expire(local, stored).await {
                 tracing::info!("volume {} stays in the trash for now: {error}", stored.value.name);
                 if !matches!(error, Error::Refused(_) | Error::InUse { .. }) {

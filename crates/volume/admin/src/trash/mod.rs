@@ -15,7 +15,6 @@ pub use purge::purge;
 
 use crate::dependents::{self, Operation};
 use crate::{Error, Local, Result, config, locks, snapshot_protection, table, volumes};
-use cairn_env_real::clock::wall_ns;
 use cairn_records::moves::{self, Move, MoveState};
 use cairn_service::{Batch, Handle, Record, Store};
 use cairn_types::VolumeId;
@@ -136,7 +135,7 @@ pub async fn put(local: &Local, volume: VolumeId, retention_seconds: u64) -> Res
     // A confirmation can take long.
     let info = cluster.volume(&volume.0.to_string()).await?;
     plan(local, &info, Choice { trash: Some(true), retention_seconds: Some(retention_seconds) }).await?;
-    let now = wall_ns();
+    let now = local.clock().await?.creation_ns();
     let record =
         TrashRecord { name: info.name.clone(), deleted_ns: now, expires_ns: now + retention_seconds * SECOND_NS };
     store.commit(Batch::new().expect(&key, left_over).put(&key, &record).delete(purge_key(volume))).await?;

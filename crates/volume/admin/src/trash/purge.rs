@@ -35,7 +35,8 @@ pub(super) async fn run(
     let (volume, key) = (info.volume, key(info.volume));
     check(local, info).await?;
     let was_marked = store.get::<Mark>(&purge_key(volume)).await?.is_some();
-    let due = TrashRecord { expires_ns: wall_ns() + TAKE_OVER_NS, ..record.clone() };
+    let now = local.clock().await?.creation_ns();
+    let due = TrashRecord { expires_ns: now + TAKE_OVER_NS, ..record.clone() };
     let mark = Batch::new().expect(&key, revision).put(&key, &due).put(purge_key(volume), &Mark {});
     let marked = match store.commit(mark).await {
         Err(cairn_service::Error::Conflict { .. }) => {

@@ -1,0 +1,95 @@
+//! The time by which things are deleted or unlocked. Design: `docs/design/clocks.md`.
+//!
+//! Every expiry and every retention asks [`AgreedClock`] first. It also stands for the hold after a recovery.
+
+use crate::Error;
+use cairn_env_real::clock;
+use cairn_export::Cluster;
+use cairn_types::Instant;
+pub use cairn_wire::mds::clocks::ExpiryHold;
+use cairn_wire::mds::clocks::{ClockRequest, ClockStatus};
+use cairn_wire::mds::parameters::RECOVERY_HOLD;
+use cairn_wire::mds::{MdsError, MdsReply, MdsRequest};
+
+/// Snapshots of one series that stay beyond their retention while the clocks are in doubt.
+const SPARED_MAX: usize = 200;
+
+/// What the metadata servers have said of the time. It runs on with the monotonic clock, so it also shows a step of
+/// this host's clock that comes later.
+#[derive(Clone, Debug)]
+pub struct AgreedClock {
+    status: ClockStatus,
+    read_at: Instant,
+}
+
+impl AgreedClock {
+    /// Asks the metadata leader. A cluster whose upgrade is not finalized compares no clocks, so this host's counts.
+    ///
+    /// # Errors
+    /// When the metadata servers do not answer.
+    pub async fn read(cluster: &Cluster) -> Result<Self, Error> {
+        let status = match cluster.call(MdsRequest::Clock(ClockRequest::Status)).await {
+            Ok(MdsReply::Clocks(status)) => status,
+            Ok(other) => return Err(Error::unexpected(&other)),
+            Err(cairn_export::Error::Mds(MdsError::Refused(_))) => unchecked_status(cluster).await?,
+            Err(error) => return Err(error.into()),
+        };
+        Ok(Self { status, read_at: clock::monotonic() })
+    }
+
+    /// The status, with the agreed time of this moment.
+    pub fn status(&self) -> ClockStatus {
+        ClockStatus { wrong: self.status.wrong.clone(), ..self.brief_status() }
+    }
+
+    fn brief_status(&self) -> ClockStatus {
+        let age_ns = clock::monotonic().saturating_since(self.read_at).as_nanos() as u64;
+        let agreed_ns = self.status.agreed_ns.map(|agreed_ns| agreed_ns + age_ns);
+        ClockStatus { agreed_ns, believed_ns: self.status.believed_ns + age_ns, wrong: Vec::new(), ..self.status }
+    }
+
+    /// The present time for whatever deletes or unlocks, in nanoseconds since 1970.
+    ///
+    /// # Errors
+    /// Why that has to wait.
+    pub fn expiry_ns(&self) -> Result<u64, ExpiryHold> {
+        self.brief_status().expiry_time(clock::wall_ns())
+    }
+
+    /// True when a retention may delete now. Otherwise it logs why `what` waits; an alert says the same.
+    pub fn allows_expiry(&self, what: &str) -> bool {
+        self.expiry_ns().inspect_err(|hold| tracing::info!("{what} waits, because {hold}")).is_ok()
+    }
+
+    /// Those of the `expired` snapshots, oldest first, that a retention may delete now.
+    ///
+    /// A volume takes only so many snapshots. So while the clocks are in doubt, the oldest stay, which were there
+    /// before, and those that pile up behind them go.
+    pub fn deletable<T>(&self, what: &str, mut expired: Vec<T>) -> Vec<T> {
+        if expired.is_empty() || self.allows_expiry(what) {
+            return expired;
+        }
+        let spared_count = if self.status.is_recovery_hold { expired.len() } else { expired.len().min(SPARED_MAX) };
+        expired.split_off(spared_count)
+    }
+
+    /// The best guess of the present time.
+    pub fn present_ns(&self) -> u64 {
+        self.brief_status().present_time(clock::wall_ns())
+    }
+
+    /// The present time for dating something that expires later.
+    pub fn creation_ns(&self) -> u64 {
+        self.brief_status().creation_time(clock::wall_ns())
+    }
+}
+
+async fn unchecked_status(cluster: &Cluster) -> Result<ClockStatus, Error> {
+    let pairs = match cluster.call(MdsRequest::ConfigList).await? {
+        MdsReply::Pairs(pairs) => pairs,
+        other => return Err(Error::unexpected(&other)),
+    };
+    let is_recovery_hold = pairs.iter().any(|(key, value)| key == RECOVERY_HOLD && value != "0");
+    let own_ns = clock::wall_ns();
+    Ok(ClockStatus { agreed_ns: Some(own_ns), believed_ns: own_ns, is_recovery_hold, ..ClockStatus::default() })
+}
