@@ -26,12 +26,23 @@ pub struct Node {
     pub program: PathBuf,
     /// The name of its cluster.
     pub cluster: &'static str,
+    /// More variables for all that it starts.
+    pub env: Vec<(&'static str, String)>,
 }
 
 impl Node {
     pub fn new(root: &Path, name: &str) -> Self {
         let (etc, program) = (root.join(name), process::binary());
-        Self { etc, root: root.to_path_buf(), running: Vec::new(), level: None, host: None, program, cluster: "hand" }
+        Self {
+            etc,
+            root: root.to_path_buf(),
+            running: Vec::new(),
+            level: None,
+            host: None,
+            program,
+            cluster: "hand",
+            env: Vec::new(),
+        }
     }
 
     pub fn command(&self, words: &[&str]) -> Command {
@@ -47,6 +58,7 @@ impl Node {
             .env("CAIRN_CLUSTER", self.cluster)
             // The history would add a volume and chunks at a time that no test controls.
             .env("CAIRN_METRICS_HISTORY", "off")
+            .envs(self.env.clone())
             .current_dir(&self.root);
         if self.host.is_some() {
             command.env_remove("CAIRN_DISCOVERY");

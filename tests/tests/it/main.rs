@@ -7,6 +7,7 @@ mod access;
 mod alerts;
 mod api;
 mod attach;
+mod bad_network;
 mod bench;
 mod by_hand;
 mod chaos;

@@ -109,7 +109,7 @@ fn start_other_daemons(cluster: &mut Cluster) {
     cluster.cairn(&["ha", "join", "--name", "one"]).must_succeed("ha join");
 }
 
-/// The two processes of a device wait for a state file that is a pipe, in a `/dev` of their own. So they need no driver.
+/// The two processes of a device wait for a state file that is a pipe, in a `/dev` of their own. They need no driver.
 fn device_processes_stop(cluster: &Cluster) {
     needs!("unshare");
     let script = "mount -t tmpfs none /dev && mkdir -p /dev/cairn/.state/1 && mkfifo /dev/cairn/.state/1/state.json \

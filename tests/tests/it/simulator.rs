@@ -154,6 +154,14 @@ fn dead_holders_are_taken_over_in_time_and_living_ones_safely() {
     assert_eq!(simulate(&["--first", &first, "--seeds", &count.to_string()]).0, count);
 }
 
+/// Consecutive seeds go through all scenes.
+#[test]
+fn guests_go_on_beside_a_bad_network_or_a_wrong_clock() {
+    let first = (overload::bad_networks::SEEDS_FROM + cairn_testkit::seed(0) % (1 << 48)).to_string();
+    let count = size(1, 25) * overload::bad_networks::SCENES.len() as u64;
+    assert_eq!(simulate(&["--first", &first, "--seeds", &count.to_string()]).0, count);
+}
+
 /// Consecutive seeds go through all five kinds of lock.
 #[test]
 fn counters_under_each_kind_of_lock_lose_no_update() {

@@ -73,7 +73,7 @@ pub const ALL: &[Shard] = &[
     modules("crates-build", &["compat::install::crates"]),
     Shard { name: "weight", work: Work::Weight },
     modules("compatibility", &["compat", "upgrade"]),
-    modules("overload", &["overload"]),
+    modules("overload", &["bad_network", "overload"]),
     modules("mirrors", &["clusters::mirrors"]),
     modules("clusters", &["clusters"]),
     modules("interrupted", &["hosts::interrupted"]),

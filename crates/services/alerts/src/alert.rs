@@ -60,6 +60,10 @@ pub enum Subject {
     Drive(String),
     /// A gateway or another listener, as `KIND.ADDRESS`.
     Service(String),
+    /// A host.
+    Host(String),
+    /// The network between two hosts, as `HOST_HOST`.
+    Path(String),
 }
 
 fn is_in_drive_name(c: char) -> bool {
@@ -99,6 +103,8 @@ impl Subject {
             "node" if cairn_ha::model::check_name("", id).is_ok() => Some(Self::HaNode(id.to_owned())),
             "drive" if id.contains('.') && id.chars().all(is_in_drive_name) => Some(Self::Drive(id.to_owned())),
             "service" if id.contains('.') && id.chars().all(is_in_drive_name) => Some(Self::Service(id.to_owned())),
+            "host" if !id.is_empty() && id.chars().all(is_in_drive_name) => Some(Self::Host(id.to_owned())),
+            "path" if id.contains('_') && id.chars().all(is_in_drive_name) => Some(Self::Path(id.to_owned())),
             _ => None,
         }
     }
@@ -114,7 +120,9 @@ impl Subject {
             | Self::HaGroup(name)
             | Self::HaNode(name)
             | Self::Drive(name)
-            | Self::Service(name) => {
+            | Self::Service(name)
+            | Self::Host(name)
+            | Self::Path(name) => {
                 format!("{rule}:{name}")
             }
         }
@@ -133,6 +141,8 @@ impl fmt::Display for Subject {
             Self::HaNode(name) => write!(f, "node {name}"),
             Self::Drive(name) => write!(f, "drive {name}"),
             Self::Service(name) => write!(f, "service {name}"),
+            Self::Host(name) => write!(f, "host {name}"),
+            Self::Path(name) => write!(f, "path {name}"),
         }
     }
 }

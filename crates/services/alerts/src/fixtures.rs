@@ -65,6 +65,8 @@ pub fn view() -> View {
         unserved: Default::default(),
         services: Vec::new(),
         duties: Vec::new(),
+        network: Default::default(),
+        clocks: Default::default(),
         figures: None,
     }
 }

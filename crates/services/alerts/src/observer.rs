@@ -156,6 +156,8 @@ impl Observer {
             unserved: Default::default(),
             services: Vec::new(),
             duties,
+            network: cairn_admin::network::report(client).await?,
+            clocks: cairn_admin::clocks::report(local).await?,
             figures: None,
         })
     }

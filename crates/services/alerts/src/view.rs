@@ -43,6 +43,10 @@ pub struct View {
     pub services: Vec<crate::Service>,
     /// The background work of the services.
     pub duties: Vec<cairn_admin::duties::Duty>,
+    /// Which hosts reach which, and the clients that wait.
+    pub network: cairn_admin::network::NetworkReport,
+    /// The agreed time, and the clocks that are wrong.
+    pub clocks: cairn_admin::clocks::ClockReport,
     /// Performance figures. Only a management instance has them.
     pub figures: Option<Figures>,
 }

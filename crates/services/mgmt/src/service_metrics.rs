@@ -1,9 +1,11 @@
-//! The metrics of alerts, buckets, quotas, trash, lost data, policies, backups, peers, replication, NFS and duties,
-//! and the catalogue of all metrics.
+//! The metrics of alerts, buckets, quotas, trash, lost data, policies, backups, peers, replication, NFS, duties,
+//! the network and the clocks, and the catalogue of all metrics.
 
 use crate::App;
+use cairn_admin::clocks::ClockReport;
 use cairn_admin::damage::{self, Damaged};
 use cairn_admin::directory_snapshots::Root;
+use cairn_admin::network::{NetworkReport, ProbeResult};
 use cairn_admin::quotas::Quota;
 use cairn_alerts::{ActiveAlert, Severity};
 use cairn_bridge::mirror::Mirror;
@@ -35,6 +37,8 @@ pub fn metric_catalogue() -> Families {
     trash(&mut out, None);
     lost(&mut out, None);
     duties(&mut out, &[]);
+    network(&mut out, None);
+    clocks(&mut out, None);
     out
 }
 
@@ -57,6 +61,8 @@ pub(crate) async fn render(app: &App, deadline: Duration) -> String {
         within(deadline, cairn_bridge::mirror::list(&app.store)),
         within(deadline, app.run(async |local| cairn_admin::directory_snapshots::roots(&local).await)),
         within(deadline, cairn_nfs::clients::count(&app.handle)),
+        within(deadline, app.run(async |local| cairn_admin::network::report(&local.client).await)),
+        within(deadline, app.run(async |local| cairn_admin::clocks::report(&local).await)),
     );
     alerts(&mut out, found.0.as_ref().map(|list| &list.alerts[..]));
     buckets(&mut out, found.1);
@@ -72,6 +78,8 @@ pub(crate) async fn render(app: &App, deadline: Duration) -> String {
     backups(&mut out, found.6.unwrap_or_default());
     lost(&mut out, found.7.map(|losses| damage::summarize(&losses)));
     duties(&mut out, &found.8.unwrap_or_default());
+    network(&mut out, found.12.filter(|report| report.is_probed));
+    clocks(&mut out, found.13);
     let volumes = app.cache.volumes();
     let trashed = volumes.iter().map(|it| &it.info).filter(|it| cairn_admin::trash::contains(it));
     trash(&mut out, Some(trashed.map(|it| it.chunks.saturating_mul(it.chunk_size)).collect()));
@@ -95,6 +103,35 @@ fn alerts(out: &mut Families, active: Option<&[ActiveAlert]>) {
         let (id, rule, subject, host) =
             (alert.id.clone(), alert.rule.clone(), alert.subject.clone(), alert.host.clone());
         family.set(vec![id, rule, word(alert.severity), subject, host.unwrap_or_default(), silenced.to_string()], 1.0);
+    }
+}
+
+fn network(out: &mut Families, report: Option<NetworkReport>) {
+    let family = out.gauge("network_paths", &["result"], "Probed pairs of hosts, by their latest result.");
+    for result in ProbeResult::ALL {
+        if let Some(report) = &report {
+            let count = report.paths.iter().filter(|path| path.result == result).count();
+            family.set(vec![result.name().to_owned()], count as f64);
+        }
+    }
+    let family = out.gauge("network_faults", &[], "Hosts and pairs of hosts whose probes keep failing.");
+    if let Some(report) = &report {
+        family.set(Vec::new(), report.faults.len() as f64);
+    }
+    let family = out.gauge("waiting_clients", &[], "Clients with a request that has waited for 30 seconds.");
+    if let Some(report) = &report {
+        family.set(Vec::new(), report.waiting.len() as f64);
+    }
+}
+
+fn clocks(out: &mut Families, report: Option<ClockReport>) {
+    let family = out.gauge("wrong_clocks", &[], "Hosts whose clock is more than 3 minutes off.");
+    if let Some(report) = &report {
+        family.set(Vec::new(), report.wrong.len() as f64);
+    }
+    let family = out.gauge("expiry_held", &[], "1 while nothing expires, because of the clocks or a recovery.");
+    if let Some(report) = &report {
+        family.set(Vec::new(), flag(report.hold.is_some()));
     }
 }
 

@@ -54,6 +54,18 @@ impl Renames {
         stored.map(|(_, renames)| renames).unwrap_or_default()
     }
 
+    /// Replaces the former names among those of all hosts. One that is listed beside its successor is another host's.
+    pub fn apply_to_names(&self, mut names: Vec<&mut String>) {
+        for Rename { name, former } in self.0.values() {
+            if names.iter().any(|listed| **listed == *name) {
+                continue;
+            }
+            for listed in names.iter_mut().filter(|listed| former.contains(listed)) {
+                listed.clone_from(name);
+            }
+        }
+    }
+
     /// Gives servers and sessions the present names of their hosts.
     pub fn apply(&self, servers: &mut [CsInfo], sessions: &mut [SessionInfo]) {
         for (id, Rename { name, former }) in &self.0 {

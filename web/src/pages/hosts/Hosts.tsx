@@ -19,6 +19,7 @@ import { Invite } from "../security/Invite";
 import { AddDisk } from "./AddDisk";
 import { MetadataBackupAction } from "./downloads";
 import { Drives } from "./Drives";
+import { Network } from "./Network";
 import { RemoveMetadataServer } from "./RemoveMetadataServer";
 import { Services } from "./Services";
 import { LEVELS, type Node, type Server, diskName, isDown, sum, treeOf } from "./tree";
@@ -75,6 +76,7 @@ export function Hosts() {
         <Loaded query={hosts}>{(all) => <Tree nodes={treeOf(all).filter(isShown)} empty={empty} />}</Loaded>
       </Panel>
       <MetadataServers />
+      <Network />
       <Services />
       <Drives />
     </Page>

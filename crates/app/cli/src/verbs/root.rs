@@ -108,6 +108,12 @@ pub enum Verb {
     /// Runs the processes of the Kubernetes CSI driver.
     #[command(subcommand, add = PROTOCOLS)]
     Csi(csi::CsiCommand),
+    /// Shows which hosts reach which.
+    #[command(subcommand, add = MONITORING)]
+    Network(network::NetworkCommand),
+    /// Shows the time by which things expire, and confirms it after a step.
+    #[command(subcommand, add = MONITORING)]
+    Clock(clock::ClockCommand),
     /// Shows alerts, and manages their delivery channels.
     #[command(subcommand, add = MONITORING)]
     Alert(diagnose::alert::AlertCommand),
@@ -249,6 +255,8 @@ pub fn run(context: &Context, verb: &Verb) -> Result<Report> {
         Verb::Nfs(it) => nfs::run(context, it),
         Verb::S3(it) => s3::run(context, it),
         Verb::Csi(it) => csi::run(context, it).map(Report::from),
+        Verb::Network(command) => network::run(context, command),
+        Verb::Clock(command) => clock::run(context, command),
         Verb::Alert(it) => diagnose::alert::run(context, it),
         Verb::Silence(it) => diagnose::silence::run(context, it),
         Verb::Event(it) => events::run(context, it),

@@ -1,7 +1,9 @@
 //! Explanations of the cluster, its hosts, servers, jobs and channels.
 
 use super::{Explanation, findings, note};
+use crate::alert::typable;
 use crate::finding::count;
+use crate::rules::network;
 use crate::{Alert, ChannelInfo, Finding, Subject, View};
 use cairn_admin::cluster::{health_word, mds_label, state_word};
 use cairn_types::format_size;
@@ -12,6 +14,7 @@ use cairn_wire::mds::{CsInfo, CsState};
 pub(super) fn explain(subject: &Subject, view: &View, alerts: &[Alert]) -> Option<Explanation> {
     let (stat, name) = (&view.stat, subject.to_string());
     let mut found = findings(alerts, |alert| *subject == Subject::Cluster || alert.subject == name);
+    found.extend(network_findings(subject, view, &found));
     let verdict = if found.is_empty() { " Nothing needs attention." } else { "" };
     let (summary, extra) = match subject {
         Subject::Cluster => (format!("Cluster {} is {}.{verdict}", stat.name, health_word(stat)), None),
@@ -45,10 +48,20 @@ pub(super) fn explain(subject: &Subject, view: &View, alerts: &[Alert]) -> Optio
             let is_up = view.services.iter().find(|it| it.name() == *service)?.is_up;
             (format!("The service {service} is {}.{verdict}", if is_up { "running" } else { "not running" }), None)
         }
+        Subject::Host(name) => return host(name, view, alerts),
+        Subject::Path(_) if found.is_empty() => return None,
+        Subject::Path(hosts) => (format!("The path {hosts} has a fault."), None),
         Subject::Channel(_) => return None,
     };
     found.extend(extra.map(|finding| finding.for_cluster(&stat.name)));
     Some(Explanation::new(name, summary, found))
+}
+
+/// The faults of the network that concern a server or a host, other than those `found`.
+fn network_findings(subject: &Subject, view: &View, found: &[Finding]) -> Vec<Finding> {
+    let faults = view.network.faults.iter().filter(|fault| network::concerns(fault, subject));
+    let findings = faults.map(|fault| network::fault_finding(fault).for_cluster(&view.stat.name));
+    findings.filter(|finding| !found.contains(finding)).collect()
 }
 
 fn blocks_jobs(alert: &Alert) -> bool {
@@ -102,13 +115,14 @@ fn job_note(job: &JobInfo, view: &View) -> Option<Finding> {
     })
 }
 
-/// `None` when no chunk server runs on a host of this name.
+/// `None` when no chunk server runs on a host of this name, and no alert is about it.
 pub(super) fn host(name: &str, view: &View, alerts: &[Alert]) -> Option<Explanation> {
     let servers: Vec<&CsInfo> = view.servers().filter(|cs| cs.location.host_name == name).collect();
     let up = servers.iter().filter(|cs| cs.state.serves()).count();
     let summary = format!("Host {name} has {}, of which {up} in service.", count(servers.len() as u64, "chunk server"));
-    let found = findings(alerts, |alert| alert.host.as_deref() == Some(name));
-    (!servers.is_empty()).then(|| Explanation::new(format!("host {name}"), summary, found))
+    let mut found = findings(alerts, |alert| alert.host.as_deref() == Some(name));
+    found.extend(network_findings(&Subject::Host(typable(name)), view, &found));
+    (!servers.is_empty() || !found.is_empty()).then(|| Explanation::new(format!("host {name}"), summary, found))
 }
 
 pub(super) fn channel(channel: &ChannelInfo, alerts: &[Alert]) -> Explanation {

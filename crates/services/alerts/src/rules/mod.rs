@@ -8,6 +8,7 @@ mod gateways;
 mod ha;
 mod masked;
 mod mirrors;
+pub(crate) mod network;
 mod performance;
 mod planned;
 mod protection;
@@ -154,6 +155,7 @@ pub fn evaluate(view: &View) -> Vec<Condition> {
         };
         all.extend(found.into_iter().map(complete));
     }
+    all.retain(|condition| !network::is_symptom(view, condition));
     all.sort_by_key(|condition| std::cmp::Reverse(condition.finding.severity));
     all
 }
@@ -205,6 +207,10 @@ pub static RULES: &[Rule] = &[
         "Some chunks have fewer replicas than the minimum, so their writes wait."),
     rule("io-latency", &[SuperCritical], MINUTE, Check::Figures(performance::io_latency),
         "Reads or writes take more than 1 second on average across the cluster."),
+    rule("io-waiting", &[Critical], 0, Check::State(network::waiting),
+        "A read, write or flush of a client has waited for 30 seconds."),
+    rule("network-fault", &[Warning, Critical], 5, Check::State(network::faults),
+        "The probes between two hosts keep failing. Critical if one host fails with several others."),
     rule("allocation-failing", &[Critical], 5, Check::State(data::allocation),
         "A new chunk could not be placed within the last 75 seconds."),
     rule("repair-suspended", &[Warning, Critical], 10, Check::State(data::suspended),
@@ -295,6 +301,10 @@ pub static RULES: &[Rule] = &[
         "A job cannot go on, as for lack of space."),
     rule("job-failed", &[Warning], 5, Check::State(upkeep::jobs),
         "A job of the last 7 days has failed and was not retried."),
+    rule("clock-wrong", &[Warning, Critical], 20, Check::State(network::wrong_clocks),
+        "The clock of a host is more than 3 minutes off. Critical if no majority of the metadata servers agrees."),
+    rule("clock-stepped", &[Warning], 5, Check::State(network::stepped_clocks),
+        "All clocks have stepped by more than a day, so nothing expires until the time is confirmed."),
     rule("recovery-hold", &[Warning], 60 * MINUTE, Check::State(upkeep::recovery_hold),
         "The hold that a metadata recovery sets is still in place."),
     rule("upgrade-unfinished", &[Warning], 24 * 60 * MINUTE, Check::State(upkeep::upgrade),

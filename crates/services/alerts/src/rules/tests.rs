@@ -96,6 +96,48 @@ fn split_machine(view: &mut View) {
     });
 }
 
+/// Large packets between the first host and these others are lost.
+fn lose_large_packets(view: &mut View, peers: &[u32]) {
+    use cairn_wire::mds::network::{Fault, Host, NetworkStatus, ProbeOutcome};
+    let host = |cs: &CsInfo| Host { name: cs.location.host_name.clone(), is_relayed: false };
+    let first = &view.stat.cs[0];
+    let servers =
+        vec![(cairn_types::NodeId::Cs(first.cs), first.addr), (cairn_types::NodeId::Mds(MdsId(2)), first.addr)];
+    let fault = Fault { host: 0, peers: peers.to_vec(), symptom: ProbeOutcome::LargeLost, is_partial: false, servers };
+    let hosts = view.stat.cs.iter().map(host).collect();
+    view.network = cairn_admin::network::describe(&NetworkStatus { hosts, faults: vec![fault], ..Default::default() });
+}
+
+fn wait(view: &mut View) {
+    let client = cairn_admin::network::WaitingClient {
+        host: "node0".into(),
+        purpose: "nbd".into(),
+        subject: "volume vm1".into(),
+        seconds: 31,
+    };
+    view.network.waiting.push(client);
+}
+
+fn wrong_clock(view: &mut View, agreed_ns: Option<u64>) {
+    view.clocks.agreed_ns = agreed_ns;
+    view.clocks.wrong.push(cairn_admin::clocks::WrongClock { host: "node1".into(), offset_seconds: 94_608_000 });
+}
+
+#[test]
+fn a_fault_of_the_network_names_the_host_and_the_cause_and_blames_no_server() {
+    let found = conditions(|view| {
+        lose_large_packets(view, &[1, 2]);
+        wait(view);
+        view.stat.cs[0].stats.flags = CsFlags::FLAPPING;
+        view.stat.mds_silent.push(MdsId(2));
+    });
+    let ids: Vec<String> = found.iter().map(Condition::id).collect();
+    assert_eq!(ids, ["io-waiting:node0", "network-fault:node0"]);
+    assert!(found.iter().all(|it| it.finding.cause.contains("MTU at node0")), "{found:?}");
+    let clock = conditions(|view| wrong_clock(view, Some(1))).remove(0);
+    assert_eq!(clock.summary, "The clock of node1 is 3 years ahead");
+}
+
 #[rustfmt::skip]
 const CASES: &[Case] = &[
     (|_| {}, ""),
@@ -116,6 +158,12 @@ const CASES: &[Case] = &[
     (|v| mirror(v, "stalled", None), "mirror-degraded WARNING"),
     (|v| mirror(v, "blocked", Some("no witness")), "mirror-degraded WARNING"),
     (|v| replication(v, "diverged", Some(1)), "replication-diverged WARNING"),
+    (|v| lose_large_packets(v, &[1]), "network-fault:node0_node1 WARNING"),
+    (|v| lose_large_packets(v, &[1, 2]), "network-fault:node0 CRITICAL"),
+    (wait, "io-waiting:node0 CRITICAL"),
+    (|v| wrong_clock(v, Some(1)), "clock-wrong:node1 WARNING"),
+    (|v| wrong_clock(v, None), "clock-wrong:node1 CRITICAL"),
+    (|v| v.clocks.step_seconds = Some(-90_000), "clock-stepped WARNING"),
     (split_machine, "machine-split WARNING"),
     (|v| v.protection.unreachable_peers.push(("b".into(), "why".into())), "peer-unreachable WARNING"),
     (|v| v.protection.failing_policies.push(("gold".into(), "why".into())), "policy-failing WARNING"),

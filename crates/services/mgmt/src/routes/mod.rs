@@ -26,6 +26,7 @@ mod lifecycle;
 mod maintenance;
 pub(crate) mod metrics;
 mod mirrors;
+mod network;
 pub(crate) mod nfs;
 mod nodes;
 pub(crate) mod nvme;
@@ -74,6 +75,7 @@ fn api() -> OpenApiRouter<App> {
         preconditions::routes,
         servers::routes,
         drives::routes,
+        network::routes,
         hosts::routes,
         maintenance::routes,
         lifecycle::routes,

@@ -1,4 +1,6 @@
 use crate::verbs::fixtures::{cluster, cs};
+use cairn_admin::clocks::{ClockReport, WrongClock};
+use cairn_admin::network::{NetworkFault, NetworkReport, ProbeResult, WaitingClient};
 use cairn_alerts::{FailingChannel, Figures, Finding, Latency, RULES, Shortfall, Subject, Timeline, View};
 use cairn_types::{CsId, HostId, LayerId, Level, MdsId, VolumeId};
 use cairn_wire::mds::damage::{Loss, LossCause};
@@ -8,6 +10,20 @@ use clap::Parser;
 use std::collections::BTreeSet;
 
 const DIRECTORY: &str = "/srv/it's a \"disk\"; $(echo x) `echo y`\n*";
+
+/// A host that loses large packets, a pair behind a firewall, and a client that waits.
+fn troubled_network() -> NetworkReport {
+    let fault = |hosts: &[&str], symptom| NetworkFault {
+        hosts: hosts.iter().map(ToString::to_string).collect(),
+        symptom,
+        cause: "why".into(),
+        addresses: Vec::new(),
+        servers: Vec::new(),
+    };
+    let faults = vec![fault(&["a b"], ProbeResult::LargePacketsLost), fault(&["c", "d"], ProbeResult::Refused)];
+    let client = WaitingClient { host: "a b".into(), purpose: "nbd".into(), subject: "vm 1".into(), seconds: 31 };
+    NetworkReport { faults, waiting: vec![client], ..NetworkReport::default() }
+}
 
 /// A fenced node with a dead link, and a failed group with a stray of each kind.
 fn troubled_ha() -> cairn_ha::status::Status {
@@ -134,6 +150,12 @@ fn troubled() -> View {
             })
             .to_vec(),
         duties: vec![cairn_admin::duties::Duty { state: "failing", since_ns: Some(0), ..Default::default() }],
+        network: troubled_network(),
+        clocks: ClockReport {
+            step_seconds: Some(90_000),
+            wrong: vec![WrongClock { host: "a b".into(), offset_seconds: 600 }],
+            ..ClockReport::default()
+        },
         figures: Some(Figures { cluster: slow, disks: [(CsId(1028), slow)].into(), full_at: Some(0) }),
     }
 }

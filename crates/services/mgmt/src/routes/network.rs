@@ -1,0 +1,30 @@
+//! The network between the hosts, and their clocks.
+
+use crate::prelude::*;
+use cairn_admin::Local;
+use cairn_admin::clocks::{self, ClockReport};
+use cairn_admin::network::{self, NetworkReport};
+
+pub fn routes() -> OpenApiRouter<App> {
+    OpenApiRouter::new().routes(routes!(get_network)).routes(routes!(get_clock)).routes(routes!(confirm_clock))
+}
+
+/// Shows which hosts reach which, the faults of the network, and the clients that wait.
+#[utoipa::path(get, path = "/network", tag = "cluster", responses((status = 200, body = NetworkReport)))]
+async fn get_network(_: Viewer, app: App) -> ApiResult<Json<NetworkReport>> {
+    Ok(Json(app.run(async |local: Local| network::report(&local.client).await).await?))
+}
+
+/// Shows the time on which the metadata servers agree, and the hosts whose clocks are wrong.
+#[utoipa::path(get, path = "/clock", tag = "cluster", responses((status = 200, body = ClockReport)))]
+async fn get_clock(_: Viewer, app: App) -> ApiResult<Json<ClockReport>> {
+    Ok(Json(app.run(async |local: Local| clocks::report(&local).await).await?))
+}
+
+/// Confirms the agreed time after a step of all clocks. Whatever is overdue by it is then deleted.
+#[utoipa::path(post, path = "/clock/confirm", tag = "cluster", responses((status = 204)),
+    extensions(("x-cairn" = json!(Rules::NONE.deed("confirm", "the time")))))]
+async fn confirm_clock(_: Admin, app: App) -> ApiResult<StatusCode> {
+    app.run(async |local: Local| clocks::confirm(&local).await).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
