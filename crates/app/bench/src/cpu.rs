@@ -54,6 +54,16 @@ fn cpu_us(pid: u32) -> Option<f64> {
     is_read.then(|| time.tv_sec as f64 * 1e6 + time.tv_nsec as f64 / 1e3)
 }
 
+/// User and system time of the calling thread.
+#[expect(unsafe_code, reason = "clock_gettime(3): /proc is updated only at ticks")]
+pub(crate) fn thread_time() -> std::time::Duration {
+    let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
+    // SAFETY: the call writes to the one variable it is given.
+    let outcome = unsafe { libc::clock_gettime(libc::CLOCK_THREAD_CPUTIME_ID, &mut time) };
+    assert_eq!(outcome, 0, "Linux has a CPU clock for each thread");
+    std::time::Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
+}
+
 /// Resident memory of a process in bytes.
 pub fn rss_bytes(pid: u32) -> u64 {
     status_bytes(pid, "VmRSS:")

@@ -8,6 +8,7 @@
 #[macro_use]
 extern crate cairn_command;
 
+mod aged;
 mod awake;
 pub mod backup;
 mod baseline;
@@ -58,7 +59,7 @@ use std::time::Duration;
 pub const SERVER_ROLES: [&str; 2] = ["mds", "cs"];
 
 const SUITES: &str = "core, paths, pauses, recovery, congestion, files, snapshots, encoding, management, overhead, \
-    targets, bridge, security, journal, scale, s3 or backup";
+    targets, bridge, security, journal, aged, scale, s3 or backup";
 
 /// Part of a volume that is used.
 const SIZE_DEFAULT: u64 = 1 << 30;
@@ -107,12 +108,12 @@ pub struct BenchArgs {
     /// `pauses`, `congestion`, `files`, `snapshots`, `encoding`, `management`, `overhead`, `targets`, `bridge`,
     /// `security`, `s3` or `backup` (always in a temporary one). `congestion` needs `unshare` and `tc` on the PATH,
     /// `s3` needs `minio`, and `backup` needs `rclone` for volumes, and uses `restic` for files.
-    /// `journal` and `scale` need no cluster, and work in `--raw-dir`.
+    /// `journal`, `aged` and `scale` need no cluster, and work in `--raw-dir`.
     #[arg(long)]
     suite: Option<String>,
     /// With `--suite management`: percentage of the hosts, volumes and subscribers to use. With `--suite files`,
     /// `backup` or `targets`: of the files. With `--suite scale`: of the hosts, replicas and writers. With
-    /// `--suite s3`: of the keys.
+    /// `--suite s3`: of the keys. With `--suite aged`: of the disks and the requests.
     #[arg(long, value_name = "PERCENT", default_value_t = 100, value_parser = clap::value_parser!(u8).range(1..=100))]
     scale: u8,
     /// With `--suite s3`: keys in the large bucket. Default: a million, or fewer with a smaller `--size`.
@@ -267,6 +268,7 @@ pub fn run(cluster: &Cluster, args: &BenchArgs) -> Result<Report> {
             "overhead" => overhead::run(cluster, args),
             "targets" => targets::run(cluster, args),
             "journal" => journal::run(cluster, args),
+            "aged" => aged::run(args),
             "backup" => backup::run(cluster, args),
             "bridge" => bridge::run(cluster, args),
             _ => Err(usage(format!("--suite {name}: use {SUITES}"))),

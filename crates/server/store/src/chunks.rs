@@ -363,26 +363,10 @@ impl ChunkTable {
     fn encode_page(&self, page: u32) -> Vec<u8> {
         let members = &self.pages[page as usize].members;
         let mut bytes = vec![0; SLOT];
-        let mut put = Put::new(&mut bytes);
-        put.u16(members.len() as u16);
-        put.skip(PAGE_HEADER_BYTES - 2);
+        let mut put = begin_page(&mut bytes, members.len());
         for id in members {
             let chunk = &self.map[id];
-            let info = &chunk.info;
-            for word in [id.0, info.volume.0, info.layer.0, info.index] {
-                put.u64(word);
-            }
-            put.u32(info.version.0 as u32);
-            put.u32(info.block_count);
-            put.u32(info.mapped_blocks);
-            put.u16(info.tag.len() as u16);
-            put.u16(chunk.pointer_count() as u16);
-            put.u32(chunk.blank_version.0 as u32);
-            put.bytes(&info.tag);
-            for leaf in &chunk.open().leaves[..chunk.pointer_count()] {
-                put.u40(leaf.slot);
-                put.u64(leaf.checksum);
-            }
+            put_record(&mut put, *id, &chunk.info, chunk.blank_version, &chunk.open().leaves[..chunk.pointer_count()]);
         }
         bytes
     }
@@ -415,6 +399,37 @@ impl ChunkTable {
     /// All pages are loaded.
     pub(crate) fn loaded(&mut self) {
         self.pages.shrink_to_fit();
+    }
+}
+
+/// Writes the header of a page of `count` records, and returns the place of the first.
+pub(crate) fn begin_page(bytes: &mut [u8], count: usize) -> Put<'_> {
+    let mut put = Put::new(bytes);
+    put.u16(count as u16);
+    put.skip(PAGE_HEADER_BYTES - 2);
+    put
+}
+
+pub(crate) fn put_record(
+    put: &mut Put<'_>,
+    id: ChunkId,
+    info: &ChunkInfo,
+    blank_version: ChunkVersion,
+    leaves: &[LeafRef],
+) {
+    for word in [id.0, info.volume.0, info.layer.0, info.index] {
+        put.u64(word);
+    }
+    put.u32(info.version.0 as u32);
+    put.u32(info.block_count);
+    put.u32(info.mapped_blocks);
+    put.u16(info.tag.len() as u16);
+    put.u16(leaves.len() as u16);
+    put.u32(blank_version.0 as u32);
+    put.bytes(&info.tag);
+    for leaf in leaves {
+        put.u40(leaf.slot);
+        put.u64(leaf.checksum);
     }
 }
 

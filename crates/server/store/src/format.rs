@@ -52,13 +52,7 @@ pub fn format(config: &StoreConfig, bytes: u64) -> Result<Vec<DiskOp>, FormatErr
             store_uuid: config.store_uuid,
             slot_count,
             generation,
-            chain: ChainPosition {
-                group: 0,
-                session: 0,
-                header_checksum: crc64(&config.store_uuid),
-                current: FIRST_CURRENT,
-                after: FIRST_AFTER,
-            },
+            chain: empty_chain(config),
             trees: [TreeRoot::default(); TREES],
             label: [0; LABEL_BYTES],
         };
@@ -67,4 +61,10 @@ pub fn format(config: &StoreConfig, bytes: u64) -> Result<Vec<DiskOp>, FormatErr
     }
     ops.push(DiskOp::Flush);
     Ok(ops)
+}
+
+/// Where the chain of a new store begins.
+pub(crate) fn empty_chain(config: &StoreConfig) -> ChainPosition {
+    let header_checksum = crc64(&config.store_uuid);
+    ChainPosition { group: 0, session: 0, header_checksum, current: FIRST_CURRENT, after: FIRST_AFTER }
 }

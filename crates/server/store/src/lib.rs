@@ -14,6 +14,7 @@
 //! after every call and bring completions to [`Store::disk_done`] until [`StoreOutput::opened`] is set. From then on
 //! [`Store::submit`] as many requests as there are, then [`Store::turn`] once.
 
+pub mod aged;
 mod api;
 mod bitmap;
 mod cache;

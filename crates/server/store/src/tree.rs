@@ -10,6 +10,8 @@ use std::collections::BTreeSet;
 
 /// Pointers a pointer page holds.
 pub(crate) const FANOUT: usize = 256;
+/// Number of the tree of the bitmap.
+pub(crate) const BITMAP_TREE: usize = 0;
 /// Number of the tree of chunks.
 pub(crate) const CHUNK_TREE: usize = 1;
 /// Number of the tree of tails.
@@ -119,7 +121,7 @@ pub(crate) fn page_number(depth: usize, index: usize) -> u64 {
     ((depth as u64) << 56) | index as u64
 }
 
-fn pointer_page(below: &[Pointer], index: usize) -> Vec<u8> {
+pub(crate) fn pointer_page(below: &[Pointer], index: usize) -> Vec<u8> {
     let mut bytes = vec![0; SLOT];
     let mut put = Put::new(&mut bytes);
     for pointer in below.iter().skip(index * FANOUT).take(FANOUT) {
