@@ -23,8 +23,8 @@ pub struct StoreOptions {
     pub cluster: Option<ClusterId>,
     /// Refuse another store.
     pub store_uuid: Option<[u8; 16]>,
-    /// Memory for index leaves, changed ones and those of a running checkpoint included; 3/4 GiB per TiB stored are
-    /// added. Changes wait for a checkpoint when it is full of what is not on the disk yet.
+    /// The least memory for index leaves, changed ones and those of a running checkpoint included. Changes wait for a
+    /// checkpoint when the leaves' memory is full of what is not on the disk yet.
     pub cache_bytes: u64,
     /// Memory of the whole store. Leaves get what the bitmaps and the chunk table leave, and at least `cache_bytes`.
     pub memory_bytes_max: u64,
@@ -46,7 +46,7 @@ impl Default for StoreOptions {
             cluster: None,
             store_uuid: None,
             cache_bytes: 28 << 20,
-            memory_bytes_max: u64::MAX,
+            memory_bytes_max: 0,
             open_chunks_max: 8192,
             dirty_leaves_max: 8192,
             chain_groups_max: 8192,
@@ -560,6 +560,10 @@ pub struct StoreStats {
     pub leaf_bytes: u64,
     /// What [`leaf_bytes`](Self::leaf_bytes) keeps to, but for what one turn loads and changes.
     pub leaf_bytes_max: u64,
+    /// Times that a request has found a leaf in memory.
+    pub leaf_hits: u64,
+    /// Times that a request has waited for a leaf to be read.
+    pub leaf_misses: u64,
     /// Newest durable checkpoint.
     pub generation: u64,
     /// Bytes of the device that the store spans.

@@ -8,10 +8,12 @@ use crate::layout::SLOT_U64;
 use crate::leaf::{Leaf, LeafEdit};
 use cairn_types::ChunkId;
 
-/// Bytes a slot that holds data or index adds to the bound: 3/4 GiB per TiB.
-const BYTES_PER_SLOT: u64 = 3;
 /// However small the bound, so many bytes may be held: a change touches several leaves.
 const HELD_BYTES_MIN: u64 = 16 * SLOT_U64;
+
+/// Leaves that the clock hand passes in one turn of the store, and how many of them it evicts.
+const CLOCK_STEPS_MAX: usize = 8192;
+const EVICTIONS_MAX: usize = 1024;
 
 /// One leaf in memory.
 pub(crate) struct Cached {
@@ -46,8 +48,8 @@ pub(crate) struct Cache {
     vacant: Vec<u32>,
     hand: usize,
     base_bytes: u64,
-    /// The bound does not grow beyond this with what is stored.
-    pub(crate) ceiling_bytes: u64,
+    /// What the rest of the store leaves of its memory.
+    pub(crate) available_bytes: u64,
     len: usize,
     bytes: u64,
     held_len: usize,
@@ -57,14 +59,14 @@ pub(crate) struct Cache {
 }
 
 impl Cache {
-    /// A cache of `base_bytes`, and more with what is stored.
+    /// A cache of `base_bytes`, or more if more is available.
     pub(crate) fn new(base_bytes: u64) -> Self {
         Self {
             slab: Vec::new(),
             vacant: Vec::new(),
             hand: 0,
             base_bytes,
-            ceiling_bytes: u64::MAX,
+            available_bytes: 0,
             len: 0,
             bytes: 0,
             held_len: 0,
@@ -83,20 +85,20 @@ impl Cache {
         self.bytes + self.copied_bytes
     }
 
-    /// The bound while `occupied` slots hold data and index.
-    pub(crate) fn bytes_max(&self, occupied: u64) -> u64 {
-        (self.base_bytes + BYTES_PER_SLOT * occupied).min(self.ceiling_bytes.max(self.base_bytes))
+    /// The bound.
+    pub(crate) fn bytes_max(&self) -> u64 {
+        self.base_bytes.max(self.available_bytes)
     }
 
     /// True when a checkpoint should begin, so that changes need not wait for it. As late as that, because each leaf
     /// is then written for more changes; an index that fits in memory never gets here.
-    pub(crate) fn is_nearly_held(&self, occupied: u64) -> bool {
-        self.held_bytes >= self.bytes_max(occupied).max(HELD_BYTES_MIN) / 8 * 7
+    pub(crate) fn is_nearly_held(&self) -> bool {
+        self.held_bytes >= self.bytes_max().max(HELD_BYTES_MIN) / 8 * 7
     }
 
     /// True when changes must wait for a checkpoint.
-    pub(crate) fn is_held(&self, occupied: u64) -> bool {
-        self.held_len > 0 && self.held_bytes + self.copied_bytes > self.bytes_max(occupied).max(HELD_BYTES_MIN)
+    pub(crate) fn is_held(&self) -> bool {
+        self.held_len > 0 && self.held_bytes + self.copied_bytes > self.bytes_max().max(HELD_BYTES_MIN)
     }
 
     /// Puts a leaf in; returns its handle.
@@ -210,14 +212,13 @@ impl Cache {
         cached
     }
 
-    /// Evicts one clean leaf when the cache is over its bound; the caller forgets the handle of the leaf returned.
-    pub(crate) fn evict(&mut self, occupied: u64) -> Option<(ChunkId, u32)> {
-        /// Leaves looked at before giving up until the next turn.
-        const STEPS_MAX: usize = 256;
-        if self.bytes() <= self.bytes_max(occupied) || self.held_len == self.len {
-            return None;
-        }
-        for _ in 0..STEPS_MAX {
+    /// Evicts some clean leaves if the cache is over its bound; the caller forgets their handles.
+    pub(crate) fn evict(&mut self) -> Vec<(ChunkId, u32)> {
+        let mut evicted = Vec::new();
+        for _ in 0..CLOCK_STEPS_MAX.min(2 * self.slab.len()) {
+            if self.bytes() <= self.bytes_max() || self.held_len == self.len || evicted.len() == EVICTIONS_MAX {
+                break;
+            }
             self.hand = if self.hand + 1 >= self.slab.len() { 0 } else { self.hand + 1 };
             let Some(cached) = &mut self.slab[self.hand] else { continue };
             if !cached.is_evictable() {
@@ -228,8 +229,8 @@ impl Cache {
                 continue;
             }
             let cached = self.remove(self.hand as u32);
-            return Some((cached.chunk, cached.number));
+            evicted.push((cached.chunk, cached.number));
         }
-        None
+        evicted
     }
 }

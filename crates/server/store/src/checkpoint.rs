@@ -96,7 +96,7 @@ impl Engine {
             || !self.checkpoint_waiters.is_empty()
             || state.dirty_leaf_count >= options.dirty_leaves_max
             || state.chunks.dirty_count() > options.dirty_leaves_max.max(options.open_chunks_max)
-            || state.cache.is_nearly_held(state.occupied())
+            || state.cache.is_nearly_held()
             || state.replay_leaves >= options.dirty_leaves_max
             || self.chain_groups >= options.chain_groups_max
             || self.chain_blocks >= options.chain_blocks_max

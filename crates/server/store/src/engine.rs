@@ -151,6 +151,8 @@ pub(crate) struct Engine {
 
     pub(crate) page_loads: BTreeMap<u32, PageLoad>,
     loads: BTreeMap<(ChunkId, u32), Load>,
+    pub(crate) leaf_hits: u64,
+    pub(crate) leaf_misses: u64,
     /// Loads for deletes that the disk was not asked for yet.
     put_off: VecDeque<(ChunkId, u32)>,
     /// Loads for deletes under way.
@@ -201,6 +203,8 @@ impl Engine {
             slots_wanted: 0,
             page_loads: BTreeMap::new(),
             loads: BTreeMap::new(),
+            leaf_hits: 0,
+            leaf_misses: 0,
             put_off: VecDeque::new(),
             unhurried: 0,
             witnesses: 0,
@@ -388,12 +392,14 @@ impl Engine {
     ) -> bool {
         let reference = self.state.chunks.get(chunk).expect("caller checked").open().leaves[number as usize];
         if reference.cached != NOT_CACHED {
+            self.leaf_hits += 1;
             self.state.cache.pin(reference.cached, 1);
             return false;
         }
         if reference.slot == 0 {
             return false;
         }
+        self.leaf_misses += 1;
         let load = self.loads.entry((chunk, number)).or_default();
         load.waiters.push(waiter);
         if hurried {

@@ -100,6 +100,6 @@ impl Engine {
     /// Leaves get the memory that nothing else takes.
     pub(crate) fn keep_to_memory(&mut self) {
         let taken = self.fixed_bytes() + self.state.chunks.open_count() * OPEN_CHUNK_BYTES;
-        self.state.cache.ceiling_bytes = self.options.memory_bytes_max.saturating_sub(taken);
+        self.state.cache.available_bytes = self.options.memory_bytes_max.saturating_sub(taken);
     }
 }

@@ -135,6 +135,7 @@ impl Engine {
         for leaf in leaves {
             self.state.cache.pin(leaf.cached, 1);
         }
+        self.leaf_hits += leaves.len() as u64;
         mutation.leaves = range;
         owner.open_mut().inflight += 1;
         mutation.acquired = true;

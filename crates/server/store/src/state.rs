@@ -95,7 +95,7 @@ impl State {
 
     /// Lets the cache shrink back to its bound.
     pub(crate) fn trim_cache(&mut self) {
-        while let Some((chunk, number)) = self.cache.evict(self.occupied()) {
+        for (chunk, number) in self.cache.evict() {
             self.chunks.get_mut(chunk).expect("cached leaves have a chunk").open_mut().leaves[number as usize].cached =
                 NOT_CACHED;
         }

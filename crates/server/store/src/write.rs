@@ -247,7 +247,7 @@ impl Engine {
         let overloaded = self.state.dirty_leaf_count + self.inflight_leaves + leaves
             > 2 * self.options.dirty_leaves_max
             || self.chain_groups >= 2 * self.options.chain_groups_max
-            || self.state.cache.is_held(self.state.occupied());
+            || self.state.cache.is_held();
         if overloaded && (self.state.dirty_leaf_count > 0 || self.chain_groups > 0) {
             return Admission::Wait;
         }

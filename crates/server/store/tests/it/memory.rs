@@ -77,6 +77,7 @@ fn sparse_leaves_take_little() {
 #[test]
 fn leaves_get_only_what_the_limit_leaves() {
     let mut world = World::new(700 << 20, 9, StoreOptions { cache_bytes: 128 << 10, ..options() });
+    world.store.set_memory(64 << 20);
     for chunk in 1..=CHUNKS {
         world.create(chunk, VOLUME, CHUNK_BLOCKS).unwrap();
     }
@@ -88,7 +89,7 @@ fn leaves_get_only_what_the_limit_leaves() {
     (0..20).for_each(|_| world.turn());
     assert!(excess_of_random_writes(&mut world, 1, 200) <= UNDER_WAY_BYTES);
     let bound = world.store.stats().leaf_bytes_max;
-    assert!(bound < 160 << 10 && free.leaf_bytes_max > 200 << 10, "{bound} after {free:?}");
+    assert!(bound < 160 << 10 && free.leaf_bytes_max > 63 << 20, "{bound} after {free:?}");
 }
 
 #[test]
