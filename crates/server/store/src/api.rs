@@ -1,11 +1,14 @@
 //! Requests, replies, errors, notices and settings of the store.
 
+use crate::layout::SLOT_U64;
 use crate::layout::superblock::SuperblockError;
 use cairn_env::{Buf, DiskError, DiskRequest};
 use cairn_types::{ChunkId, ChunkVersion, ClusterId, Epoch, HostId, LayerId, Sequence, VolumeId};
 
 /// Most blocks of one [`StoreRequest::Write`] or [`StoreRequest::Read`]: 1 MiB.
 pub const REQUEST_BLOCKS_MAX: u32 = 256;
+/// Blocks between two checkpoints on an SSD: 1 GiB.
+const LONG_CHAIN_BLOCKS_MAX: u64 = 262_144;
 
 /// What a new store is told once.
 #[derive(Clone, Debug)]
@@ -38,6 +41,27 @@ pub struct StoreOptions {
     pub chain_blocks_max: u64,
     /// Groups in flight: more overlap device latency, fewer make larger groups.
     pub groups_in_flight_max: usize,
+    /// Writes of a checkpoint in flight: enough to keep the device busy, few enough to let groups through.
+    pub checkpoint_writes_max: usize,
+    /// Slots in those writes. It also bounds the pages that one turn serializes.
+    pub checkpoint_slots_max: usize,
+}
+
+impl StoreOptions {
+    /// Longer intervals between checkpoints, for a device of `device_size` bytes that does not seek. Each page is then
+    /// written for more changes, and a crash leaves more to replay. The memory of the leaves may end an interval sooner.
+    pub fn for_solid_state(self, device_size: u64) -> Self {
+        let slots = device_size / SLOT_U64;
+        // What an interval overwrites stays in quarantine, so it keeps to the working space of 1/32.
+        let blocks = (slots / 32).min(LONG_CHAIN_BLOCKS_MAX);
+        Self {
+            dirty_leaves_max: self.dirty_leaves_max.max(blocks),
+            chain_groups_max: self.chain_groups_max.max(blocks / 4),
+            chain_blocks_max: self.chain_blocks_max.max(blocks),
+            checkpoint_writes_max: 32,
+            ..self
+        }
+    }
 }
 
 impl Default for StoreOptions {
@@ -52,6 +76,8 @@ impl Default for StoreOptions {
             chain_groups_max: 8192,
             chain_blocks_max: 65_536,
             groups_in_flight_max: 3,
+            checkpoint_writes_max: 4,
+            checkpoint_slots_max: 256,
         }
     }
 }

@@ -2,20 +2,48 @@
 //! what must not be allocated now and lives only in memory.
 
 use crate::layout::{Run, SLOT};
-use std::sync::Arc;
+use cairn_stdx::planted;
+use std::collections::BTreeMap;
 
 const WORDS_PER_PAGE: usize = SLOT / 8;
 /// Slots one page of the live map describes: 128 MiB of disk.
 pub(crate) const SLOTS_PER_PAGE: u64 = SLOT as u64 * 8;
 
-pub(crate) type MapPage = [u64; WORDS_PER_PAGE];
+/// A set of pages of the live map.
+struct PageSet(Vec<u64>);
 
-/// Slots that hold data blocks or index leaves as of the last applied group. Pages are shared with the snapshot a
-/// running checkpoint writes: a change copies the page first.
+impl PageSet {
+    fn new(page_count: usize) -> Self {
+        Self(vec![0; page_count.div_ceil(64)])
+    }
+
+    fn insert(&mut self, page: usize) {
+        self.0[page / 64] |= 1 << (page % 64);
+    }
+
+    /// Removes the lowest page. The caller knows that there is none below `from`.
+    fn pop_first(&mut self, from: usize) -> Option<usize> {
+        let index = (from / 64..self.0.len()).find(|index| self.0[*index] != 0)?;
+        let bit = self.0[index].trailing_zeros() as usize;
+        self.0[index] &= !(1 << bit);
+        Some(index * 64 + bit)
+    }
+}
+
+/// The live map as a checkpoint writes it. It copies no pages: on a large disk, nearly every write changes another.
+struct MapSnapshot {
+    dirty: PageSet,
+    /// The pages below this one have been taken.
+    next_page: usize,
+    /// The bits that have flipped since the snapshot, by the index of their word.
+    flipped: BTreeMap<usize, u64>,
+}
+
+/// Slots that hold data blocks or index leaves as of the last applied group.
 pub(crate) struct LiveMap {
-    pages: Vec<Arc<MapPage>>,
-    dirty: Vec<bool>,
-    dirty_list: Vec<u32>,
+    words: Vec<u64>,
+    dirty: PageSet,
+    snapshot: Option<MapSnapshot>,
     ones: u64,
     slot_count: u64,
 }
@@ -23,21 +51,14 @@ pub(crate) struct LiveMap {
 impl LiveMap {
     pub(crate) fn new(slot_count: u64) -> Self {
         let count = slot_count.div_ceil(SLOTS_PER_PAGE) as usize;
-        // All pages share one until they are changed.
-        let zeros = Arc::new([0; WORDS_PER_PAGE]);
-        Self {
-            pages: (0..count).map(|_| Arc::clone(&zeros)).collect(),
-            dirty: vec![false; count],
-            dirty_list: Vec::new(),
-            ones: 0,
-            slot_count,
-        }
+        Self { words: vec![0; count * WORDS_PER_PAGE], dirty: PageSet::new(count), snapshot: None, ones: 0, slot_count }
     }
 
     pub(crate) fn grow(&mut self, slot_count: u64) {
         let count = slot_count.div_ceil(SLOTS_PER_PAGE) as usize;
-        self.pages.resize(count, Arc::new([0; WORDS_PER_PAGE]));
-        self.dirty.resize(count, false);
+        self.words.reserve_exact(count * WORDS_PER_PAGE - self.words.len());
+        self.words.resize(count * WORDS_PER_PAGE, 0);
+        self.dirty.0.resize(count.div_ceil(64), 0);
         self.slot_count = slot_count;
     }
 
@@ -47,17 +68,11 @@ impl LiveMap {
     }
 
     pub(crate) fn page_count(&self) -> u64 {
-        self.pages.len() as u64
-    }
-
-    fn locate(slot: u64) -> (usize, usize, u64) {
-        let bit = slot % SLOTS_PER_PAGE;
-        ((slot / SLOTS_PER_PAGE) as usize, (bit / 64) as usize, 1 << (bit % 64))
+        (self.words.len() / WORDS_PER_PAGE) as u64
     }
 
     pub(crate) fn get(&self, slot: u64) -> bool {
-        let (page, word, mask) = Self::locate(slot);
-        slot < self.slot_count && self.pages[page][word] & mask != 0
+        slot < self.slot_count && self.words[(slot / 64) as usize] & (1 << (slot % 64)) != 0
     }
 
     /// Sets the bit of `slot`; false when it was set before.
@@ -73,63 +88,92 @@ impl LiveMap {
     }
 
     fn change(&mut self, slot: u64, value: bool) -> bool {
-        if slot >= self.slot_count {
-            return false;
-        }
-        let (page, word, mask) = Self::locate(slot);
-        if (self.pages[page][word] & mask != 0) == value {
-            return false;
-        }
-        Arc::make_mut(&mut self.pages[page])[word] ^= mask;
-        self.ones = if value { self.ones + 1 } else { self.ones - 1 };
-        if !self.dirty[page] {
-            self.dirty[page] = true;
-            self.dirty_list.push(page as u32);
+        let Some(page) = self.flip_to(slot, value) else { return false };
+        self.dirty.insert(page);
+        if let Some(snapshot) = &mut self.snapshot
+            && page >= snapshot.next_page
+            && !planted!("store_snapshot_has_later_bits")
+        {
+            *snapshot.flipped.entry((slot / 64) as usize).or_default() ^= 1 << (slot % 64);
         }
         true
     }
 
-    /// Takes the pages changed since the last call, in order.
-    pub(crate) fn take_dirty(&mut self) -> Vec<(u64, Arc<MapPage>)> {
-        let mut list = std::mem::take(&mut self.dirty_list);
-        list.sort_unstable();
-        list.iter()
-            .map(|page| {
-                self.dirty[*page as usize] = false;
-                (u64::from(*page), Arc::clone(&self.pages[*page as usize]))
-            })
-            .collect()
+    /// Changes a bit both here and in the snapshot, as the move of a leaf does; false when it had that value.
+    #[must_use]
+    pub(crate) fn change_with_snapshot(&mut self, slot: u64, value: bool) -> bool {
+        let Some(page) = self.flip_to(slot, value) else { return false };
+        let snapshot = self.snapshot.as_mut().expect("leaves move during a snapshot");
+        assert_eq!(snapshot.next_page, 0, "leaves move before the bitmap is written");
+        snapshot.dirty.insert(page);
+        true
+    }
+
+    /// Returns the page of the bit, if that has changed.
+    fn flip_to(&mut self, slot: u64, value: bool) -> Option<usize> {
+        if slot >= self.slot_count || self.get(slot) == value {
+            return None;
+        }
+        self.words[(slot / 64) as usize] ^= 1 << (slot % 64);
+        self.ones = if value { self.ones + 1 } else { self.ones - 1 };
+        Some((slot / SLOTS_PER_PAGE) as usize)
+    }
+
+    pub(crate) fn begin_snapshot(&mut self) {
+        assert!(self.snapshot.is_none(), "one snapshot is written at a time");
+        let clean = PageSet::new(self.page_count() as usize);
+        let dirty = std::mem::replace(&mut self.dirty, clean);
+        self.snapshot = Some(MapSnapshot { dirty, next_page: 0, flipped: BTreeMap::new() });
+    }
+
+    /// Puts the next changed page of the snapshot into `out`, and returns its number. After the last, the snapshot ends.
+    pub(crate) fn next_snapshot_page(&mut self, out: &mut [u8]) -> Option<usize> {
+        let snapshot = self.snapshot.as_mut()?;
+        let Some(page) = snapshot.dirty.pop_first(snapshot.next_page) else {
+            self.snapshot = None;
+            return None;
+        };
+        snapshot.next_page = page + 1;
+        let first = page * WORDS_PER_PAGE;
+        let out = out.as_chunks_mut::<8>().0;
+        for (word, out) in self.words[first..].iter().zip(out.iter_mut()) {
+            *out = word.to_le_bytes();
+        }
+        while let Some(entry) = snapshot.flipped.first_entry()
+            && *entry.key() < first + WORDS_PER_PAGE
+        {
+            let (index, flipped) = entry.remove_entry();
+            if index >= first {
+                out[index - first] = (self.words[index] ^ flipped).to_le_bytes();
+            }
+        }
+        Some(page)
     }
 
     /// Installs a page read from disk; false when it sets a bit beyond the end.
     #[must_use]
     pub(crate) fn load(&mut self, number: u64, bytes: &[u8]) -> bool {
-        let words: Vec<u64> = bytes.as_chunks::<8>().0.iter().map(|word| u64::from_le_bytes(*word)).collect();
-        let Ok(page) = MapPage::try_from(words) else { return false };
-        let ones: u64 = page.iter().map(|word| u64::from(word.count_ones())).sum();
-        self.ones += ones;
-        let first = number * SLOTS_PER_PAGE;
-        let inside = page.iter().enumerate().all(|(i, word)| {
-            let base = first + i as u64 * 64;
-            base + 64 <= self.slot_count || *word & !(((1u128 << self.slot_count.saturating_sub(base)) - 1) as u64) == 0
-        });
-        self.pages[number as usize] = Arc::new(page);
-        inside
+        if bytes.len() != SLOT {
+            return false;
+        }
+        let page = &mut self.words[number as usize * WORDS_PER_PAGE..][..WORDS_PER_PAGE];
+        for (word, bytes) in page.iter_mut().zip(bytes.as_chunks::<8>().0) {
+            *word = u64::from_le_bytes(*bytes);
+        }
+        self.ones += count_ones(page);
+        let mut beyond = self.slot_count..(number + 1) * SLOTS_PER_PAGE;
+        beyond.all(|slot| self.words[(slot / 64) as usize] & (1 << (slot % 64)) == 0)
     }
 
     /// All set slots, as words with their first slot.
     pub(crate) fn words(&self) -> impl Iterator<Item = (u64, u64)> + '_ {
-        self.pages.iter().enumerate().flat_map(|(p, page)| {
-            page.iter().enumerate().map(move |(w, word)| (p as u64 * SLOTS_PER_PAGE + w as u64 * 64, *word))
-        })
+        (0..).step_by(64).zip(self.words.iter().copied())
     }
 }
 
-/// Bytes of a map page as written to disk.
-pub(crate) fn map_page_bytes(page: &MapPage, out: &mut [u8]) {
-    for (word, out) in page.iter().zip(out.as_chunks_mut::<8>().0) {
-        *out = word.to_le_bytes();
-    }
+fn count_ones(words: &[u64]) -> u64 {
+    // Wrapping, because a check for overflow would keep the loop from being vectorized.
+    words.iter().fold(0, |sum, word| sum.wrapping_add(u64::from(word.count_ones())))
 }
 
 /// A run this long is worth a device write of its own: a search for a longer one ends.
@@ -191,6 +235,27 @@ impl BusyMap {
         self.zone_free[(slot / ZONE_SLOTS) as usize] -= 1;
         self.free -= 1;
         true
+    }
+
+    /// Marks the slots of one page of the live map.
+    ///
+    /// # Errors
+    /// A slot that was marked before.
+    pub(crate) fn claim(&mut self, live: &LiveMap, page: usize) -> Result<(), u64> {
+        let first = page * WORDS_PER_PAGE;
+        for start in (first..self.words.len().min(first + WORDS_PER_PAGE)).step_by(ZONE_WORDS) {
+            let wanted = &live.words[start..start + ZONE_WORDS];
+            for (index, (busy, wanted)) in self.words[start..start + ZONE_WORDS].iter_mut().zip(wanted).enumerate() {
+                if *busy & wanted != 0 {
+                    return Err((start + index) as u64 * 64 + u64::from((*busy & wanted).trailing_zeros()));
+                }
+                *busy |= wanted;
+            }
+            let ones = count_ones(wanted);
+            self.zone_free[start / ZONE_WORDS] -= ones as u32;
+            self.free -= ones;
+        }
+        Ok(())
     }
 
     pub(crate) fn clear(&mut self, slot: u64) {
@@ -296,13 +361,41 @@ mod tests {
     fn a_live_page_round_trips_and_a_bit_beyond_the_end_is_refused() {
         let mut map = LiveMap::new(5000);
         assert!(map.set(7) && map.set(4999) && !map.set(7) && !map.set(5000));
-        let pages = map.take_dirty();
-        assert_eq!(pages.len(), 1);
         let mut bytes = vec![0; SLOT];
-        map_page_bytes(&pages[0].1, &mut bytes);
+        map.begin_snapshot();
+        assert_eq!(map.next_snapshot_page(&mut bytes), Some(0));
+        assert_eq!(map.next_snapshot_page(&mut [0; SLOT]), None);
         let mut other = LiveMap::new(5000);
         assert!(other.load(0, &bytes) && other.get(7) && other.get(4999) && other.ones() == 2);
         bytes[SLOT - 1] = 1;
         assert!(!LiveMap::new(5000).load(0, &bytes));
+    }
+
+    #[test]
+    fn a_snapshot_has_the_moves_of_leaves_and_no_later_change() {
+        let second = SLOTS_PER_PAGE;
+        let mut map = LiveMap::new(3 * SLOTS_PER_PAGE);
+        assert!(map.set(7) && map.set(8));
+        map.begin_snapshot();
+        assert!(map.clear(7) && map.set(9) && map.set(second + 1) && map.set(2 * second));
+        assert!(map.change_with_snapshot(8, false) && map.change_with_snapshot(second, true) && map.clear(second));
+        let mut written = LiveMap::new(3 * SLOTS_PER_PAGE);
+        let mut bytes = [0; SLOT];
+        while let Some(page) = map.next_snapshot_page(&mut bytes) {
+            assert!(written.load(page as u64, &bytes));
+        }
+        assert!(written.get(7) && written.get(second) && written.ones() == 2);
+        assert!(map.get(9) && map.get(second + 1) && map.get(2 * second) && map.ones() == 3);
+    }
+
+    #[test]
+    fn claiming_a_page_counts_its_slots_and_names_one_that_is_taken() {
+        let mut live = LiveMap::new(5000);
+        assert!(live.set(70) && live.set(4999));
+        let mut busy = BusyMap::new(5000);
+        assert_eq!(busy.claim(&live, 0), Ok(()));
+        assert!(busy.get(70) && busy.get(4999) && busy.free() == 4998);
+        assert_eq!(busy.zone_free, [4095, 903]);
+        assert_eq!(busy.claim(&live, 0), Err(70));
     }
 }

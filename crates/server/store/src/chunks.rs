@@ -6,11 +6,14 @@
 //! A page is *open* while the leaf pointers of its chunks are in memory. Only the chunks of an open page can be read or
 //! changed, and only an open page is written. See `paging`.
 
+mod snapshot;
+
 use crate::layout::bytes::{Put, Take};
 use crate::layout::{CHUNK_BLOCKS_MAX, LEAF_BLOCKS, SLOT, TAG_BYTES_MAX, VERSION_MAX};
 use crate::tail::TailMap;
 use cairn_stdx::{FixedMap, planted};
 use cairn_types::{ChunkId, ChunkVersion, LayerId, VolumeId};
+use snapshot::{Interval, TableSnapshot, Unchanged};
 use std::collections::{BTreeSet, VecDeque};
 
 const RECORD_BYTES: usize = 52;
@@ -63,7 +66,8 @@ pub(crate) struct Chunk {
     /// Version of every block in a leaf that was never changed: that of the last unmap there, zero without one.
     pub blank_version: ChunkVersion,
     open: Option<Box<OpenChunk>>,
-    dirty: bool,
+    /// None while its record is as the last checkpoint has taken it.
+    changed_in: Option<Interval>,
     home: u32,
     home_bytes: u16,
 }
@@ -78,13 +82,15 @@ pub(crate) struct OpenChunk {
     pub inflight: u32,
     /// A change that must be alone (delete, new version) is queued or under way.
     pub exclusive: bool,
+    unchanged: Unchanged,
 }
 
 impl OpenChunk {
     fn blank(block_count: u32) -> Box<Self> {
         let leaf = LeafRef { slot: 0, checksum: 0, cached: NOT_CACHED };
         let leaves = vec![leaf; block_count.div_ceil(LEAF_BLOCKS) as usize].into();
-        Box::new(Self { leaves, tail: TailMap::default(), tail_entries: 0, inflight: 0, exclusive: false })
+        let unchanged = Unchanged::default();
+        Box::new(Self { leaves, tail: TailMap::default(), tail_entries: 0, inflight: 0, exclusive: false, unchanged })
     }
 }
 
@@ -136,6 +142,8 @@ pub(crate) struct ChunkTable {
     /// The pages that the running checkpoint writes.
     in_checkpoint: Vec<u32>,
     open_count: u64,
+    interval: Interval,
+    snapshot: Option<TableSnapshot>,
 }
 
 impl ChunkTable {
@@ -155,9 +163,10 @@ impl ChunkTable {
         self.pages.len() as u64
     }
 
-    /// Most pages a snapshot would write now.
+    /// Most pages that the next snapshot would write now.
     pub(crate) fn dirty_cost(&self) -> u64 {
-        2 * self.dirty_chunks.len() as u64 + self.dirty_pages.len() as u64
+        let vacated = self.snapshot.as_ref().map_or(self.dirty_pages.len(), TableSnapshot::deleted_count);
+        (2 * self.dirty_chunks.len() + vacated) as u64
     }
 
     /// Chunks in the order of their volumes.
@@ -177,30 +186,21 @@ impl ChunkTable {
         }
         self.by_volume.insert((info.volume, id));
         let open = Some(OpenChunk::blank(info.block_count));
-        let chunk = Chunk { info, blank_version: ChunkVersion(0), open, dirty: false, home: NO_HOME, home_bytes: 0 };
+        let chunk =
+            Chunk { info, blank_version: ChunkVersion(0), open, changed_in: None, home: NO_HOME, home_bytes: 0 };
         self.map.insert(id, Box::new(chunk));
         self.open_count += 1;
         self.mark_dirty(id);
         true
     }
 
+    /// Takes a chunk out. The caller passes it on to [`vacate`](Self::vacate).
     pub(crate) fn remove(&mut self, id: ChunkId) -> Option<Box<Chunk>> {
         let chunk = self.map.remove(&id)?;
         assert!(chunk.open.is_some(), "{id} is deleted from a closed page");
         self.open_count -= 1;
         self.by_volume.remove(&(chunk.info.volume, id));
-        self.leave_home(id, chunk.home, chunk.home_bytes.into());
         Some(chunk)
-    }
-
-    pub(crate) fn mark_dirty(&mut self, id: ChunkId) {
-        if let Some(chunk) = self.map.get_mut(&id)
-            && !chunk.dirty
-        {
-            assert!(chunk.open.is_some(), "{id} is changed in a closed page");
-            chunk.dirty = true;
-            self.dirty_chunks.push(id);
-        }
     }
 
     fn leave_home(&mut self, id: ChunkId, home: u32, bytes: u32) {
@@ -237,40 +237,27 @@ impl ChunkTable {
         self.list(home);
     }
 
-    /// Places every changed chunk and returns the pages to write, in order. Pages at the end that became empty are
-    /// dropped: use [`page_count`](Self::page_count) afterwards.
-    pub(crate) fn snapshot(&mut self) -> Vec<(u64, Vec<u8>)> {
-        for id in std::mem::take(&mut self.dirty_chunks) {
-            let Some(chunk) = self.map.get_mut(&id) else { continue };
-            if !std::mem::take(&mut chunk.dirty) {
-                continue;
-            }
-            let (bytes, old_bytes, home) = (chunk.record_bytes(), u32::from(chunk.home_bytes), chunk.home);
-            let home = if home == NO_HOME {
-                self.enter_home(id, bytes)
-            } else if self.pages[home as usize].bytes - old_bytes + bytes > PAGE_ROOM {
-                self.leave_home(id, home, old_bytes);
-                self.enter_home(id, bytes)
-            } else {
+    /// Makes room for the record of a chunk as it is now, in its page or in another.
+    fn place(&mut self, id: ChunkId) {
+        let chunk = &self.map[&id];
+        let bytes = chunk.record_bytes();
+        let old_bytes = u32::from(chunk.home_bytes);
+        let mut home = chunk.home;
+        if home == NO_HOME || self.pages[home as usize].bytes - old_bytes + bytes > PAGE_ROOM {
+            self.leave_home(id, home, old_bytes);
+            home = self.enter_home(id, bytes);
+        } else {
+            if bytes != old_bytes {
                 let page = &mut self.pages[home as usize];
                 self.room.remove(&(PAGE_ROOM - page.bytes, home));
                 page.bytes = page.bytes - old_bytes + bytes;
                 self.room.insert((PAGE_ROOM - page.bytes, home));
-                self.dirty_pages.insert(home);
-                home
-            };
-            let chunk = self.map.get_mut(&id).expect("looked up above");
-            (chunk.home, chunk.home_bytes) = (home, bytes as u16);
+            }
+            self.dirty_pages.insert(home);
         }
-        while self.pages.last().is_some_and(|page| page.members.is_empty()) {
-            self.pages.pop();
-            self.room.remove(&(PAGE_ROOM, self.pages.len() as u32));
-        }
-        let count = self.pages.len() as u32;
-        self.clock.retain(|page| *page < count);
-        self.in_checkpoint = std::mem::take(&mut self.dirty_pages).into_iter().filter(|page| *page < count).collect();
-        self.in_checkpoint.iter().for_each(|page| self.pages[*page as usize].in_checkpoint = true);
-        self.in_checkpoint.iter().map(|page| (u64::from(*page), self.encode_page(*page))).collect()
+        let chunk = self.map.get_mut(&id).expect("looked up above");
+        chunk.home = home;
+        chunk.home_bytes = bytes as u16;
     }
 
     /// The pages of the last snapshot can be read from their slots.
@@ -312,6 +299,10 @@ impl ChunkTable {
     pub(crate) fn next_unused(&mut self) -> Option<u32> {
         let number = self.clock.pop_front()?;
         let page = &mut self.pages[number as usize];
+        if self.snapshot.as_ref().is_some_and(|snapshot| snapshot.has_deleted(&page.members)) {
+            self.clock.push_back(number);
+            return None;
+        }
         // An empty page stays open, for the next new chunks.
         if page.members.first().is_none_or(|first| self.map[first].open.is_none()) {
             page.is_listed = false;
@@ -321,7 +312,8 @@ impl ChunkTable {
         let is_busy = std::mem::take(&mut page.recently_used)
             || page.in_checkpoint
             || self.dirty_pages.contains(&number)
-            || (page.members.iter().any(|id| self.map[id].dirty) && !planted!("store_closes_changed_page"));
+            || (page.members.iter().any(|id| self.map[id].changed_in.is_some())
+                && !planted!("store_closes_changed_page"));
         (!is_busy).then_some(number)
     }
 
@@ -360,17 +352,6 @@ impl ChunkTable {
         Ok(())
     }
 
-    fn encode_page(&self, page: u32) -> Vec<u8> {
-        let members = &self.pages[page as usize].members;
-        let mut bytes = vec![0; SLOT];
-        let mut put = begin_page(&mut bytes, members.len());
-        for id in members {
-            let chunk = &self.map[id];
-            put_record(&mut put, *id, &chunk.info, chunk.blank_version, &chunk.open().leaves[..chunk.pointer_count()]);
-        }
-        bytes
-    }
-
     /// Installs page `number` read from disk. Pages come in order, absent ones as empty bytes.
     pub(crate) fn load_page(&mut self, number: u64, bytes: &[u8], slot_count: u64) -> Result<(), &'static str> {
         assert_eq!(number, self.pages.len() as u64, "pages are loaded in order");
@@ -381,7 +362,7 @@ impl ChunkTable {
             if self.map.contains_key(&id) {
                 return Err("chunk listed twice");
             }
-            let mut chunk = Chunk { info, blank_version, open: Some(open), dirty: false, home, home_bytes: 0 };
+            let mut chunk = Chunk { info, blank_version, open: Some(open), changed_in: None, home, home_bytes: 0 };
             let bytes = chunk.record_bytes();
             if self.pages[home as usize].bytes + bytes > PAGE_ROOM {
                 return Err("chunk record out of range");

@@ -17,7 +17,6 @@ use cairn_env::{Buf, BufMut, DiskDone, DiskError, DiskErrorKind, DiskOp, DiskReq
 use cairn_stdx::{FixedMap, planted};
 use cairn_types::{ChunkId, ClusterId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::ops::Range;
 
 /// What a device request in flight is for.
 pub(crate) enum Io {
@@ -42,10 +41,13 @@ pub(crate) enum Io {
         read: u64,
         piece: u32,
     },
-    /// These leaves of the snapshot, or a page.
+    /// Slots of a checkpoint, and the leaves among them.
     Checkpoint {
-        leaves: Range<usize>,
+        slots: usize,
+        leaves: Vec<(ChunkId, u32)>,
     },
+    /// A read whose only purpose is to bring the checkpoint another turn.
+    Resume,
 }
 
 /// Who waits for a leaf.
@@ -268,11 +270,16 @@ impl Engine {
         if self.failed.is_some() {
             return;
         }
+        self.state.space.reclaim();
         self.form_groups(out);
         if self.step_checkpoint(out) {
             // What waited for its end goes on, or asks for the next one. That begins with the next turn: while a slow
             // read keeps slots from being used again, checkpoints bring nothing back.
             self.form_groups(out);
+            // Without a request in flight there is no such read, and nothing would bring that turn.
+            if self.ios.is_empty() {
+                self.step_checkpoint(out);
+            }
         }
         self.issue_flush(out);
         self.keep_to_memory();
@@ -335,7 +342,11 @@ impl Engine {
         match (io, done.result) {
             (Io::Group { number }, Ok(_)) => self.group_written(number, out),
             (Io::Flush, Ok(_)) => self.flush_done(out),
-            (Io::Checkpoint { leaves }, Ok(_)) => self.checkpoint_written(leaves),
+            (Io::Checkpoint { slots, leaves }, Ok(_)) => self.checkpoint_written(slots, &leaves),
+            (Io::Resume, result) => {
+                out.notices.extend(result.err().map(Notice::ReadFailed));
+                self.checkpoint_written(0, &[]);
+            }
             (Io::Flush, Err(_)) if planted!("store_retry_fsync") => {
                 self.flush_done(out);
             }

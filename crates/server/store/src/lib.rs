@@ -30,6 +30,7 @@ mod read;
 mod reader;
 mod recovery;
 mod rewriter;
+mod snapshot;
 mod space;
 mod stage;
 mod state;

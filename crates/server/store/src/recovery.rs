@@ -14,6 +14,9 @@
 //! was never written, as power cuts leave such spots where they stop a write; unless the disk reads nothing else
 //! either: opening stops.
 //!
+//! The trees are loaded in batches, and most pages of the chunk table are closed at once. Those that the tails or the
+//! chain touch are read a second time.
+//!
 //! Then the touched leaves are read. One that the disk cannot read, or reads wrong, is read once more, alone. If it is
 //! no better then, it costs the blocks it describes, unless the disk reads nothing else either: opening stops. Then the
 //! groups are replayed through `State::apply`, and an empty group of a new session is written and flushed. Only then is
@@ -27,13 +30,14 @@ use crate::layout::{SLOT, SLOT_U64, SLOTS_MIN, SUPERBLOCK_SLOTS, leaves_of};
 use crate::reader::Reader;
 use crate::rewriter::Rewriter;
 use crate::state::State;
-use crate::tree::{CHUNK_TREE, TAIL_TREE, Tree, TreeLoad};
-use crate::volumes::parse_tail_page;
+use crate::tree::{BITMAP_TREE, CHUNK_TREE, TAIL_TREE, Tree, TreeLoad};
+use crate::volumes::{TailEntry, parse_tail_page};
 use cairn_env::{Buf, BufMut, DiskDone, DiskErrorKind};
 use cairn_stdx::checksum::crc64;
 use cairn_stdx::planted;
 use cairn_types::ChunkId;
 use std::collections::{BTreeSet, VecDeque};
+use std::ops::Range;
 
 /// Slots read ahead while walking the chain.
 const WALK_SLOTS: u64 = 16;
@@ -41,18 +45,23 @@ const WALK_SLOTS: u64 = 16;
 const VERIFY_SLOTS_MAX: usize = 2048;
 /// Leaves read at once: 4 MiB.
 const LEAVES_AT_ONCE_MAX: usize = 1024;
+/// Pages of a tree read at once: 4 MiB.
+const PAGES_AT_ONCE_MAX: usize = 1024;
 /// Chunks whose pages stay open although the chain does not touch them.
 pub(crate) const OPEN_AT_START_MAX: u64 = 1024;
 
 enum Phase {
     Superblocks,
-    Tree(TreeLoad),
+    /// Reading the present level of a tree from this page on.
+    Tree(TreeLoad, usize),
     Walk,
     Scan,
     /// Verifying the data of the groups from this index on, up to the second one.
     Verify(usize, usize),
     /// Writing verified groups again; the next to verify begin at this index.
     Rewrite(usize),
+    /// Reading the first of these pages of the chunk table, to open them.
+    ChunkPages(VecDeque<u32>),
     /// Reading the touched leaves from this one on.
     Leaves(usize),
     /// The same again, one by one, for those that are missing here.
@@ -82,8 +91,8 @@ pub(crate) struct Recovery {
     root: Option<Superblock>,
     state: State,
     trees: Vec<Tree>,
-    /// The pages of the chunk tree, until it is known which of them the chain touches.
-    chunk_pages: Vec<Option<Buf>>,
+    /// The entries of the tail tree with the slots of their pages, until their chunks are open.
+    tails: Vec<(u64, TailEntry)>,
     groups: Vec<WalkedGroup>,
     position: ChainPosition,
     flushed_through: u64,
@@ -133,7 +142,7 @@ impl Recovery {
             root: None,
             state: State::new(SLOTS_MIN, 0),
             trees: Vec::new(),
-            chunk_pages: Vec::new(),
+            tails: Vec::new(),
             groups: Vec::new(),
             position: ChainPosition::default(),
             flushed_through: 0,
@@ -166,7 +175,8 @@ impl Recovery {
             let reader = std::mem::take(&mut self.reader);
             match std::mem::replace(&mut self.phase, Phase::Superblocks) {
                 Phase::Superblocks => self.superblocks_read(reader)?,
-                Phase::Tree(load) => self.tree_read(load, reader)?,
+                Phase::Tree(load, from) => self.tree_read(load, from, reader)?,
+                Phase::ChunkPages(pages) => self.chunk_pages_read(pages, reader)?,
                 phase @ (Phase::Walk | Phase::Scan | Phase::Verify(..)) => {
                     let error = reader.error.clone();
                     let pages: Vec<Page> = reader.finish().collect();
@@ -239,7 +249,7 @@ impl Recovery {
         }
         self.position = root.chain;
         self.flushed_through = root.chain.group;
-        self.phase = Phase::Tree(TreeLoad::new(0, root.trees[0], root.slot_count));
+        self.phase = Phase::Tree(TreeLoad::new(0, root.trees[0], root.slot_count), 0);
         self.root = Some(root);
         Ok(())
     }
@@ -248,16 +258,17 @@ impl Recovery {
         self.root.as_ref().expect("the superblock is read first")
     }
 
-    fn tree_read(&mut self, mut load: TreeLoad, reader: Reader) -> Result<(), OpenError> {
+    fn tree_read(&mut self, mut load: TreeLoad, from: usize, reader: Reader) -> Result<(), OpenError> {
         let number = self.trees.len();
         let name = TREE_NAMES[number];
         if let Some(error) = reader.error {
             return Err(OpenError::Io(error));
         }
         let mut read = reader.finish();
-        let mut pages: Vec<Option<Buf>> = Vec::with_capacity(load.wanted().len());
-        for (index, pointer) in load.wanted().iter().enumerate() {
-            if pointer.slot == 0 {
+        let batch = batch_of(&load, from);
+        let mut pages: Vec<Option<Buf>> = Vec::with_capacity(batch.len());
+        for index in batch.clone() {
+            if load.wanted()[index].slot == 0 {
                 pages.push(None);
                 continue;
             }
@@ -274,35 +285,46 @@ impl Recovery {
             if !load.descend(&mut |index| pages[index].take()) {
                 return Err(damaged(name, 0, "a pointer leads outside the disk"));
             }
-            self.phase = Phase::Tree(load);
+            self.phase = Phase::Tree(load, 0);
             return Ok(());
         }
-        for (page_number, page) in pages.iter().enumerate() {
-            let slot = load.wanted()[page_number].slot;
-            let bytes = page.as_deref().unwrap_or(&[]);
-            if number == TAIL_TREE && !bytes.is_empty() {
-                parse_tail_page(bytes).iter().flatten().for_each(|entry| self.open_page_of(entry.chunk));
-            }
-            let outcome = load_tree_page(&mut self.state, number, page_number as u64, bytes);
-            outcome.map_err(|detail| damaged(name, slot, detail))?;
-            if number == CHUNK_TREE {
-                self.chunk_page_loaded(page_number as u32)?;
-            }
+        for (index, page) in batch.clone().zip(pages) {
+            self.install_page(number, index, load.wanted()[index].slot, page.as_deref().unwrap_or(&[]))?;
+        }
+        if batch.end < load.wanted().len() {
+            self.phase = Phase::Tree(load, batch.end);
+            return Ok(());
         }
         self.trees.push(load.finish());
         if number == CHUNK_TREE {
             self.state.chunks.loaded();
-            self.chunk_pages = pages;
         }
         if self.trees.len() < 4 {
             let next = self.trees.len();
             let root = self.root();
-            self.phase = Phase::Tree(TreeLoad::new(next as u64, root.trees[next], root.slot_count));
+            self.phase = Phase::Tree(TreeLoad::new(next as u64, root.trees[next], root.slot_count), 0);
         } else {
-            self.claim_live()?;
             self.phase = Phase::Walk;
         }
         Ok(())
+    }
+
+    /// An absent page has no bytes.
+    fn install_page(&mut self, tree: usize, index: usize, slot: u64, bytes: &[u8]) -> Result<(), OpenError> {
+        let wrong = |detail| damaged(TREE_NAMES[tree], slot, detail);
+        if tree == TAIL_TREE && !bytes.is_empty() {
+            self.tails.extend(parse_tail_page(bytes).map_err(wrong)?.into_iter().map(|entry| (slot, entry)));
+            return Ok(());
+        }
+        load_tree_page(&mut self.state, tree, index as u64, bytes).map_err(wrong)?;
+        match tree {
+            BITMAP_TREE if !bytes.is_empty() => {
+                let claimed = self.state.space.busy.claim(&self.state.live, index);
+                claimed.map_err(|slot| damaged(TREE_NAMES[tree], slot, "the slot is live and holds metadata"))
+            }
+            CHUNK_TREE => self.chunk_page_loaded(index as u32),
+            _ => Ok(()),
+        }
     }
 
     /// Checks the leaf pointers of a page, and closes it if enough others are open.
@@ -321,33 +343,34 @@ impl Recovery {
         Ok(())
     }
 
-    fn open_page_of(&mut self, chunk: ChunkId) {
-        if let Some(page) = self.state.chunks.want(chunk) {
-            let bytes = self.chunk_pages[page as usize].as_deref().expect("a page with chunks was read");
-            self.state.chunks.open_page(page, bytes, self.state.slot_count).expect("these bytes were loaded before");
-        }
+    /// The closed pages of the chunks that have a tail, or that the chain changes.
+    fn touched_pages(&mut self) -> VecDeque<u32> {
+        let records = self.groups.iter().flat_map(|group| records(&group.bytes)).flatten();
+        let chunks = records.filter_map(|record| record.chunk()).chain(self.tails.iter().map(|(_, entry)| entry.chunk));
+        let pages: BTreeSet<u32> = chunks.filter_map(|chunk| self.state.chunks.want(chunk)).collect();
+        pages.into_iter().collect()
     }
 
-    /// Opens the pages of all chunks that the chain changes.
-    fn open_touched_pages(&mut self) {
-        let all = self.groups.iter().flat_map(|group| records(&group.bytes)).flatten();
-        let touched: BTreeSet<ChunkId> = all.filter_map(|record| chunk_of(&record)).collect();
-        touched.into_iter().for_each(|chunk| self.open_page_of(chunk));
-        self.chunk_pages = Vec::new();
-    }
-
-    /// Marks every live slot as busy.
-    fn claim_live(&mut self) -> Result<(), OpenError> {
-        for (base, word) in self.state.live.words() {
-            let mut left = word;
-            while left != 0 {
-                let slot = base + u64::from(left.trailing_zeros());
-                left &= left - 1;
-                if !self.state.space.busy.set(slot) {
-                    return Err(damaged("bitmap tree", slot, "the slot is live and holds metadata"));
-                }
-            }
+    fn chunk_pages_read(&mut self, mut pages: VecDeque<u32>, reader: Reader) -> Result<(), OpenError> {
+        if let Some(error) = reader.error {
+            return Err(OpenError::Io(error));
         }
+        for (slot, bytes) in reader.finish() {
+            let page = pages.pop_front().expect("each slot was read for a page");
+            let wrong = |detail| damaged(TREE_NAMES[CHUNK_TREE], slot, detail);
+            let bytes = bytes.filter(|bytes| self.trees[CHUNK_TREE].is_page(page as usize, bytes));
+            let bytes = bytes.ok_or_else(|| wrong("checksum mismatch"))?;
+            self.state.chunks.open_page(page, &bytes, self.state.slot_count).map_err(wrong)?;
+        }
+        if !pages.is_empty() {
+            self.phase = Phase::ChunkPages(pages);
+            return Ok(());
+        }
+        for (slot, entry) in std::mem::take(&mut self.tails) {
+            self.state.restore_tail(&entry).map_err(|detail| damaged(TREE_NAMES[TAIL_TREE], slot, detail))?;
+        }
+        self.leaves = self.touched_leaves();
+        self.phase = Phase::Leaves(0);
         Ok(())
     }
 
@@ -356,7 +379,13 @@ impl Recovery {
         match &self.phase {
             Phase::Superblocks => unreachable!("superblocks are read once"),
             Phase::Rewrite(_) => Vec::new(),
-            Phase::Tree(load) => load.wanted().iter().map(|p| p.slot).filter(|slot| *slot != 0).collect(),
+            Phase::Tree(load, from) => {
+                load.wanted()[batch_of(load, *from)].iter().map(|p| p.slot).filter(|slot| *slot != 0).collect()
+            }
+            Phase::ChunkPages(pages) => {
+                let pointers = &self.trees[CHUNK_TREE].levels[0];
+                pages.iter().take(PAGES_AT_ONCE_MAX).map(|page| pointers[*page as usize].slot).collect()
+            }
             Phase::Walk => {
                 let run = self.position.current;
                 (run.start..run.end.min(run.start + WALK_SLOTS)).collect()
@@ -461,9 +490,7 @@ impl Recovery {
         let unflushed = self.groups.partition_point(|group| group.header.group <= self.flushed_through);
         let from = from.max(unflushed);
         if from >= self.groups.len() || planted!("store_trust_tail") {
-            self.open_touched_pages();
-            self.leaves = self.touched_leaves();
-            self.phase = Phase::Leaves(0);
+            self.phase = Phase::ChunkPages(self.touched_pages());
             return;
         }
         let (mut to, mut slots) = (from, 0);
@@ -510,7 +537,7 @@ impl Recovery {
     fn touched_leaves(&self) -> Vec<(ChunkId, u32)> {
         let mut touched = BTreeSet::new();
         let chunks = &self.state.chunks;
-        let mut touch = |chunk: ChunkId, leaves: std::ops::Range<u32>| {
+        let mut touch = |chunk: ChunkId, leaves: Range<u32>| {
             let Some(owner) = chunks.get(chunk) else { return };
             for number in leaves.start..leaves.end.min(owner.open().leaves.len() as u32) {
                 if owner.open().leaves[number as usize].slot != 0 {
@@ -631,18 +658,10 @@ impl Recovery {
     }
 }
 
-fn chunk_of(record: &Record<'_>) -> Option<ChunkId> {
-    match record {
-        Record::Write { chunk, .. }
-        | Record::Unmap { chunk, .. }
-        | Record::GiveUp { chunk, .. }
-        | Record::Create { chunk, .. }
-        | Record::Delete { chunk }
-        | Record::SetVersion { chunk, .. }
-        | Record::SetTag { chunk, .. }
-        | Record::ForgetTail { chunk } => Some(*chunk),
-        Record::Fence { .. } | Record::Settle { .. } | Record::Forget { .. } | Record::SetLabel { .. } => None,
-    }
+/// The pages of a level that are read together, from `from` on. Pointer pages are few, and are needed together.
+fn batch_of(load: &TreeLoad, from: usize) -> Range<usize> {
+    let count = load.wanted().len();
+    from..if load.at_pages() { count.min(from + PAGES_AT_ONCE_MAX) } else { count }
 }
 
 /// Installs one page of a metadata tree; an absent page has no bytes.

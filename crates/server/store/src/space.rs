@@ -15,6 +15,8 @@ use std::collections::{BTreeSet, VecDeque};
 const RUN_SLOTS_MAX: u64 = 1024;
 /// Slots searched for a long run before a shorter one is taken.
 const SEARCH_WINDOW: u64 = 512;
+/// Slots that return to the allocator in one turn. On a large disk each costs a miss of the CPU's cache.
+const RECLAIM_SLOTS_MAX: usize = 2048;
 
 struct Batch {
     slots: Vec<u64>,
@@ -34,6 +36,11 @@ pub(crate) struct Space {
     quarantine: Vec<u64>,
     batches: VecDeque<Batch>,
     quarantined: u64,
+    /// Slots that have left the quarantine. They count as free, but are still marked as busy.
+    reusable: Vec<Vec<u64>>,
+    reusable_count: u64,
+    /// Free slots that the running checkpoint may still allocate.
+    promised: u64,
     reads: BTreeSet<u64>,
     next_read: u64,
 }
@@ -54,6 +61,9 @@ impl Space {
             quarantine: Vec::new(),
             batches: VecDeque::new(),
             quarantined: 0,
+            reusable: Vec::new(),
+            reusable_count: 0,
+            promised: 0,
             reads: BTreeSet::new(),
             next_read: 1,
         }
@@ -64,9 +74,9 @@ impl Space {
         self.slot_count = slot_count;
     }
 
-    /// Free slots, not counting the two reserved runs.
+    /// Free slots, not counting the two reserved runs and what is promised to the running checkpoint.
     pub(crate) fn free(&self) -> u64 {
-        self.busy.free()
+        (self.busy.free() + self.reusable_count).saturating_sub(self.promised)
     }
 
     /// Slots waiting for a checkpoint.
@@ -76,7 +86,7 @@ impl Space {
 
     /// Longest run worth reserving: short on a small or full disk, so that reservations never starve a checkpoint.
     fn run_target(&self) -> u64 {
-        (self.busy.free() / 16).clamp(1, RUN_SLOTS_MAX)
+        (self.free() / 16).clamp(1, RUN_SLOTS_MAX)
     }
 
     /// Most slots a group of `slots` slots takes from the free ones, reservations included.
@@ -100,6 +110,7 @@ impl Space {
 
     fn reserve_after(&mut self) {
         let target = self.run_target();
+        self.reclaim_for(target);
         self.after = match self.busy.find(self.cursor, SEARCH_WINDOW, target) {
             Some(run) => {
                 (run.start..run.end).for_each(|slot| assert!(self.busy.set(slot), "found runs are free"));
@@ -132,6 +143,8 @@ impl Space {
     /// Allocates `count` slots for a checkpoint, in runs as long as possible.
     pub(crate) fn allocate(&mut self, mut count: u64) -> Vec<u64> {
         let mut slots = Vec::with_capacity(count as usize);
+        self.promised = self.promised.saturating_sub(count);
+        self.reclaim_for(count);
         while count > 0 {
             let run = self.busy.find(self.meta_cursor, SEARCH_WINDOW, count.min(RUN_SLOTS_MAX));
             let run = run.expect("admission keeps room for a checkpoint");
@@ -152,13 +165,30 @@ impl Space {
         self.quarantine.push(slot);
     }
 
-    /// A checkpoint took its snapshot: everything released before it becomes one batch.
-    pub(crate) fn snapshot(&mut self) {
+    /// A checkpoint took its snapshot, and will allocate at most `cost` slots. Everything released before it becomes
+    /// one batch.
+    pub(crate) fn snapshot(&mut self, cost: u64) {
+        self.promised = cost;
         let slots = std::mem::take(&mut self.quarantine);
         self.batches.push_back(Batch { slots, reads_before: self.next_read, durable: false });
         if planted!("store_free_before_checkpoint") {
             self.checkpoint_durable();
         }
+        // Only data is read without holding what points to it, so this batch waits for no read.
+        self.batches.push_back(Batch { slots: Vec::new(), reads_before: 0, durable: false });
+    }
+
+    /// The running checkpoint has replaced the leaf or page in `slot`.
+    pub(crate) fn release_replaced(&mut self, slot: u64) {
+        assert!(self.busy.get(slot), "slot {slot} replaced while free");
+        let batch = self.batches.back_mut().filter(|batch| !batch.durable).expect("a checkpoint is running");
+        batch.slots.push(slot);
+        self.quarantined += 1;
+    }
+
+    /// The running checkpoint has all its slots.
+    pub(crate) fn end_allocation(&mut self) {
+        self.promised = 0;
     }
 
     /// The checkpoint is durable: its batch returns as soon as no old read is under way.
@@ -176,7 +206,30 @@ impl Space {
             }
             let batch = self.batches.pop_front().expect("looked at above");
             self.quarantined -= batch.slots.len() as u64;
-            batch.slots.iter().for_each(|slot| self.busy.clear(*slot));
+            self.reusable_count += batch.slots.len() as u64;
+            self.reusable.push(batch.slots);
+        }
+    }
+
+    /// Returns some of the reusable slots to the allocator.
+    pub(crate) fn reclaim(&mut self) {
+        let mut left = RECLAIM_SLOTS_MAX;
+        while left > 0
+            && let Some(slots) = self.reusable.last_mut()
+        {
+            let count = left.min(slots.len());
+            for slot in slots.drain(slots.len() - count..) {
+                self.busy.clear(slot);
+            }
+            self.reusable_count -= count as u64;
+            left -= count;
+            self.reusable.pop_if(|slots| slots.is_empty());
+        }
+    }
+
+    fn reclaim_for(&mut self, count: u64) {
+        while self.busy.free() < count && self.reusable_count > 0 {
+            self.reclaim();
         }
     }
 

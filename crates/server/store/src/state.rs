@@ -9,9 +9,11 @@ use crate::layout::group::{Record, records};
 use crate::layout::superblock::LABEL_BYTES;
 use crate::layout::{LEAF_BLOCKS, PageKind, bound_checksum, segments};
 use crate::leaf::{Entry, LEAF_ENTRIES, Leaf, parse_leaf};
+use crate::snapshot::SnapshotLeaf;
 use crate::space::Space;
 use crate::volumes::{TailEntry, Volumes};
 use cairn_types::{ChunkId, ChunkVersion, Sequence, VolumeId};
+use std::collections::VecDeque;
 
 pub(crate) struct State {
     pub slot_count: u64,
@@ -20,8 +22,11 @@ pub(crate) struct State {
     pub live: LiveMap,
     pub cache: Cache,
     pub space: Space,
-    /// Leaves changed since the last checkpoint snapshot; may list leaves of chunks deleted since.
-    pub dirty_leaves: Vec<(ChunkId, u32)>,
+    /// Leaves that the running checkpoint has captured, and not serialized yet.
+    pub captured_leaves: VecDeque<SnapshotLeaf>,
+    /// Leaves that it has yet to capture.
+    pub frozen_leaf_count: u64,
+    /// Leaves changed since the last checkpoint snapshot.
     pub dirty_leaf_count: u64,
     /// Changed leaves that have no slot yet.
     pub unplaced_leaves: u64,
@@ -42,7 +47,8 @@ impl State {
             live: LiveMap::new(slot_count),
             cache: Cache::new(cache_bytes),
             space: Space::new(slot_count),
-            dirty_leaves: Vec::new(),
+            captured_leaves: VecDeque::new(),
+            frozen_leaf_count: 0,
             dirty_leaf_count: 0,
             unplaced_leaves: 0,
             replay_leaves: 0,
@@ -131,7 +137,6 @@ impl State {
             return None;
         }
         if self.cache.mark_dirty(reference.cached) {
-            self.dirty_leaves.push((chunk, number));
             self.dirty_leaf_count += 1;
             self.unplaced_leaves += u64::from(reference.slot == 0);
             self.chunks.mark_dirty(chunk);
@@ -151,12 +156,8 @@ impl State {
     fn stamp_if_blank(&mut self, chunk: ChunkId, number: u32, version: ChunkVersion) -> bool {
         let leaf = self.chunks.get(chunk).and_then(|owner| owner.open().leaves.get(number as usize));
         let is_blank = leaf.is_some_and(|leaf| self.is_blank(leaf));
-        if is_blank
-            && let Some(owner) = self.chunks.get_mut(chunk)
-            && owner.blank_version < version
-        {
-            owner.blank_version = version;
-            self.chunks.mark_dirty(chunk);
+        if is_blank && self.chunks.get(chunk).is_some_and(|owner| owner.blank_version < version) {
+            self.chunks.mark_dirty(chunk).expect("looked up above").blank_version = version;
         }
         is_blank
     }
@@ -167,7 +168,11 @@ impl State {
     /// Says what contradicts the state. While running that is a bug or a damaged index, and the store stops.
     pub(crate) fn apply(&mut self, header: &[u8], data: &mut dyn Iterator<Item = u64>) -> Result<(), &'static str> {
         for record in records(header) {
-            match record? {
+            let record = record?;
+            if let Some(chunk) = record.chunk() {
+                self.capture(chunk);
+            }
+            match record {
                 Record::Write { chunk, first, stamp, checksums } => {
                     let mut checksums_left = checksums.iter();
                     let mut next = || {
@@ -199,9 +204,7 @@ impl State {
                 Record::Delete { chunk } => self.delete(chunk)?,
                 Record::SetVersion { chunk, version } => self.set_version(chunk, version)?,
                 Record::SetTag { chunk, tag } => {
-                    let owner = self.chunks.get_mut(chunk).ok_or("a tag for a chunk that does not exist")?;
-                    owner.info.tag = tag.to_vec();
-                    self.chunks.mark_dirty(chunk);
+                    self.chunks.mark_dirty(chunk).ok_or("a tag for a chunk that does not exist")?.set_tag(tag);
                 }
                 Record::Fence { volume, epoch } => self.volumes.raise_fence(volume, epoch),
                 Record::Settle { volume, epoch, sequence } => self.settle(volume, (epoch, sequence)),
@@ -376,16 +379,16 @@ impl State {
                 self.space.release(reference.slot);
             }
         }
+        self.chunks.vacate(chunk, owner);
         Ok(())
     }
 
     /// Sets the version of a chunk and of every block of its unsettled tail (rule 3: a version change counts the tail
     /// as written in the new version, so that a server that lost it gets it back by resync).
     fn set_version(&mut self, chunk: ChunkId, version: ChunkVersion) -> Result<(), &'static str> {
-        let owner = self.chunks.get_mut(chunk).ok_or("a version for a chunk that does not exist")?;
+        let owner = self.chunks.mark_dirty(chunk).ok_or("a version for a chunk that does not exist")?;
         owner.info.version = version;
         let spans: Vec<(u32, u32)> = owner.open().tail.spans().map(|(first, end, _)| (first, end)).collect();
-        self.chunks.mark_dirty(chunk);
         for (number, places) in spans.into_iter().flat_map(|(first, end)| segments(first, end)) {
             if self.stamp_if_blank(chunk, number, version) {
                 continue;

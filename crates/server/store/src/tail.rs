@@ -2,6 +2,7 @@
 
 use cairn_types::{Epoch, Sequence};
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 
 /// Epoch and sequence: the order of writes of one volume.
 pub(crate) type Mark = (Epoch, Sequence);
@@ -88,6 +89,15 @@ impl TailMap {
 
     /// The write of `first..end` settled: blocks not written since with a mark above `mark` leave the tail.
     pub(crate) fn uncover(&mut self, first: u32, end: u32, mark: Mark) {
+        // Nearly always the blocks are one span.
+        if let Entry::Occupied(span) = self.0.entry(first)
+            && span.get().end == end
+        {
+            if span.get().mark <= mark {
+                span.remove();
+            }
+            return;
+        }
         self.split_at(first);
         self.split_at(end);
         let gone: Vec<u32> =

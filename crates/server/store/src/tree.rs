@@ -6,6 +6,7 @@
 use crate::layout::bytes::{Put, Take};
 use crate::layout::superblock::TreeRoot;
 use crate::layout::{PageKind, Pointer, SLOT, bound_checksum};
+use crate::space::Space;
 use std::collections::BTreeSet;
 
 /// Pointers a pointer page holds.
@@ -14,6 +15,8 @@ pub(crate) const FANOUT: usize = 256;
 pub(crate) const BITMAP_TREE: usize = 0;
 /// Number of the tree of chunks.
 pub(crate) const CHUNK_TREE: usize = 1;
+/// Number of the tree of volumes.
+pub(crate) const VOLUME_TREE: usize = 2;
 /// Number of the tree of tails.
 pub(crate) const TAIL_TREE: usize = 3;
 
@@ -22,12 +25,8 @@ pub(crate) const TAIL_TREE: usize = 3;
 pub(crate) struct Tree {
     number: u64,
     pub(crate) levels: Vec<Vec<Pointer>>,
-}
-
-/// One page a checkpoint has to write.
-pub(crate) struct PageWrite {
-    pub slot: u64,
-    pub bytes: Vec<u8>,
+    /// Depth and index of the pointer pages that the running checkpoint has yet to write.
+    stale: BTreeSet<(usize, usize)>,
 }
 
 /// Sizes of the levels of a tree of `pages` pages, lowest first.
@@ -57,62 +56,59 @@ impl Tree {
         TreeRoot { pages: self.levels[0].len() as u64, top }
     }
 
-    /// Resizes the tree to `pages` pages and replaces the `dirty` ones (ascending numbers).
-    ///
-    /// `allocate` gives a new slot, `free` takes an old one; the pages to write are appended to `out`.
-    pub(crate) fn update(
-        &mut self,
-        pages: usize,
-        dirty: Vec<(u64, Vec<u8>)>,
-        allocate: &mut dyn FnMut() -> u64,
-        free: &mut dyn FnMut(u64),
-        out: &mut Vec<PageWrite>,
-    ) {
+    /// Gives the tree `pages` pages. A checkpoint does this before it replaces any.
+    pub(crate) fn resize(&mut self, pages: usize, space: &mut Space) {
+        assert!(self.stale.is_empty(), "the last checkpoint has written all pointer pages");
+        if pages == self.levels[0].len() {
+            return;
+        }
         let sizes = level_sizes(pages);
-        let resized = sizes.len() != self.levels.len() || sizes[0] != self.levels[0].len();
-        let mut touched: BTreeSet<usize> = BTreeSet::new();
-        if resized {
-            let mut retire = |level: &mut Vec<Pointer>, keep: usize| {
-                level.drain(keep.min(level.len())..).filter(|p| p.slot != 0).for_each(|p| free(p.slot));
-            };
-            // A change of depth rebuilds the pointer pages; pages themselves stay.
-            retire(&mut self.levels[0], pages);
-            self.levels[0].resize(pages, Pointer::default());
-            if sizes.len() != self.levels.len() {
-                for mut level in self.levels.drain(1..) {
-                    retire(&mut level, 0);
-                }
-                self.levels.extend(sizes[1..].iter().map(|size| vec![Pointer::default(); *size]));
-                touched.extend(0..sizes.get(1).copied().unwrap_or(0));
-            } else {
-                for (level, size) in self.levels.iter_mut().zip(&sizes).skip(1) {
-                    retire(level, *size);
-                    level.resize(*size, Pointer::default());
-                }
-                touched.extend(sizes.get(1).map(|size| size - 1));
+        let mut resize = |level: &mut Vec<Pointer>, size: usize| {
+            for pointer in level.iter().skip(size).filter(|pointer| pointer.slot != 0) {
+                space.release_replaced(pointer.slot);
             }
-        }
-        let mut replace = |level: &mut Vec<Pointer>, index: usize, number: u64, bytes: Vec<u8>| {
-            if level[index].slot != 0 {
-                free(level[index].slot);
-            }
-            let slot = allocate();
-            level[index] = Pointer { slot, checksum: bound_checksum(&bytes, PageKind::Tree, self.number, number) };
-            out.push(PageWrite { slot, bytes });
+            level.resize(size, Pointer::default());
         };
-        for (page, bytes) in dirty {
-            replace(&mut self.levels[0], page as usize, page, bytes);
-            touched.insert(page as usize / FANOUT);
-        }
-        for depth in 1..sizes.len() {
-            let mut above = BTreeSet::new();
-            for index in std::mem::take(&mut touched) {
-                let bytes = pointer_page(&self.levels[depth - 1], index);
-                replace(&mut self.levels[depth], index, page_number(depth, index), bytes);
-                above.insert(index / FANOUT);
+        let pointer_pages = sizes.get(1).copied().unwrap_or(0);
+        let mut first_stale = pointer_pages.saturating_sub(1);
+        if sizes.len() != self.levels.len() {
+            // A change of depth rebuilds the pointer pages; pages themselves stay.
+            for level in &mut self.levels[1..] {
+                resize(level, 0);
             }
-            touched = above;
+            self.levels.resize(sizes.len(), Vec::new());
+            first_stale = 0;
         }
+        for (level, size) in self.levels.iter_mut().zip(sizes) {
+            resize(level, size);
+        }
+        self.stale.extend((first_stale..pointer_pages).map(|index| (1, index)));
+    }
+
+    /// Gives page `index` new content, and returns the slot to write that to.
+    pub(crate) fn replace_page(&mut self, index: usize, bytes: &[u8], space: &mut Space) -> u64 {
+        self.replace(0, index, bytes, space)
+    }
+
+    /// Puts the next pointer page into `out`, from the bottom up, and returns its slot. Call it after the last
+    /// [`replace_page`](Self::replace_page).
+    pub(crate) fn next_pointer_page(&mut self, out: &mut [u8], space: &mut Space) -> Option<u64> {
+        let (depth, index) = self.stale.pop_first()?;
+        out.copy_from_slice(&pointer_page(&self.levels[depth - 1], index));
+        Some(self.replace(depth, index, out, space))
+    }
+
+    fn replace(&mut self, depth: usize, index: usize, bytes: &[u8], space: &mut Space) -> u64 {
+        let slot = space.allocate(1)[0];
+        let checksum = bound_checksum(bytes, PageKind::Tree, self.number, page_number(depth, index));
+        let old = std::mem::replace(&mut self.levels[depth][index], Pointer { slot, checksum });
+        if old.slot != 0 {
+            space.release_replaced(old.slot);
+        }
+        if depth + 1 < self.levels.len() {
+            self.stale.insert((depth + 1, index / FANOUT));
+        }
+        slot
     }
 }
 
@@ -192,6 +188,6 @@ impl TreeLoad {
     }
 
     pub(crate) fn finish(self) -> Tree {
-        Tree { number: self.number, levels: self.levels }
+        Tree { number: self.number, levels: self.levels, stale: BTreeSet::new() }
     }
 }

@@ -90,7 +90,7 @@ impl Scene {
     }
 
     fn open<'a>(&self, file: &'a File) -> Result<(Driver<'a>, Counts)> {
-        Driver::open(file, StoreOptions::default(), self.memory_bytes)
+        Driver::open(file, StoreOptions::default().for_solid_state(self.size), self.memory_bytes)
     }
 
     fn scaled(&self, load: Load) -> Load {

@@ -107,6 +107,23 @@ pub(crate) enum Record<'a> {
     },
 }
 
+impl Record<'_> {
+    /// The chunk that it concerns.
+    pub(crate) fn chunk(&self) -> Option<ChunkId> {
+        match self {
+            Self::Write { chunk, .. }
+            | Self::Unmap { chunk, .. }
+            | Self::GiveUp { chunk, .. }
+            | Self::Create { chunk, .. }
+            | Self::Delete { chunk }
+            | Self::SetVersion { chunk, .. }
+            | Self::SetTag { chunk, .. }
+            | Self::ForgetTail { chunk } => Some(*chunk),
+            Self::Fence { .. } | Self::Settle { .. } | Self::Forget { .. } | Self::SetLabel { .. } => None,
+        }
+    }
+}
+
 /// Version, epoch and sequence of a write.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Stamp {

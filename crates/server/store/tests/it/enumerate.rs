@@ -58,6 +58,11 @@ impl Explorer {
         Self { rng: Rng::new(5), visited: 0, stride: 1, seen: 0 }
     }
 
+    /// Visits a third of the usual number of states, out of about `expected`.
+    pub fn of_a_sample(expected: u64) -> Self {
+        Self { stride: (3 * expected / states_max()).max(1), ..Self::of_every_state() }
+    }
+
     fn wanted(&mut self) -> bool {
         self.seen += 1;
         let wanted = self.seen.is_multiple_of(self.stride);

@@ -54,6 +54,7 @@ pub fn tight_options() -> StoreOptions {
         dirty_leaves_max: 12,
         chain_groups_max: 24,
         chain_blocks_max: 200,
+        checkpoint_slots_max: 2,
         ..options()
     }
 }

@@ -4,6 +4,7 @@
 
 // These tests mostly compute, so they are optimized.
 
+mod aged;
 mod crash;
 mod enumerate;
 mod faults;
@@ -18,4 +19,5 @@ mod paging;
 #[cfg(feature = "planted")]
 mod planted;
 mod semantics;
+mod slices;
 mod smoke;

@@ -161,6 +161,10 @@ impl Model {
                 assert_eq!(latest, Some((Epoch(1), Sequence(*stamp))), "tail of {chunk} block {block}");
             }
         }
+        for (chunk, _) in world.visible_chunks() {
+            let mapped = found.range((chunk, 0)..=(chunk, u32::MAX)).filter(|(_, stamp)| **stamp != 0).count();
+            assert_eq!(world.store.chunk(chunk).unwrap().mapped_blocks as usize, mapped, "mapped blocks of {chunk}");
+        }
         let fence = world.store.fence(FENCED).unwrap_or_default();
         assert!(fence >= self.fence.0 && fence <= self.fence.1, "I5: fence {fence}, promised {}", self.fence.0);
         self.fence = (fence, fence);

@@ -1,6 +1,6 @@
 //! Each planted bug is caught by the checks above: a checker that never fired is not trusted.
 
-use crate::{crash, faults, growth, paging, semantics};
+use crate::{crash, faults, growth, paging, semantics, slices};
 use cairn_env_sim::OpKind;
 use cairn_stdx::planted::activate;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -17,7 +17,7 @@ fn caught(bug: &'static str, seeds: u64, check: impl Fn(u64)) -> Option<u64> {
 fn every_planted_bug_is_caught() {
     type Check = fn(u64);
     let crash: Check = |seed| crash::crash_loop(seed, 12);
-    let bugs: [(&'static str, u64, Check); 13] = [
+    let bugs: [(&'static str, u64, Check); 16] = [
         ("store_ack_before_data", 400, crash),
         ("store_trust_tail", 400, crash),
         ("store_checkpoint_drops_last", 400, crash),
@@ -31,6 +31,9 @@ fn every_planted_bug_is_caught() {
         ("store_reuse_under_read", 1, |_| semantics::slow_read_keeps_its_slot()),
         ("store_closes_changed_page", 20, paging::churn),
         ("store_grows_before_checkpoint", 1, |_| growth::write_beyond_the_old_end_while_growing()),
+        ("store_snapshot_has_later_bits", 1, |_| slices::enumerate()),
+        ("store_snapshot_has_later_record", 1, |_| slices::enumerate()),
+        ("store_snapshot_lacks_deleted_chunk", 1, |_| slices::enumerate()),
     ];
     let mut missed = Vec::new();
     for (bug, seeds, check) in bugs {

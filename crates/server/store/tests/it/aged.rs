@@ -1,0 +1,75 @@
+//! Generated stores that are large and fragmented.
+
+use crate::harness::*;
+use cairn_env_sim::SimDisk;
+use cairn_stdx::Rng;
+use cairn_store::aged::{AgedStore, CHUNK_LEAVES};
+use cairn_store::*;
+use cairn_types::*;
+
+fn aged(size: u64, has_leaf: &dyn Fn(u64) -> bool, options: StoreOptions) -> World {
+    let mut disk = SimDisk::new(size);
+    let config = StoreConfig { cluster: CLUSTER, store_uuid: UUID };
+    AgedStore::new(size).write(&config, has_leaf, &mut |offset, bytes| disk.poke(offset, bytes));
+    let mut world = World::on(disk, 1, options);
+    world.open().unwrap();
+    world
+}
+
+/// The chunk and the first block of a leaf.
+fn place_of(leaf: u64) -> (u64, u32) {
+    (1 + leaf / CHUNK_LEAVES, (leaf % CHUNK_LEAVES) as u32 * LEAF_BLOCKS)
+}
+
+#[test]
+fn a_generated_store_is_four_fifths_full_and_each_used_slot_has_at_most_one_owner() {
+    let world = aged(1 << 30, &|_| true, options());
+    let percent = world.store.stats().used_bytes * 100 / (1 << 30);
+    assert!((79..=80).contains(&percent), "{percent}");
+    let report = world.doctor(false);
+    assert_eq!((report.chunks, report.blocks), (12, 12 * 16_384));
+    assert!(matches!(&report.findings[..], [only] if only.detail.contains("have no owner")), "{report}");
+}
+
+#[test]
+fn an_index_that_fits_the_memory_is_read_once() {
+    const LEAVES: u64 = 768;
+    let mut world = aged(1 << 30, &|_| true, StoreOptions { cache_bytes: 1, ..options() });
+    world.store.set_memory(4 << 20);
+    for (chunk, block) in (0..LEAVES).chain(0..LEAVES).map(place_of) {
+        assert_eq!(world.read_stamps(ChunkId(chunk), block, 1), Ok(vec![0]));
+    }
+    world.call(write(1, 0, 1, 1, false)).unwrap();
+    let stats = world.store.stats();
+    assert_eq!((stats.leaf_misses, stats.leaf_hits), (LEAVES, LEAVES + 1));
+}
+
+/// Its bitmap has more than one batch of pages, and more chunks are written than stay open at a start.
+#[test]
+fn a_large_store_keeps_random_writes_through_checkpoints_and_a_crash() {
+    const CHUNKS: u64 = 1500;
+    let is_first = |leaf: u64| leaf.is_multiple_of(CHUNK_LEAVES) && leaf < CHUNKS * CHUNK_LEAVES;
+    let options = StoreOptions { dirty_leaves_max: 1000, checkpoint_writes_max: 32, ..options() };
+    let mut world = aged(160 << 30, &is_first, options);
+    let used = world.store.stats().used_bytes;
+    let mut rng = Rng::new(1);
+    let mut stamps = vec![0; CHUNKS as usize];
+    for stamp in 1..=4000 {
+        let index = rng.below(CHUNKS);
+        stamps[index as usize] = stamp;
+        world.submit(write(1 + index, 7, 1, stamp, false));
+        world.turn();
+        for _ in 0..4 {
+            world.step();
+        }
+    }
+    world.call(StoreRequest::Flush).unwrap();
+    assert!(world.answers.values().all(Result::is_ok));
+    assert!(world.store.stats().generation >= 3, "{:?}", world.store.stats());
+    world.disk.kill(&mut world.rng);
+    assert!(world.open().unwrap().groups_replayed > 0);
+    assert_eq!(world.store.stats().used_bytes, used);
+    for (chunk, stamp) in (1..).zip(stamps) {
+        assert_eq!(world.read_stamps(ChunkId(chunk), 7, 1), Ok(vec![stamp]));
+    }
+}
