@@ -218,8 +218,8 @@ pub enum StoreRequest {
     },
     /// Makes everything answered before durable.
     Flush,
-    /// Writes of `volume` up to this mark are durable on all replicas: they leave the tail. Answered at once; after a
-    /// crash the tail may be longer again.
+    /// Writes of `volume` up to this mark are durable on all replicas: they leave the tail. Answered at once, though a
+    /// long tail takes some turns to shrink. After a crash it may be longer again.
     Settle {
         /// The volume.
         volume: VolumeId,

@@ -6,6 +6,7 @@
 
 use crate::layout::SLOT_U64;
 use crate::leaf::{Leaf, LeafEdit};
+use crate::segments::Segments;
 use cairn_types::ChunkId;
 
 /// However small the bound, so many bytes may be held: a change touches several leaves.
@@ -44,7 +45,7 @@ impl Cached {
 
 /// Leaves in memory.
 pub(crate) struct Cache {
-    slab: Vec<Option<Cached>>,
+    slab: Segments<Option<Cached>>,
     vacant: Vec<u32>,
     hand: usize,
     base_bytes: u64,
@@ -62,7 +63,7 @@ impl Cache {
     /// A cache of `base_bytes`, or more if more is available.
     pub(crate) fn new(base_bytes: u64) -> Self {
         Self {
-            slab: Vec::new(),
+            slab: Segments::default(),
             vacant: Vec::new(),
             hand: 0,
             base_bytes,

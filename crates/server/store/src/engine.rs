@@ -9,13 +9,14 @@ use crate::layout::superblock::ChainPosition;
 use crate::layout::{GROWTH_BYTES_MIN, SLOT, SLOT_U64, SLOTS_MAX, SUPERBLOCK_SLOTS};
 use crate::paging::PageLoad;
 use crate::read::{ReadKind, ReadOp};
+use crate::settling::Settling;
 use crate::stage::Mutation;
 use crate::state::State;
 use crate::tree::Tree;
 use crate::write::Group;
 use cairn_env::{Buf, BufMut, DiskDone, DiskError, DiskErrorKind, DiskOp, DiskRequest, IoId};
 use cairn_stdx::{FixedMap, planted};
-use cairn_types::{ChunkId, ClusterId, VolumeId};
+use cairn_types::{ChunkId, ClusterId};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// What a device request in flight is for.
@@ -121,8 +122,7 @@ pub(crate) struct Engine {
     pub(crate) staged: BTreeMap<ChunkId, VecDeque<Mutation>>,
     pub(crate) creating: BTreeSet<ChunkId>,
     pub(crate) next_mutation: u64,
-    /// Volumes whose settled mark goes into the next group.
-    pub(crate) settles: BTreeSet<VolumeId>,
+    pub(crate) settling: Settling,
     pub(crate) groups: VecDeque<Group>,
     /// After the last group formed.
     pub(crate) formed: ChainPosition,
@@ -184,7 +184,7 @@ impl Engine {
             staged: BTreeMap::new(),
             creating: BTreeSet::new(),
             next_mutation: 1,
-            settles: BTreeSet::new(),
+            settling: Settling::default(),
             groups: VecDeque::new(),
             formed: seed.chain,
             applied: seed.chain,
@@ -230,6 +230,7 @@ impl Engine {
 
     /// Starts a request whose chunk, if it has one here, is open.
     pub(crate) fn dispatch(&mut self, token: u64, request: StoreRequest, out: &mut StoreOutput) {
+        self.settling.finish_before(&request, &mut self.state);
         match request {
             StoreRequest::Read { chunk, first_block, block_count } => {
                 self.submit_read(token, chunk, first_block, block_count, ReadKind::Data { labelled: false }, out);
@@ -246,8 +247,7 @@ impl Engine {
             }
             StoreRequest::Flush => self.request_flush(token, out),
             StoreRequest::Settle { volume, epoch, sequence } => {
-                self.state.settle(volume, (epoch, sequence));
-                self.settles.insert(volume);
+                self.settling.add(volume, (epoch, sequence), &mut self.state);
                 out.done.push((token, Ok(StoreReply::Done)));
             }
             StoreRequest::Grow { device_size } if device_size / SLOT_U64 > SLOTS_MAX => {
@@ -271,6 +271,7 @@ impl Engine {
             return;
         }
         self.state.space.reclaim();
+        self.settling.end_turn(&mut self.state);
         self.form_groups(out);
         if self.step_checkpoint(out) {
             // What waited for its end goes on, or asks for the next one. That begins with the next turn: while a slow

@@ -30,6 +30,8 @@ mod read;
 mod reader;
 mod recovery;
 mod rewriter;
+mod segments;
+mod settling;
 mod snapshot;
 mod space;
 mod stage;

@@ -68,6 +68,7 @@ impl Snapshot {
         state.live.begin_snapshot();
         state.chunks.begin_snapshot();
         state.frozen_leaf_count = std::mem::take(&mut state.dirty_leaf_count);
+        state.captured_leaves.reserve(state.frozen_leaf_count as usize);
         state.replay_leaves = 0;
         let volumes = &mut state.volumes;
         Self {

@@ -8,6 +8,7 @@
 
 use crate::bitmap::BusyMap;
 use crate::layout::{Run, SUPERBLOCK_SLOTS};
+use crate::segments::Segments;
 use cairn_stdx::planted;
 use std::collections::{BTreeSet, VecDeque};
 
@@ -19,7 +20,7 @@ const SEARCH_WINDOW: u64 = 512;
 const RECLAIM_SLOTS_MAX: usize = 2048;
 
 struct Batch {
-    slots: Vec<u64>,
+    slots: Segments<u64>,
     /// Reads with a smaller ordinal may still look at these slots.
     reads_before: u64,
     durable: bool,
@@ -33,7 +34,7 @@ pub(crate) struct Space {
     pub(crate) current: Run,
     pub(crate) after: Run,
     /// Freed since the last checkpoint snapshot.
-    quarantine: Vec<u64>,
+    quarantine: Segments<u64>,
     batches: VecDeque<Batch>,
     quarantined: u64,
     /// Slots that have left the quarantine. They count as free, but are still marked as busy.
@@ -58,7 +59,7 @@ impl Space {
             meta_cursor: slot_count / 2,
             current: Run::default(),
             after: Run::default(),
-            quarantine: Vec::new(),
+            quarantine: Segments::default(),
             batches: VecDeque::new(),
             quarantined: 0,
             reusable: Vec::new(),
@@ -175,7 +176,7 @@ impl Space {
             self.checkpoint_durable();
         }
         // Only data is read without holding what points to it, so this batch waits for no read.
-        self.batches.push_back(Batch { slots: Vec::new(), reads_before: 0, durable: false });
+        self.batches.push_back(Batch { slots: Segments::default(), reads_before: 0, durable: false });
     }
 
     /// The running checkpoint has replaced the leaf or page in `slot`.
@@ -207,7 +208,7 @@ impl Space {
             let batch = self.batches.pop_front().expect("looked at above");
             self.quarantined -= batch.slots.len() as u64;
             self.reusable_count += batch.slots.len() as u64;
-            self.reusable.push(batch.slots);
+            self.reusable.extend(batch.slots.into_segments());
         }
     }
 

@@ -90,7 +90,7 @@ impl Engine {
         let mut data: Vec<Buf> = Vec::new();
         let mut sums = GroupSums::default();
         let mut room = GROUP_BODY_BYTES - RUN_BYTES;
-        let settles = self.settles.len().min(SETTLES_PER_GROUP);
+        let settles = self.settling.unlogged.len().min(SETTLES_PER_GROUP);
         room -= settles * SETTLE_RECORD_BYTES;
         while let Some(mutation) = self.fifo.front() {
             if let Some(error) = self.refusal(mutation) {
@@ -157,7 +157,7 @@ impl Engine {
 
     fn log_settles(&mut self, writer: &mut RecordWriter) {
         for _ in 0..SETTLES_PER_GROUP {
-            let Some(volume) = self.settles.pop_first() else { return };
+            let Some(volume) = self.settling.unlogged.pop_first() else { return };
             if let Some(known) = self.state.volumes.get(volume) {
                 writer.settle(volume, known.settled.0, known.settled.1);
             }

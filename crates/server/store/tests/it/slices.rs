@@ -140,3 +140,25 @@ fn a_checkpoint_goes_on_after_a_slice_that_writes_nothing() {
     let report = world.open().unwrap();
     assert_eq!((report.chunks, report.groups_replayed), (2000, 0));
 }
+
+#[test]
+fn a_long_tail_is_settled_over_several_turns_or_before_a_request_that_depends_on_it() {
+    const WRITES: u64 = 1000;
+    let mut world = World::new(64 << 20, 1, options());
+    world.create(1, VOLUME.0, WRITES as u32).unwrap();
+    for stamp in 1..=WRITES {
+        world.submit(write(1, stamp as u32 - 1, 1, stamp, false));
+    }
+    world.settle();
+    world.submit(StoreRequest::Settle { volume: VOLUME, epoch: Epoch(1), sequence: Sequence(WRITES - 1) });
+    let mut left = WRITES;
+    for _ in 0..2 {
+        world.turn();
+        let before = std::mem::replace(&mut left, world.store.stats().tail_entries);
+        assert!((250..260).contains(&(before - left)), "{left} after {before}");
+        assert_eq!(world.store.settled(VOLUME), (Epoch(1), Sequence(WRITES - left)));
+        world.submit(StoreRequest::Flush);
+    }
+    world.submit(StoreRequest::SetVersion { chunk: ChunkId(1), version: ChunkVersion(2) });
+    assert_eq!(world.store.stats().tail_entries, 1);
+}

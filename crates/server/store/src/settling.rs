@@ -1,0 +1,63 @@
+//! Takes settled writes out of the tails, a bounded number in each turn.
+//!
+//! One mark can settle thousands of writes, each in another chunk. The store then goes there by way of lower marks, as if
+//! it had been told those first.
+
+use crate::api::StoreRequest;
+use crate::state::State;
+use crate::tail::Mark;
+use cairn_types::VolumeId;
+use std::collections::{BTreeMap, BTreeSet};
+
+const ENTRIES_PER_TURN_MAX: usize = 256;
+
+#[derive(Default)]
+pub(crate) struct Settling {
+    /// Marks that were told, and are not reached yet.
+    goals: BTreeMap<VolumeId, Mark>,
+    entries_this_turn: usize,
+    /// Volumes whose settled mark goes into the next group.
+    pub unlogged: BTreeSet<VolumeId>,
+}
+
+impl Settling {
+    pub(crate) fn add(&mut self, volume: VolumeId, mark: Mark, state: &mut State) {
+        let goal = self.goals.remove(&volume).map_or(mark, |earlier| earlier.max(mark));
+        self.approach(volume, goal, state);
+    }
+
+    pub(crate) fn end_turn(&mut self, state: &mut State) {
+        while self.entries_this_turn < ENTRIES_PER_TURN_MAX
+            && let Some((volume, goal)) = self.goals.pop_first()
+        {
+            self.approach(volume, goal, state);
+        }
+        self.entries_this_turn = 0;
+    }
+
+    /// Reaches all marks, unless the request is one of a plain load. Any other may depend on the tails.
+    pub(crate) fn finish_before(&mut self, request: &StoreRequest, state: &mut State) {
+        use StoreRequest::{Flush, Read, Settle, Verify, Write};
+        if matches!(request, Write { copied: false, .. } | Read { .. } | Verify { .. } | Flush | Settle { .. }) {
+            return;
+        }
+        while let Some((volume, goal)) = self.goals.pop_first() {
+            state.settle(volume, goal);
+            self.unlogged.insert(volume);
+        }
+    }
+
+    fn approach(&mut self, volume: VolumeId, goal: Mark, state: &mut State) {
+        let left = ENTRIES_PER_TURN_MAX.saturating_sub(self.entries_this_turn);
+        let settled = state.volumes.get(volume).map(|known| known.settled).unwrap_or_default();
+        let marks = state.volumes.tail(volume).map(|entry| (entry.epoch, entry.sequence));
+        let reached = marks.filter(|mark| *mark > settled).take_while(|mark| *mark < goal).nth(left).unwrap_or(goal);
+        let before = state.volumes.tail_len();
+        state.settle(volume, reached);
+        self.entries_this_turn += (before - state.volumes.tail_len()) as usize;
+        self.unlogged.insert(volume);
+        if reached < goal {
+            self.goals.insert(volume, goal);
+        }
+    }
+}
