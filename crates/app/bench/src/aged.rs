@@ -1,7 +1,8 @@
 //! `bench --suite aged`: what requests cost on large and on aged disks, as counts that do not depend on the machine.
 //!
-//! The store is the real one, on a sparse file. No server runs, and nothing waits for a device.
+//! The store is the real one, on a sparse device. No server runs, and nothing waits for a device.
 
+mod device;
 mod driver;
 mod scene;
 
@@ -87,9 +88,8 @@ pub fn run(args: &BenchArgs) -> Result<Report> {
     for scene in &scenes {
         eprintln!("measuring the store of {}", scene.name);
         let file = tempfile::tempfile_in(&dir).with_context(|| format!("create a file in {}", dir.display()))?;
-        let measured = scene.measure(&file);
-        let measured =
-            measured.with_context(|| format!("measure a sparse file of {} in {}", scene.name, dir.display()))?;
+        let measured = scene.measure(file);
+        let measured = measured.with_context(|| format!("measure the store of {} in {}", scene.name, dir.display()))?;
         outcome.loads.extend(measured.loads.iter().map(|(load, cost)| Row::new(scene, *load, *cost)));
         outcome.openings.push(Opening::new(scene, "a stop", measured.open));
         outcome.openings.push(Opening::new(scene, "a crash", measured.open_after_crash));

@@ -1,17 +1,16 @@
-//! Drives a store on a file, on the calling thread, and counts what it asks of the device.
+//! Drives a store on the calling thread, and counts what it asks of the device.
 //!
 //! The device completes the oldest requests first, a limited number in each step. A step is what a chunk server does in
 //! one turn: it takes completions and new requests, and calls [`Store::turn`]. Flushes are counted, but not carried out.
 
+use super::device::SparseDevice;
 use crate::cpu::thread_time;
-use cairn_env::{Buf, BufMut, DiskDone, DiskOp, DiskRequest};
+use cairn_env::{Buf, DiskDone, DiskOp, DiskRequest};
 use cairn_store::aged::VOLUME;
 use cairn_store::{Store, StoreOptions, StoreOutput, StoreRequest};
 use cairn_types::{Epoch, Sequence};
 use std::collections::VecDeque;
-use std::fs::File;
 use std::io::{Error, Result};
-use std::os::unix::fs::FileExt;
 use std::time::Duration;
 
 const COMPLETIONS_PER_STEP_MAX: usize = 32;
@@ -29,7 +28,7 @@ pub struct Counts {
     pub writes: u64,
     pub written_bytes: u64,
     pub flushes: u64,
-    /// In the store, without the system calls of the device.
+    /// In the store, without the device.
     pub cpu: Duration,
 }
 
@@ -57,7 +56,7 @@ pub struct Cost {
 
 pub struct Driver<'a> {
     pub store: Store,
-    file: &'a File,
+    device: &'a mut SparseDevice,
     out: StoreOutput,
     queue: VecDeque<DiskRequest>,
     counts: Counts,
@@ -68,10 +67,10 @@ pub struct Driver<'a> {
 
 impl<'a> Driver<'a> {
     /// Opens the store, and says what that has cost.
-    pub fn open(file: &'a File, options: StoreOptions, memory_bytes: u64) -> Result<(Self, Counts)> {
+    pub fn open(device: &'a mut SparseDevice, options: StoreOptions, memory_bytes: u64) -> Result<(Self, Counts)> {
         let mut driver = Self {
-            store: Store::new(file.metadata()?.len(), options),
-            file,
+            store: Store::new(device.size, options),
+            device,
             out: StoreOutput::default(),
             queue: VecDeque::new(),
             counts: Counts::default(),
@@ -169,14 +168,12 @@ impl<'a> Driver<'a> {
         match op {
             DiskOp::Read { offset, len } => {
                 self.counts.reads += 1;
-                let mut buf = BufMut::recycled(len as usize);
-                self.file.read_exact_at(&mut buf, offset)?;
-                return Ok(buf.freeze());
+                return self.device.read(offset, len);
             }
             DiskOp::Write { mut offset, bufs } => {
                 self.counts.writes += 1;
                 for buf in bufs {
-                    self.file.write_all_at(&buf, offset)?;
+                    self.device.write(offset, &buf)?;
                     offset += buf.len() as u64;
                     self.counts.written_bytes += buf.len() as u64;
                 }

@@ -1,5 +1,6 @@
 //! The stores of the suite, and the loads on them.
 
+use super::device::SparseDevice;
 use super::driver::{Cost, Counts, Driver, EPOCH};
 use crate::cpu::peak_rss_bytes;
 use cairn_env::{Buf, DiskOp};
@@ -9,7 +10,6 @@ use cairn_store::{LEAF_BLOCKS, StoreConfig, StoreOptions, StoreRequest, ZERO_BLO
 use cairn_types::{BLOCK_SIZE, ChunkId, ClusterId, LayerId, Sequence};
 use std::fs::File;
 use std::io::{Error, Result};
-use std::os::unix::fs::FileExt;
 
 const CONFIG: StoreConfig = StoreConfig { cluster: ClusterId([1; 16]), store_uuid: [2; 16] };
 /// A store that is really aged has each block overwritten this many times, on average.
@@ -69,10 +69,10 @@ pub struct Measured {
 
 impl Scene {
     /// Makes the store in an empty file, and measures it.
-    pub fn measure(&self, file: &File) -> Result<Measured> {
-        file.set_len(self.size)?;
-        let leaf_count = if self.kind == Kind::Overwritten { self.overwrite(file)? } else { self.generate(file)? };
-        let (mut driver, open) = self.open(file)?;
+    pub fn measure(&self, file: File) -> Result<Measured> {
+        let device = &mut SparseDevice::new(file, self.size);
+        let leaf_count = if self.kind == Kind::Overwritten { self.overwrite(device)? } else { self.generate(device)? };
+        let (mut driver, open) = self.open(device)?;
         let open_peak_bytes = peak_rss_bytes(std::process::id());
         let memory_bytes_min = driver.store.stats().memory_bytes_min;
         if !matches!(self.kind, Kind::Cold { .. }) {
@@ -85,12 +85,12 @@ impl Scene {
         }
         let load_peak_bytes = peak_rss_bytes(std::process::id());
         drop(driver);
-        let (_, open_after_crash) = self.open(file)?;
+        let (_, open_after_crash) = self.open(device)?;
         Ok(Measured { open, open_peak_bytes, memory_bytes_min, loads, load_peak_bytes, open_after_crash })
     }
 
-    fn open<'a>(&self, file: &'a File) -> Result<(Driver<'a>, Counts)> {
-        Driver::open(file, StoreOptions::default().for_solid_state(self.size), self.memory_bytes)
+    fn open<'a>(&self, device: &'a mut SparseDevice) -> Result<(Driver<'a>, Counts)> {
+        Driver::open(device, StoreOptions::default().for_solid_state(self.size), self.memory_bytes)
     }
 
     fn scaled(&self, load: Load) -> Load {
@@ -98,7 +98,7 @@ impl Scene {
     }
 
     /// Returns how many leaves the loads may use.
-    fn generate(&self, file: &File) -> Result<u64> {
+    fn generate(&self, device: &mut SparseDevice) -> Result<u64> {
         let plan = AgedStore::new(self.size);
         let mut is_used = vec![true; (plan.chunk_count() * CHUNK_LEAVES) as usize];
         if let Kind::Cold { chunks } = self.kind {
@@ -112,20 +112,20 @@ impl Scene {
         let mut outcome = Ok(());
         plan.write(&CONFIG, &|leaf| is_used.get(leaf as usize) == Some(&true), &mut |offset, bytes| {
             if outcome.is_ok() {
-                outcome = file.write_all_at(bytes, offset);
+                outcome = device.write(offset, bytes);
             }
         });
         outcome.map(|()| is_used.len() as u64)
     }
 
     /// Returns how many leaves the loads may use.
-    fn overwrite(&self, file: &File) -> Result<u64> {
+    fn overwrite(&self, device: &mut SparseDevice) -> Result<u64> {
         for op in cairn_store::format(&CONFIG, self.size).map_err(Error::other)? {
             if let DiskOp::Write { offset, bufs } = op {
-                file.write_all_at(&bufs[0], offset)?;
+                device.write(offset, &bufs[0])?;
             }
         }
-        let (mut driver, _) = self.open(file)?;
+        let (mut driver, _) = self.open(device)?;
         let leaf_count = self.size / 5 * 4 / (u64::from(LEAF_BLOCKS) * BLOCK_SIZE as u64);
         for index in 0..leaf_count.div_ceil(CHUNK_LEAVES) {
             driver.run(1, 1, &mut || StoreRequest::CreateChunk {
