@@ -36,6 +36,10 @@ pub mod gauge {
     pub const JOURNAL_BYTES: &str = "journal_bytes";
     /// The memory that a chunk server keeps to.
     pub const MEMORY_LIMIT_BYTES: &str = "memory_limit_bytes";
+    /// Times that a chunk server has found a leaf of its index in memory.
+    pub const INDEX_HITS: &str = "index_hits";
+    /// Times that it has waited for one to be read.
+    pub const INDEX_MISSES: &str = "index_misses";
     /// Seconds within which a chunk server is to scrub all its replicas; absent without a period.
     pub const SCRUB_PERIOD_SECONDS: &str = "scrub_period_seconds";
     /// Seconds that its present pass will have taken if it goes on at full rate; absent while it does not scrub.

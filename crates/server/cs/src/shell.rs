@@ -63,6 +63,8 @@ pub struct CsRunConfig {
     pub place: [String; 4],
     /// Every write is durable before its answer.
     pub durable_always: bool,
+    /// The store's disk does not seek, so a long replay after a crash is cheap.
+    pub is_solid_state: bool,
 }
 
 impl CsRunConfig {
@@ -78,6 +80,7 @@ impl CsRunConfig {
             machine: None,
             place: Default::default(),
             durable_always: false,
+            is_solid_state: false,
         }
     }
 }
@@ -158,6 +161,7 @@ pub async fn start(config: &CsRunConfig) -> Result<RunningCs, CsRunError> {
     let addr = announced_address(&listener, some_mds).map_err(|source| CsRunError::Listen { addr: wanted, source })?;
     let options =
         StoreOptions { cluster: Some(identity.cluster), store_uuid: Some(identity.store), ..StoreOptions::default() };
+    let options = if config.is_solid_state { options.for_solid_state(disk.size()) } else { options };
     let store = Store::new(disk.size(), options);
     let is_direct = disk.warning().is_none();
     let [rack, row, room, site] = config.place.clone();
@@ -211,6 +215,9 @@ fn report_metrics(reactor: &Reactor<CsServer>, is_direct: bool, memory_bytes: Rc
             let journal_bytes = reactor.peek(|server| server.journal().map(Journal::used_bytes));
             report.gauges.extend(journal_bytes.map(|bytes| (gauge::JOURNAL_BYTES.to_owned(), bytes)));
             report.gauges.insert(gauge::MEMORY_LIMIT_BYTES.to_owned(), memory_bytes.get());
+            let stats = reactor.peek(|server| server.store().stats());
+            report.gauges.insert(gauge::INDEX_HITS.to_owned(), stats.leaf_hits);
+            report.gauges.insert(gauge::INDEX_MISSES.to_owned(), stats.leaf_misses);
             let scrub = reactor.peek(|core| [core.scrub_period(), core.scrub_pass(cairn_env_real::clock::monotonic())]);
             for (name, time) in [gauge::SCRUB_PERIOD_SECONDS, gauge::SCRUB_PASS_SECONDS].into_iter().zip(scrub) {
                 report.gauges.extend(time.map(|time| (name.to_owned(), time.as_secs())));

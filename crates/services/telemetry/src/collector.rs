@@ -113,6 +113,8 @@ impl Collector {
             refused_calls: value(gauge::REFUSED_CALLS),
             take_overs: value(gauge::TAKE_OVERS),
             memory_limit_bytes: gauges.get(gauge::MEMORY_LIMIT_BYTES).copied(),
+            index_hits: gauges.get(gauge::INDEX_HITS).copied(),
+            index_misses: gauges.get(gauge::INDEX_MISSES).copied(),
             scrub_period_seconds: gauges.get(gauge::SCRUB_PERIOD_SECONDS).copied(),
             scrub_pass_seconds: gauges.get(gauge::SCRUB_PASS_SECONDS).copied(),
         };

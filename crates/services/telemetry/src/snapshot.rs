@@ -55,6 +55,10 @@ pub struct Process {
     pub take_overs: u64,
     /// The memory that a chunk server keeps to.
     pub memory_limit_bytes: Option<u64>,
+    /// Times that a chunk server has found a leaf of its index in memory.
+    pub index_hits: Option<u64>,
+    /// Times that it has waited for one to be read.
+    pub index_misses: Option<u64>,
     /// Time within which a chunk server is to scrub all its replicas.
     pub scrub_period_seconds: Option<u64>,
     /// Time that its present pass will have taken if it goes on at full rate; none while it does not scrub.

@@ -415,6 +415,7 @@ fn serve(repository: &Path) -> Result<()> {
     let repository = std::fs::canonicalize(repository).with_context(|| format!("resolve {}", repository.display()))?;
     let (key, context) = (key_of(&files)?, Context::of(&name, &cairn_client::cluster::config_dir()));
     let mut config = CsRunConfig::new(repository, name, key, context.mds().unwrap_or_default());
+    config.is_solid_state = is_solid_state(&config.dir.join("store"));
     let Place { rack, row, room, site } = options.place;
     config.place = [rack, row, room, site];
     config.listen = Some(listen_address(&context, &config, options.listen)?);
@@ -426,6 +427,12 @@ fn serve(repository: &Path) -> Result<()> {
     super::nodes::follow(&config.cluster_name, config.key.clone(), known)?;
     cairn_cs::run(&config)?;
     Ok(())
+}
+
+/// False if the drives are unknown. Linux calls every virtio disk rotational, so that says nothing about one.
+fn is_solid_state(store: &Path) -> bool {
+    let devices = cairn_hardware::devices::below(store);
+    !devices.is_empty() && devices.iter().all(|device| !device.is_rotational || device.name.starts_with("vd"))
 }
 
 /// The configured address. If this host has lost that, the server follows a metadata server that an operator has moved

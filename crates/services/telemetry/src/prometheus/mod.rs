@@ -98,6 +98,19 @@ fn busy(out: &mut Families, scope: &str, labels: &[&'static str], rows: &[Row<'_
     rows.iter().for_each(|row| family.set(row.labels.clone(), row.get(Counter::BusyNs) / 1e9));
 }
 
+fn index_lookups(out: &mut Families, labels: &[&'static str], disks: &[(&Item, Vec<String>)]) {
+    let mut counter = |name: &str, value: fn(&crate::Process) -> Option<u64>, help: &str| {
+        let family = out.counter(name, labels, help);
+        for (item, labels) in disks {
+            if let Some(count) = item.process.as_deref().and_then(value) {
+                family.set(labels.clone(), count as f64);
+            }
+        }
+    };
+    counter("disk_index_hits", |process| process.index_hits, "Lookups of the index that were answered from memory.");
+    counter("disk_index_misses", |process| process.index_misses, "Lookups of the index that waited for the disk.");
+}
+
 fn processes(out: &mut Families, scope: &str, labels: &[&'static str], items: &[(&Item, Vec<String>)]) {
     let family = out.counter(&format!("{scope}_cpu_seconds"), labels, "CPU time of the process.");
     let rows = items.iter().filter_map(|(item, labels)| Row::of(item, labels.clone()));
@@ -254,6 +267,7 @@ impl Page<'_> {
             family.set(with(&row.labels, "write"), row.get(Counter::RepairWriteBytes));
         }
         processes(out, "disk", LABELS, &disks);
+        index_lookups(out, LABELS, &disks);
         let mut of_process = |name: &str, value: fn(&crate::Process) -> Option<u64>, help: &str| {
             let family = out.gauge(name, LABELS, help);
             let known = disks.iter().filter_map(|(item, labels)| Some((value(item.process.as_ref()?)?, labels)));
