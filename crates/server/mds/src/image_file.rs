@@ -30,6 +30,8 @@ pub const FREE_MIN: u64 = 64 << 20;
 const PIECE: u64 = 256 << 10;
 /// The reserve is filled and given up in steps of this size.
 const STEP: u64 = 1 << 20;
+/// The image is read ahead in runs of this size.
+const READ_AHEAD_BYTES: usize = 4 << 20;
 /// How often room is looked for.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 
@@ -183,6 +185,16 @@ impl ImageFile {
             refused: AtomicBool::new(false),
             free: AtomicU64::new(0),
         }))
+    }
+
+    /// Brings the image into the page cache, in order. redb then verifies it in the order of its trees, 4 KiB at a time.
+    pub fn read_ahead(&self) {
+        let mut run = vec![0; READ_AHEAD_BYTES];
+        let mut offset = 0;
+        // An error counts only in a page that is in use, and then the verification reports it.
+        while let Ok(count @ 1..) = self.file.read_at(&mut run, offset) {
+            offset += count as u64;
+        }
     }
 
     fn space(&self) -> MutexGuard<'_, Space> {

@@ -210,6 +210,7 @@ impl RedbBase {
         let named = |error: &dyn std::fmt::Display| wrong(format!("{}: {error}", path.display()));
         let file = ImageFile::open(path, blocks).map_err(|error| named(&error))?;
         file_format::check(path).map_err(|error| named(&error))?;
+        file.read_ahead();
         let database = guarded(|| Self::open_database(&file)).map_err(|error| {
             let no_room = file.was_refused();
             BaseError { no_room, damaged: error.damaged && !no_room, ..named(&error.what) }
