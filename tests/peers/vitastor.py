@@ -29,9 +29,8 @@ LOADS = {
     "1m write depth 8": "write 1m 8",
     "1m read depth 8": "read 1m 8",
 }
-SIZE = "256M"
-OSD_BYTES = 1 << 30
-OSD_COUNT = 3
+# What a server needs beside the volume, and beside a quarter more.
+OSD_RESERVE_BYTES = 704 << 20
 PG_COUNT = 16
 START_SECONDS_MAX = 120
 
@@ -40,6 +39,19 @@ class Run(NamedTuple):
     rate: float
     # Of the client and all servers, for each operation.
     cpu_us: float
+
+
+class Layout(NamedTuple):
+    volume_bytes: int
+    # Each is on a server of its own.
+    replicas: int
+
+
+def size_bytes(text: str) -> int:
+    shift = {"M": 20, "G": 30}.get(text[-1:])
+    if shift is None:
+        raise argparse.ArgumentTypeError("expected a size such as 256M or 24G")
+    return int(text[:-1]) << shift
 
 
 def cpu_seconds(pid: int) -> float:
@@ -61,10 +73,11 @@ def free_url() -> str:
 
 
 class Vitastor:
-    """A cluster on loopback with three replicas, from a source tree with its `build` directory."""
+    """A cluster on loopback, from a source tree with its `build` directory."""
 
-    def __init__(self, tree: Path, scratch: Path) -> None:
+    def __init__(self, tree: Path, scratch: Path, layout: Layout) -> None:
         self.tree, self.scratch = tree, scratch
+        self.layout = layout
         self.config = scratch / "vitastor.conf"
         self.url = free_url()
         self.children: list[subprocess.Popen[bytes]] = []
@@ -86,13 +99,13 @@ class Vitastor:
         # As in Cairn, a write is acknowledged when all replicas have it, and durable after a flush.
         self.etcd("put", "/vitastor/config/global", json.dumps({"immediate_commit": "none"}))
         pool = {"name": "bench", "scheme": "replicated", "failure_domain": "osd", "immediate_commit": "none",
-                "pg_size": 3, "pg_minsize": 2, "pg_count": PG_COUNT}
+                "pg_size": self.layout.replicas, "pg_minsize": min(2, self.layout.replicas), "pg_count": PG_COUNT}
         self.etcd("put", "/vitastor/config/pools", json.dumps({"1": pool}))
         self.spawn("node", self.tree / "mon/mon-main.js", "--config_path", self.config)
-        for number in range(1, OSD_COUNT + 1):
+        for number in range(1, self.layout.replicas + 1):
             store = self.scratch / f"osd{number}"
             with open(store, "wb") as file:
-                os.posix_fallocate(file.fileno(), 0, OSD_BYTES)
+                os.posix_fallocate(file.fileno(), 0, self.layout.volume_bytes * 5 // 4 + OSD_RESERVE_BYTES)
             layout = output(self.tree / "build/src/disk_tool/vitastor-disk", "simple-offsets", "--format", "options",
                             store)
             self.spawn(self.tree / "build/src/osd/vitastor-osd", "--config_path", self.config, "--osd_num", number,
@@ -117,8 +130,9 @@ class Vitastor:
         engine, report = self.tree / "build/src/client/libfio_vitastor.so", self.scratch / "fio.json"
         before = self.cpu_seconds()
         output("fio", "--thread", "--name=bench", f"--ioengine={engine}", f"--conf={self.config}", "--pool=1",
-               "--inode=1", f"--size={SIZE}", "--direct=1", f"--rw={direction}", f"--bs={block}", f"--iodepth={depth}",
-               "--output-format=json", f"--output={report}", *options, *more, LD_PRELOAD=str(engine))
+               "--inode=1", f"--size={self.layout.volume_bytes}", "--direct=1", f"--rw={direction}", f"--bs={block}",
+               f"--iodepth={depth}", "--output-format=json", f"--output={report}", *options, *more,
+               LD_PRELOAD=str(engine))
         servers = self.cpu_seconds() - before
         text = report.read_text()
         job = json.loads(text[text.index("{"):])["jobs"][0]
@@ -129,9 +143,9 @@ class Vitastor:
 
 
 @contextlib.contextmanager
-def running(tree: Path, directory: Path) -> Iterator[Vitastor]:
+def running(tree: Path, directory: Path, layout: Layout) -> Iterator[Vitastor]:
     with tempfile.TemporaryDirectory(dir=directory) as scratch:
-        cluster = Vitastor(tree, Path(scratch))
+        cluster = Vitastor(tree, Path(scratch), layout)
         try:
             cluster.start()
             cluster.run("write 1m 8 --end_fsync=1")
@@ -151,17 +165,22 @@ def main() -> None:
     parser.add_argument("--dir", type=Path, default=Path("/dev/shm"), help="where the stores are")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--runtime", type=int, default=3, help="seconds for each load")
-    parser.add_argument("--topology", default="hyperconverged,remote")
+    parser.add_argument("--size", type=size_bytes, default="256M", help="of the volume, which is written whole")
+    parser.add_argument("--topology", default="hyperconverged,remote", help="`single` has one replica, the rest three")
     args = parser.parse_args()
+    topologies = args.topology.split(",")
+    if "single" in topologies and len(topologies) > 1:
+        parser.error("--topology single cannot be combined with others")
+    layout = Layout(args.size, replicas=1 if "single" in topologies else 3)
     runs: dict[str, dict[str, list[Run]]] = defaultdict(lambda: defaultdict(list))
     for _ in range(args.rounds):
-        with running(args.vitastor.resolve(), args.dir) as cluster:
+        with running(args.vitastor.resolve(), args.dir, layout) as cluster:
             for name, load in LOADS.items():
                 # A run of its own warms up, because fio does not count the operations of a ramp.
                 cluster.run(load, "--time_based", "--runtime=500ms")
                 runs["Vitastor"][name].append(cluster.run(load, "--time_based", f"--runtime={args.runtime}"))
         for cairn in args.cairn:
-            rows = output(cairn, "-o", "json", "bench", "--suite", "paths", "--raw-dir", args.dir, "--size", SIZE,
+            rows = output(cairn, "-o", "json", "bench", "--suite", "paths", "--raw-dir", args.dir, "--size", args.size,
                           "--runtime", args.runtime, "--topology", args.topology, CAIRN_KEEP_AWAKE="0")
             for row in json.loads(rows):
                 for path in ("library", "vhost", "nbd"):

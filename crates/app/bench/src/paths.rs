@@ -100,7 +100,7 @@ pub fn with_volumes<T>(
         for index in 0..args.threads {
             let name = args.volume.clone().unwrap_or_else(|| format!("bench-{}-{index}", std::process::id()));
             if args.volume.is_none() {
-                let options = VolumeOptions { tier: hosts.map(|hosts| hosts.tier), ..VolumeOptions::default() };
+                let options = hosts.map_or_else(VolumeOptions::default, Hosts::volume_options);
                 let create = MdsRequest::VolumeCreate { name: name.clone(), size, options };
                 client.call(create).await.with_context(|| format!("create volume {name}"))?;
                 made.push(name.clone());

@@ -9,8 +9,8 @@ use cairn_client::LocalClient;
 use cairn_command::chunk_server::{self, CsOptions, Place};
 use cairn_command::context::{self, Context, unexpected};
 use cairn_cs::MakeCs;
-use cairn_types::{CsId, HostId};
-use cairn_wire::mds::{CsInfo, CsState, MdsReply, MdsRequest};
+use cairn_types::{CsId, HostId, Redundancy};
+use cairn_wire::mds::{CsInfo, CsState, MdsReply, MdsRequest, VolumeOptions};
 use clap::ValueEnum;
 use nix::sys::socket::{AddressFamily, SockFlag, SockType, UnixAddr, bind, socket};
 use serde::Serialize;
@@ -31,7 +31,7 @@ const POLL_PERIOD: Duration = Duration::from_millis(50);
 /// Chunks whose placement is asked for at a time.
 const MAP_PAGE: u32 = 256;
 
-/// Where the three replicas are.
+/// Where the replicas are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub enum Topology {
@@ -41,6 +41,8 @@ pub enum Topology {
     Remote,
     /// All behind Unix sockets, as in a quickstart cluster.
     Unix,
+    /// A single replica, on the client's host.
+    Single,
 }
 
 impl Topology {
@@ -50,6 +52,7 @@ impl Topology {
             Self::Hyperconverged => "hyperconverged",
             Self::Remote => "remote",
             Self::Unix => "unix",
+            Self::Single => "single",
         }
     }
 
@@ -58,6 +61,7 @@ impl Topology {
             Self::Hyperconverged => "one local replica, two behind TCP with TLS",
             Self::Remote => "no local replica, three behind TCP with TLS",
             Self::Unix => "three replicas behind Unix sockets",
+            Self::Single => "one local replica, and no other",
         }
     }
 }
@@ -80,14 +84,15 @@ pub struct Hosts {
 impl Hosts {
     /// Adds servers with room for `size` bytes to a temporary cluster. Its own servers do for [`Topology::Unix`].
     pub fn start(cluster: &Context, topology: Topology, dir: &Path, size: u64) -> Result<Option<Self>> {
-        let (tier, local_count) = match topology {
-            Topology::Hyperconverged => (1, 1),
-            Topology::Remote => (2, 0),
+        let (tier, local_count, host_count) = match topology {
+            Topology::Hyperconverged => (1, 1, HOST_COUNT),
+            Topology::Remote => (2, 0, HOST_COUNT),
+            Topology::Single => (3, 1, 1),
             Topology::Unix => return Ok(None),
         };
         let id = cluster.block_on(async |client| client.cluster().context("the cluster did not send its id"))?;
         let mut hosts = Self { tier, servers: Vec::new(), ids: BTreeSet::new() };
-        for index in 0..HOST_COUNT {
+        for index in 0..host_count {
             let is_local = index < local_count;
             let make = MakeCs {
                 replaces: None,
@@ -139,6 +144,12 @@ impl Hosts {
             ensure!(begun.elapsed() < START_MAX, "the chunk servers did not become active");
             tokio::time::sleep(POLL_PERIOD).await;
         }
+    }
+
+    /// Those of a volume that has a replica on each of these servers.
+    pub fn volume_options(&self) -> VolumeOptions {
+        let redundancy = (self.servers.len() == 1).then(|| Redundancy::new(1, 1).expect("one replica is valid"));
+        VolumeOptions { tier: Some(self.tier), redundancy, ..VolumeOptions::default() }
     }
 
     pub fn pids(&self) -> impl Iterator<Item = u32> {
