@@ -20,12 +20,17 @@ const CONFLICT: Reply = Reply::Status(0x18);
 struct Gateway {
     label: String,
     address: SocketAddr,
+    threads: &'static str,
 }
 
 impl Gateway {
     fn start(cluster: &mut Cluster) -> Self {
+        Self::with_threads(cluster, "1")
+    }
+
+    fn with_threads(cluster: &mut Cluster, threads: &'static str) -> Self {
         let port = cairn_testkit::reserve_port();
-        let gateway = Self { label: format!("gateway-{port}"), address: (Ipv4Addr::LOCALHOST, port).into() };
+        let gateway = Self { label: format!("gateway-{port}"), address: (Ipv4Addr::LOCALHOST, port).into(), threads };
         gateway.run(cluster);
         gateway
     }
@@ -33,7 +38,8 @@ impl Gateway {
     fn run(&self, cluster: &mut Cluster) {
         let starts = |cluster: &Cluster| self.log(cluster).matches("serving iSCSI on").count();
         let before = starts(cluster);
-        cluster.run_by_hand(&self.label, &["iscsi", "serve", "--listen", &self.address.to_string()]);
+        let listen = self.address.to_string();
+        cluster.run_by_hand(&self.label, &["iscsi", "serve", "--listen", &listen, "--threads", self.threads]);
         poll("the gateway serves", HANGS, || (starts(cluster) > before).then_some(()));
     }
 
@@ -179,7 +185,7 @@ fn chap_and_allow_lists_take_effect_at_once_and_secrets_stay_hidden() {
 fn a_connected_initiator_sees_its_target_change() {
     let mut cluster = Cluster::shared();
     let iqn = export(&cluster, "changing", "1M");
-    let gateway = Gateway::start(&mut cluster);
+    let gateway = Gateway::with_threads(&mut cluster, "2");
     try_iscsi(&cluster, "create -n under_score", "").must_fail("an underscore", 2, "is not a target name");
     try_iscsi(&cluster, "create -n changing", "").must_fail("the same name", 1, "exists already");
     try_iscsi(&cluster, "lun-add -t changing -l 1 -s 1M", "").must_fail("the same LUN", 1, "exists already");
@@ -222,7 +228,8 @@ fn a_connected_initiator_sees_its_target_change() {
 fn two_gateways_report_their_paths_and_reservations_outlive_both() {
     let mut cluster = cluster_without_gateway();
     let iqn = export(&cluster, "paths", "1M");
-    let (first, second) = (Gateway::start(&mut cluster), Gateway::start(&mut cluster));
+    let first = Gateway::with_threads(&mut cluster, "2");
+    let second = Gateway::start(&mut cluster);
     // The state of the path: 0 is optimized, 1 is not.
     let state = async |initiator: &mut Initiator| {
         let Reply::Good(names) = retried(initiator, &[0x12, 1, 0x83, 1, 0], &[]).await else { panic!("INQUIRY") };

@@ -3,6 +3,7 @@
 use crate::needs;
 use cairn_testkit::size;
 use cairn_tests::cluster::Cluster;
+use cairn_tests::nbd::NbdClient;
 use cairn_tests::process::{self, HANGS, Outcome, poll};
 use std::path::Path;
 use std::process::Command;
@@ -83,6 +84,35 @@ fn tls_is_spoken_with_certificates_and_nothing_is_served_without() {
     cluster.tool("nbdcopy", &[&target, &back.display().to_string()], HANGS);
     let found = std::fs::read(&back).expect("read it back");
     assert!(found[..bytes.len()] == bytes[..], "what came back over TLS is what went in");
+}
+
+#[test]
+fn threads_serve_their_volumes_in_sessions_of_their_own_and_give_them_back() {
+    let mut cluster = Cluster::shared();
+    let names = ["threads-a", "threads-b"];
+    for name in names {
+        cluster.cairn(&["volume", "create", name, "1M"]).must_succeed("volume create");
+    }
+    let holder = |cluster: &Cluster, name| cluster.json(&["volume", "show", name]).expect("a volume")["holder"].clone();
+    let port = serve(&mut cluster, names[0], &[names[1], "--threads", "2"]);
+    let holders = names.map(|name| holder(&cluster, name));
+    assert!(!holders[0].is_null() && !holders[1].is_null() && holders[0] != holders[1], "{holders:?}");
+    for (name, byte) in names.into_iter().zip(1..) {
+        NbdClient::connect(port, name).expect("connect").write_at(&[byte; 4096], 0).expect("write");
+    }
+    cluster.cairn(&["volume", "resize", names[1], "2M"]).must_succeed("volume resize");
+    let write_beyond = || NbdClient::connect(port, names[1])?.write_at(&[3; 4096], 1 << 20);
+    poll("a new client has the new size", HANGS, || write_beyond().ok());
+    assert!(cluster.stop_by_hand("nbd-threads-a").success());
+    assert!(names.iter().all(|name| holder(&cluster, name).is_null()));
+
+    let port = serve(&mut cluster, names[1], &[names[0], "--threads", "2", "--shared"]);
+    for (name, byte) in names.into_iter().zip(1..) {
+        let mut found = [0; 4096];
+        NbdClient::connect(port, name).expect("connect").read_at(&mut found, 0).expect("read");
+        assert_eq!(found, [byte; 4096]);
+    }
+    assert_ne!(holder(&cluster, names[0]), holder(&cluster, names[1]));
 }
 
 #[test]

@@ -36,17 +36,23 @@ fn export(cluster: &Cluster, size: &str) -> String {
 struct Gateway {
     label: &'static str,
     address: SocketAddr,
+    threads: &'static str,
 }
 
 impl Gateway {
     fn start(cluster: &mut Cluster, label: &'static str) -> Self {
-        let gateway = Self { label, address: (Ipv4Addr::LOCALHOST, cairn_testkit::reserve_port()).into() };
+        Self::with_threads(cluster, label, "1")
+    }
+
+    fn with_threads(cluster: &mut Cluster, label: &'static str, threads: &'static str) -> Self {
+        let gateway = Self { label, address: (Ipv4Addr::LOCALHOST, cairn_testkit::reserve_port()).into(), threads };
         gateway.restart(cluster);
         gateway
     }
 
     fn restart(&self, cluster: &mut Cluster) {
-        cluster.run_by_hand(self.label, &["nvme", "serve", "--listen", &self.address.to_string()]);
+        let listen = self.address.to_string();
+        cluster.run_by_hand(self.label, &["nvme", "serve", "--listen", &listen, "--threads", self.threads]);
         poll("the gateway serves", HANGS, || Host::connect(&Options::new(self.address, DISCOVERY_NQN, 1)).ok());
     }
 
@@ -130,7 +136,7 @@ fn data_and_reservations_survive_the_death_of_the_optimized_gateway() {
     let first = Gateway::start(&mut cluster, "first");
     let (mut direct, mut direct_queue) = first.connect(&nqn, 1);
     wait_until_optimized(&mut direct);
-    let second = Gateway::start(&mut cluster, "second");
+    let second = Gateway::with_threads(&mut cluster, "second", "2");
     let (mut forwarded, mut queue) = second.connect(&nqn, 1);
     assert_ne!(direct.controller_id, forwarded.controller_id);
     assert_eq!(direct.identify(3, 1).expect("identify"), forwarded.identify(3, 1).expect("identify"));

@@ -5,7 +5,7 @@ use crate::config::records::{Account, GATEWAYS, GatewayStatus, Offline, REVISION
 use crate::server::{Limits, LunSpec, PortSpec, Rules, Server, TargetSpec};
 use cairn_client::ClientConfig;
 use cairn_iscsi_proto::Credentials;
-use cairn_service::{Backoff, Batch, Duty, Error, Handle, Local, Store, Subscription};
+use cairn_service::{Backoff, Batch, Duty, Error, Handle, Local, Store, Subscription, VolumeThreads};
 use cairn_target::{Gateway, GatewayOptions, Unit};
 use cairn_types::VolumeId;
 use std::collections::{BTreeMap, BTreeSet};
@@ -37,6 +37,7 @@ const STOP_GRACE: Duration = Duration::from_secs(2);
 pub async fn serve(
     local: &Local,
     config: &ClientConfig,
+    threads: &VolumeThreads,
     (listeners, link_ip): (Vec<TcpListener>, IpAddr),
     on_ready: impl FnOnce(),
     stop: impl Future<Output = ()>,
@@ -44,7 +45,7 @@ pub async fn serve(
     let handle = Handle::attach(&local.client, &local.cluster);
     let portals = listeners.iter().filter_map(|listener| listener.local_addr().ok()).collect();
     let options = GatewayOptions { protocol: crate::PROTOCOL, portals, link_ip };
-    let gateway = Gateway::start(local, config, options).await?;
+    let gateway = Gateway::start(local, config, options).await?.with_threads(threads, config).await?;
     let peers = gateway.clone();
     let ports = move || {
         peers.ports().into_iter().map(|it| PortSpec { id: it.id, portals: it.portals, is_up: it.is_up }).collect()

@@ -7,13 +7,41 @@ use cairn_env_real::log::write_line;
 use std::cell::Cell;
 use std::rc::Rc;
 
+/// The changes that [`keep`] makes to the [`Exports`], which may be on another thread.
+pub trait ExportTable: Clone + 'static {
+    /// As [`Exports::insert`]. It logs a failure.
+    fn offer(&self, name: &str, device: Rc<dyn BlockDevice>, options: ExportOptions);
+
+    /// As [`Exports::replace`].
+    fn swap(&self, name: &str, device: Rc<dyn BlockDevice>);
+
+    /// As [`Exports::remove`].
+    fn withdraw(&self, name: &str);
+}
+
+impl ExportTable for Exports {
+    fn offer(&self, name: &str, device: Rc<dyn BlockDevice>, options: ExportOptions) {
+        if let Err(error) = self.insert(name, device, options) {
+            write_line(&format!("export {name}: {error}"));
+        }
+    }
+
+    fn swap(&self, name: &str, device: Rc<dyn BlockDevice>) {
+        self.replace(name, device);
+    }
+
+    fn withdraw(&self, name: &str) {
+        self.remove(name);
+    }
+}
+
 /// Whenever the lease is lost, all clients of the export `name` are disconnected, because their unflushed writes may be
 /// lost with it. Clients that connect then wait for the volume. Once another client is seen to have that, the export is
 /// withdrawn until it is free.
 ///
 /// It ends when an operator has revoked the session, and returns that error.
 pub async fn keep(
-    exports: Exports,
+    exports: impl ExportTable,
     name: String,
     options: ExportOptions,
     mut volume: Attachment,
@@ -28,7 +56,7 @@ pub async fn keep(
                 "export {export}: {what}; requests under way fail with EIO, and clients are disconnected"
             ));
             let gate = Rc::new(Gate::new(lost.size(), lost.read_only()));
-            theirs.replace(&export, Rc::clone(&gate) as _);
+            theirs.swap(&export, Rc::clone(&gate) as _);
             let _ = sender.send(gate);
         });
         let Ok(gate) = placed.await else { return std::future::pending().await };
@@ -36,7 +64,7 @@ pub async fn keep(
         let withdraw = || {
             if is_offered.replace(false) {
                 gate.fail();
-                exports.remove(&name);
+                exports.withdraw(&name);
             }
         };
         let waiting = |obstacle: &Obstacle| match obstacle {
@@ -63,8 +91,8 @@ pub async fn keep(
         write_line(&format!("export {name}: the volume is open again{between} in between"));
         if is_offered.get() {
             gate.open(Rc::new(next.clone()));
-        } else if let Err(error) = exports.insert(&name, Rc::new(next.clone()), options.clone()) {
-            write_line(&format!("export {name}: {error}"));
+        } else {
+            exports.offer(&name, Rc::new(next.clone()), options.clone());
         }
         volume = next;
     }

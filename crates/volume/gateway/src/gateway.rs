@@ -5,13 +5,14 @@ use crate::links::Links;
 use crate::message::ForwardRequest;
 use crate::path::{Path, PathUnit};
 use crate::ports::{OwnPort, prefix};
+use crate::remote::{RemoteUnit, Reports, Served};
 use crate::{Port, Unit};
 use cairn_access::{Guard, Site};
 use cairn_client::ClientConfig;
 use cairn_env_real::clock::monotonic;
 use cairn_env_real::runtime::{Tasks, sleep, spawn};
 use cairn_peer::mirror::records::{Keys, LunIdentity, Mirrored};
-use cairn_service::{Change, Error, Local, Store, Subscription};
+use cairn_service::{Change, Error, Local, Remote, Store, Subscription, VolumeThreads};
 use cairn_stdx::planted;
 use cairn_types::{ClusterId, Duration, GlobalId, Instant, VolumeId};
 use cairn_wire::{Frame, LinkId, NetEvent};
@@ -51,11 +52,13 @@ pub(crate) struct Shared {
     pub links: Links,
     pub cluster: ClusterId,
     pub protocol: &'static str,
-    /// Random for each process.
+    /// Random for each process, and for each of its threads.
     pub id: u64,
     pub wait_max: Duration,
     pub guard: RefCell<Option<Guard>>,
-    /// None for NBD, which has no ports.
+    /// Zero for NBD, which has no ports.
+    port: u16,
+    /// Only the thread of the initiators keeps the port registered.
     own_port: Option<OwnPort>,
     ports: RefCell<Vec<Port>>,
     paths: RefCell<BTreeMap<VolumeId, Rc<Path>>>,
@@ -74,7 +77,7 @@ fn may_have_been_left(pause: Duration, is_lease_fresh: impl FnOnce() -> bool) ->
 
 impl Shared {
     pub fn port(&self) -> u16 {
-        self.own_port.as_ref().map_or(0, OwnPort::id)
+        self.port
     }
 
     pub fn is_stopping(&self) -> bool {
@@ -88,7 +91,7 @@ impl Shared {
 
     /// True when initiators can turn to another gateway. An NBD client has one path and does not retry.
     pub fn has_other_paths(&self) -> bool {
-        self.own_port.is_some() && self.is_multipath()
+        self.port != 0 && self.is_multipath()
     }
 
     /// Whether this cluster has the primary; none for a volume without a mirror.
@@ -169,11 +172,16 @@ impl Shared {
     }
 
     async fn read_ports(&self) -> Result<(), Error> {
-        let Some(own) = &self.own_port else { return Ok(()) };
+        if self.port == 0 {
+            return Ok(());
+        }
         let ports = crate::ports(&self.store, self.protocol).await?;
-        let is_listed = ports.iter().any(|port| port.id == own.id() && port.is_up);
+        let is_listed = ports.iter().any(|port| port.id == self.port && port.is_up);
         self.ports.replace(ports);
-        if is_listed { Ok(()) } else { own.renew(&self.store).await }
+        match &self.own_port {
+            Some(own) if !is_listed => own.renew(&self.store).await,
+            _ => Ok(()),
+        }
     }
 
     async fn follow(self: Rc<Self>, mut changes: Subscription) {
@@ -208,6 +216,9 @@ impl Shared {
 pub struct Gateway {
     shared: Rc<Shared>,
     _tasks: Rc<Tasks>,
+    threads: VolumeThreads,
+    /// The gateway of each of those threads.
+    workers: Vec<Remote<Gateway>>,
 }
 
 impl Gateway {
@@ -220,6 +231,42 @@ impl Gateway {
         config: &'a ClientConfig,
         options: GatewayOptions,
     ) -> LocalBoxFuture<'a, Result<Self, Error>> {
+        Self::start_on_port(local, config, options, None)
+    }
+
+    /// Has these threads serve the volumes that are opened from now on. To the other gateways each thread is a gateway,
+    /// with a forwarding port of its own. To initiators they are one port.
+    ///
+    /// # Errors
+    /// As [`Gateway::start`].
+    pub fn with_threads<'a>(
+        mut self,
+        threads: &'a VolumeThreads,
+        config: &'a ClientConfig,
+    ) -> LocalBoxFuture<'a, Result<Self, Error>> {
+        Box::pin(async move {
+            for handle in threads.handles() {
+                let link_ip = self.shared.links.addr.ip();
+                let options = GatewayOptions { protocol: self.shared.protocol, portals: Vec::new(), link_ip };
+                let port = Some(self.port());
+                let config = config.clone();
+                let start = async move |local: Local| {
+                    Self::start_on_port(&local, &config, options, port).await.map(Remote::new)
+                };
+                self.workers.push(handle.run(start).await?);
+            }
+            self.threads = threads.clone();
+            Ok(self)
+        })
+    }
+
+    /// Without a `port`, it registers one.
+    fn start_on_port<'a>(
+        local: &'a Local,
+        config: &'a ClientConfig,
+        options: GatewayOptions,
+        port: Option<u16>,
+    ) -> LocalBoxFuture<'a, Result<Self, Error>> {
         Box::pin(async move {
             let GatewayOptions { protocol, portals, link_ip } = options;
             let site = Site::new(local);
@@ -230,8 +277,13 @@ impl Gateway {
             let links =
                 Links::listen_in_range(&local.client, config, id, link_ip).await.map_err(cairn_export::Error::Io)?;
             let is_nbd = protocol == "nbd";
+            let mut own_port = None;
+            if !is_nbd && port.is_none() {
+                own_port = Some(OwnPort::register(&store, config, protocol, portals).await?);
+            }
             let shared = Rc::new(Shared {
-                own_port: if is_nbd { None } else { Some(OwnPort::register(&store, config, protocol, portals).await?) },
+                port: own_port.as_ref().map(OwnPort::id).or(port).unwrap_or(0),
+                own_port,
                 wait_max: if is_nbd { NBD_WAIT_MAX } else { WAIT_MAX },
                 cluster,
                 site,
@@ -253,12 +305,13 @@ impl Gateway {
             let mut tasks = Tasks::default();
             tasks.spawn(Rc::clone(&shared).follow(changes));
             tasks.spawn(Rc::clone(&shared).tick());
-            Ok(Self { shared, _tasks: Rc::new(tasks) })
+            Ok(Self { shared, _tasks: Rc::new(tasks), threads: VolumeThreads::default(), workers: Vec::new() })
         })
     }
 
     /// Sets a condition that is asked each time before this gateway takes a lease or connects to a holder.
     pub fn set_guard(&self, guard: Guard) {
+        assert!(self.workers.is_empty(), "a guard does not reach other threads");
         self.shared.guard.replace(Some(guard));
     }
 
@@ -277,6 +330,36 @@ impl Gateway {
     /// # Errors
     /// When there is no such volume, or the metadata servers do not answer.
     pub async fn open(&self, volume: VolumeId, read_only: bool) -> Result<Rc<dyn Unit>, Error> {
+        match self.threads.index_of(volume) {
+            Some(index) => self.open_remote(&self.workers[index], volume, read_only).await,
+            None => self.open_here(volume, read_only).await,
+        }
+    }
+
+    fn open_remote<'a>(
+        &'a self,
+        worker: &'a Remote<Self>,
+        volume: VolumeId,
+        read_only: bool,
+    ) -> LocalBoxFuture<'a, Result<Rc<dyn Unit>, Error>> {
+        Box::pin(async move {
+            let reports = Rc::<Reports>::default();
+            let remote = Remote::new(Rc::clone(&reports));
+            let reported = remote.clone();
+            let opened = worker.run(move |gateway| {
+                let gateway = gateway.clone();
+                Box::pin(
+                    async move { gateway.open_here(volume, read_only).await.map(|unit| Served::start(unit, remote)) },
+                )
+            });
+            let served = opened.await??;
+            // The first status is ahead of this in the queue.
+            reported.run(|_| Box::pin(async {})).await?;
+            Ok(Rc::new(RemoteUnit { served, reports, read_only, gateway: Rc::clone(&self.shared) }) as Rc<dyn Unit>)
+        })
+    }
+
+    async fn open_here(&self, volume: VolumeId, read_only: bool) -> Result<Rc<dyn Unit>, Error> {
         let size = self.shared.site.cluster.volume(&volume.0.to_string()).await?.size;
         let identity = self.shared.identity(volume).await?;
         let is_standby = self.shared.is_primary(volume).await? == Some(false);
@@ -292,6 +375,7 @@ impl Gateway {
 
     /// Waits until a volume whose units were all dropped is closed, and its lease given back.
     pub async fn closed(&self, volume: VolumeId) {
+        assert!(self.workers.is_empty(), "the paths of other threads are not seen here");
         while self.shared.paths.borrow().contains_key(&volume) {
             sleep(Duration::from_millis(5)).await;
         }
@@ -299,6 +383,19 @@ impl Gateway {
 
     /// Flushes and hands the leases over to the other gateways. It takes five seconds at most.
     pub async fn stop(&self) {
+        let stop = |gateway: &Self| -> LocalBoxFuture<'static, ()> {
+            let gateway = gateway.clone();
+            Box::pin(async move { gateway.stop_here().await })
+        };
+        let stopping: Vec<_> = self.workers.iter().map(|worker| worker.run(stop)).collect();
+        self.stop_here().await;
+        for stopped in stopping {
+            // A thread that has ended holds no lease.
+            let _ = stopped.await;
+        }
+    }
+
+    async fn stop_here(&self) {
         self.shared.is_stopping.set(true);
         self.shared.all_paths().iter().for_each(|path| path.wake.notify_one());
         let deadline = monotonic() + STOP_MAX;

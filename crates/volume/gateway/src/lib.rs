@@ -15,6 +15,7 @@ mod path;
 mod pending;
 mod ports;
 mod reach;
+mod remote;
 mod roles;
 mod split;
 mod unit;

@@ -4,23 +4,25 @@ use crate::reservations::{Attention, Command, Reservations};
 use crate::{Nexus, UnitError};
 use cairn_env::block::{BlockOp, BlockReply};
 use futures::future::LocalBoxFuture;
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 /// Tells a unit that the initiator no longer waits for some operations, so that they are not started or sent again.
 /// They still complete, and a target answers an abort or a reset only after that. Clones share the flag.
 #[derive(Clone, Debug, Default)]
-pub struct Abort(Rc<Cell<bool>>);
+pub struct Abort(Arc<AtomicBool>);
 
 impl Abort {
     /// Sets the flag.
     pub fn abort(&self) {
-        self.0.set(true);
+        self.0.store(true, Ordering::Release);
     }
 
     /// True once the flag is set.
     pub fn is_aborted(&self) -> bool {
-        self.0.get()
+        self.0.load(Ordering::Acquire)
     }
 }
 

@@ -1,6 +1,7 @@
 //! What services build on. Design: `docs/design/services.md`.
 //!
 //! - [`Handle`] reaches a client from any thread, and [`SharedVolume`] an open volume.
+//! - [`VolumeThreads`] spreads a gateway's volumes over threads, and [`Remote`] reaches their values.
 //! - [`Store`] keeps a service's records in the cluster, as versioned JSON with transactions.
 //! - [`table`] reads them on the client's thread, and [`operation`] has the error of operations on them.
 //! - [`Subscription`] follows the changes of the metadata.
@@ -18,10 +19,12 @@ mod leadership;
 pub mod mailbox;
 pub mod operation;
 pub mod queue;
+mod remote;
 pub mod schedule;
 pub mod secrets;
 mod store;
 pub mod table;
+mod threads;
 mod volume;
 
 pub use cairn_wire::mds::services::Change;
@@ -31,5 +34,7 @@ pub use error::Error;
 pub use feed::{Changes, Subscription};
 pub use handle::{Handle, Local};
 pub use leadership::Leadership;
+pub use remote::{Callbacks, Remote};
 pub use store::{Batch, Record, Store, Stored};
+pub use threads::VolumeThreads;
 pub use volume::SharedVolume;

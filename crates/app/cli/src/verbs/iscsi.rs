@@ -41,6 +41,9 @@ pub enum Iscsi {
         /// Address to listen on; may be repeated.
         #[arg(long, default_value = "127.0.0.1:3260", value_delimiter = ',')]
         listen: Vec<String>,
+        /// How many threads serve the volumes.
+        #[command(flatten)]
+        threads: super::nbd::threads::Threads,
     },
     /// Creates a stopped target and prints its IQN.
     #[command(add = Facts::changes("POST /iscsi/targets"))]
@@ -206,7 +209,7 @@ pub struct Set {
 /// Runs the command.
 pub fn run(context: &Context, command: &Iscsi) -> Result<Report> {
     match command {
-        Iscsi::Serve { listen } => serve::run(context, listen).map(Report::from),
+        Iscsi::Serve { listen, threads } => serve::run(context, listen, *threads).map(Report::from),
         Iscsi::Account(command) => account::run(context, command),
         Iscsi::Lun(command) => with_handle(context, async |handle| lun(handle, command).await),
         Iscsi::Set(set) if set.change() == TargetChange::default() => {

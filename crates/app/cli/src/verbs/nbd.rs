@@ -1,8 +1,9 @@
 //! `cairn nbd serve`: volumes over the Network Block Device protocol.
 
 pub(super) mod shared;
+pub mod threads;
 
-use crate::context::{Context, block_on_config};
+use crate::context::Context;
 use crate::exit::usage;
 use crate::quote;
 use anyhow::{Context as _, Result, bail};
@@ -11,15 +12,17 @@ use cairn_client::{ClientConfig, LocalClient, PATIENCE_MAX};
 pub use cairn_command::address::UNIX_PATH_MAX;
 use cairn_command::facts::{Facts, Mark};
 use cairn_layers::admin::Target;
-use cairn_nbd::{ExportOptions, Exports, NbdServer, ServerConfig, SocketAccess, Tls};
-use cairn_service::Local;
-use cairn_wire::mds::{MdsError, SessionKind};
+use cairn_nbd::{ExportOptions, Exports, NbdServer, RemoteVolume, ServerConfig, SocketAccess, Tls};
+use cairn_service::{Local, Remote, Store, VolumeThreads};
+use cairn_wire::mds::SessionKind;
+use cairn_wire::mds::layers::ChainOf;
 use clap::Subcommand;
 use std::net::SocketAddr;
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::Duration;
+use threads::Threads;
 use tokio::task::JoinSet;
 
 /// Requests under way may take so long to end when the server is told to stop.
@@ -70,12 +73,15 @@ pub enum NbdVerb {
         /// Refuse clients that do not use TLS.
         #[arg(long, requires = "tls_cert")]
         tls_required: bool,
+        /// How many threads serve the volumes.
+        #[command(flatten)]
+        threads: Threads,
     },
 }
 
 /// Runs the verb.
 pub fn run(context: &Context, verb: &NbdVerb) -> Result<()> {
-    let NbdVerb::Serve { volumes, listen, no_tcp, unix, .. } = verb;
+    let NbdVerb::Serve { volumes, listen, no_tcp, unix, threads, .. } = verb;
     if *no_tcp && unix.is_none() {
         return Err(usage("nothing to listen on: give --unix PATH or drop --no-tcp"));
     }
@@ -91,12 +97,13 @@ pub fn run(context: &Context, verb: &NbdVerb) -> Result<()> {
     let mut config = context.client_config(SessionKind::Client, &purpose)?;
     // As a service it may start together with the whole cluster.
     config.patience = PATIENCE_MAX;
-    block_on_config(config.clone(), async |client| serve(context, &config, &client, verb, &addrs).await)
+    let threads = threads.at_most(volumes.len());
+    threads.run(&config, async |client, threads| serve(context, &config, &client, threads, verb, &addrs).await)
 }
 
 /// A failure does not keep the volumes from being served.
-pub(super) async fn record_served(site: &Site, chains: &[cairn_wire::mds::layers::ChainOf]) {
-    if let Err(error) = cairn_admin::clients::record_served(&site.store, chains).await {
+pub(super) async fn record_served(store: &Store, chains: &[ChainOf]) {
+    if let Err(error) = cairn_admin::clients::record_served(store, chains).await {
         eprintln!("warning: the exports of its volumes may not list this server: {error}");
     }
 }
@@ -119,42 +126,22 @@ async fn serve(
     context: &Context,
     config: &ClientConfig,
     client: &LocalClient,
+    threads: &VolumeThreads,
     verb: &NbdVerb,
     addrs: &[SocketAddr],
 ) -> Result<()> {
     let NbdVerb::Serve { volumes, unix, unix_mode, unix_group, read_only, shared, .. } = verb;
-    let exports = Exports::new();
-    let mut keepers = JoinSet::new();
     let local = Local { client: client.clone(), cluster: cairn_export::attach(client) };
-    let site = Site::new(&local);
-    let gateway = if *shared { Some(shared::start(&local, config, context.own_ip()?).await?) } else { None };
-    let mut chains = Vec::new();
-    for name in volumes {
-        let opening = || format!("open volume {name}");
-        let target = site.cluster.resolve(name).await.with_context(opening)?;
-        chains.push(target.chain_of());
-        if let Ok(size @ 4096) = super::volume::logical_sector_size(&site.cluster, &target).await {
-            eprintln!(
-                "warning: {name} has sectors of {size} bytes, which NBD does not pass on; set that in the client"
-            );
-        }
-        let options = ExportOptions { read_only: *read_only, ..ExportOptions::default() };
-        if let (Some(gateway), Target::Volume(info)) = (&gateway, &target) {
-            exports.insert(
-                name,
-                shared::open(gateway, info.volume, *read_only).await.with_context(opening)?,
-                options,
-            )?;
-            let client = client.clone();
-            keepers.spawn_local(async move { MdsError::SessionRevoked(cairn_access::revoked(&client).await).into() });
-            continue;
-        }
-        let wanted = Options { name: name.clone(), read_only: *read_only, ..Options::default() };
-        let volume = cairn_access::open_target(&site, &target, wanted).await.with_context(opening)?;
-        exports.insert(name, Rc::new(volume.clone()), options.clone())?;
-        keepers.spawn_local(cairn_nbd::keep(exports.clone(), name.clone(), options, volume));
+    let mut gateway = None;
+    if *shared {
+        gateway = Some(shared::start(&local, config, context.own_ip()?).await?.with_threads(threads, config).await?);
     }
-    record_served(&site, &chains).await;
+    let mut opened = Opened::new(&local, threads).await?;
+    for name in volumes {
+        opened.add(name, *read_only, gateway.as_ref()).await?;
+    }
+    opened.record().await;
+    let Opened { site, exports, mut keepers, .. } = opened;
     let config = ServerConfig { tls: tls_of(verb)?, ..ServerConfig::default() };
     if config.tls.is_some() {
         // For the alert about its certificate.
@@ -193,7 +180,8 @@ async fn serve(
             None
         }
         // The others withdraw their exports, too, while the server ends.
-        Some(Ok(error)) = keepers.join_next() => Some(error),
+        Some(Ok(error)) = keepers.join_next() => Some(error.into()),
+        error = threads::revoked(client, threads), if *shared || !threads.handles().is_empty() => Some(error),
     };
     server.shutdown(STOP_GRACE).await;
     if let Some(gateway) = gateway {
@@ -202,7 +190,77 @@ async fn serve(
     if let Some(path) = unix.as_ref().filter(|path| is_socket(path)) {
         let _ = std::fs::remove_file(path);
     }
-    revoked.map_or(Ok(()), |error| Err(error.into()))
+    revoked.map_or(Ok(()), Err)
+}
+
+/// The volumes of a server, each open on its thread.
+struct Opened<'a> {
+    site: Site,
+    threads: &'a VolumeThreads,
+    /// The site of each thread.
+    sites: Vec<Remote<Site>>,
+    exports: Exports,
+    keepers: JoinSet<cairn_service::operation::Error>,
+    /// With the index of their thread.
+    chains: Vec<(Option<usize>, ChainOf)>,
+}
+
+impl<'a> Opened<'a> {
+    async fn new(local: &Local, threads: &'a VolumeThreads) -> Result<Self> {
+        let mut sites = Vec::new();
+        for handle in threads.handles() {
+            let site = async |local: Local| Ok::<_, cairn_service::Error>(Remote::new(Site::new(&local)));
+            sites.push(handle.run(site).await?);
+        }
+        let site = Site::new(local);
+        Ok(Self { site, threads, sites, exports: Exports::new(), keepers: JoinSet::new(), chains: Vec::new() })
+    }
+
+    async fn add(&mut self, name: &str, read_only: bool, gateway: Option<&cairn_target::Gateway>) -> Result<()> {
+        let opening = || format!("open volume {name}");
+        let target = self.site.cluster.resolve(name).await.with_context(opening)?;
+        let thread = self.threads.index_of(match &target {
+            Target::Volume(info) => info.volume,
+            Target::Snapshot(snapshot) => snapshot.volume,
+        });
+        self.chains.push((thread, target.chain_of()));
+        if let Ok(size @ 4096) = super::volume::logical_sector_size(&self.site.cluster, &target).await {
+            eprintln!(
+                "warning: {name} has sectors of {size} bytes, which NBD does not pass on; set that in the client"
+            );
+        }
+        let options = ExportOptions { read_only, ..ExportOptions::default() };
+        if let (Some(gateway), Target::Volume(info)) = (gateway, &target) {
+            let device = shared::open(gateway, info.volume, read_only).await.with_context(opening)?;
+            return Ok(self.exports.insert(name, device, options)?);
+        }
+        let wanted = move |name: String| Options { name, read_only, ..Options::default() };
+        let owned_name = name.to_owned();
+        let Some(thread) = thread else {
+            let volume = cairn_access::open_target(&self.site, &target, wanted(owned_name)).await;
+            let volume = volume.with_context(opening)?;
+            self.exports.insert(name, Rc::new(volume.clone()), options.clone())?;
+            self.keepers.spawn_local(cairn_nbd::keep(self.exports.clone(), name.to_owned(), options, volume));
+            return Ok(());
+        };
+        let volume = self.sites[thread].run(move |site| {
+            let site = site.clone();
+            let wanted = wanted(owned_name);
+            Box::pin(async move { cairn_access::open_target(&site, &target, wanted).await.map(RemoteVolume::new) })
+        });
+        let volume = volume.await?.with_context(opening)?;
+        self.keepers.spawn_local(volume.export(&self.exports, name.to_owned(), options)?);
+        Ok(())
+    }
+
+    /// Each session says which volumes it serves.
+    async fn record(&self) {
+        let stores = self.threads.handles().iter().enumerate().map(|(index, handle)| (Some(index), handle.store()));
+        for (thread, store) in stores.chain([(None, self.site.store.clone())]) {
+            let own = self.chains.iter().filter(|(other, _)| *other == thread);
+            record_served(&store, &own.map(|(_, chain)| *chain).collect::<Vec<_>>()).await;
+        }
+    }
 }
 
 /// Binds a unix socket; a leftover of a server that died is replaced, a living one is not, and nothing else is either.

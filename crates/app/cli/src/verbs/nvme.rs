@@ -7,14 +7,15 @@ use cairn_command::facts::Facts;
 pub use members::{HostCommand, NamespaceCommand};
 
 use super::nbd::stop_signal;
-use crate::context::{Context, block_on_config};
+use super::nbd::threads::{self, Threads};
+use crate::context::Context;
 use crate::table::print_table;
 use anyhow::{Context as _, Result};
 use cairn_client::{ClientConfig, LocalClient, PATIENCE_MAX};
 use cairn_export::Cluster;
 use cairn_nvme::config::{self, Gateway, NewSubsystem, Subsystem, SubsystemChange};
 use cairn_nvme::{Follower, PORT_DEFAULT, Server, ServerConfig};
-use cairn_service::{Handle, Local};
+use cairn_service::{Handle, Local, VolumeThreads};
 use cairn_target::GatewayOptions;
 use cairn_types::format_size;
 use cairn_wire::mds::{MdsError, SessionKind};
@@ -105,12 +106,15 @@ pub enum Action {
         /// TCP address to listen on; several allowed.
         #[arg(long, default_value = "127.0.0.1:4420", value_delimiter = ',')]
         listen: Vec<String>,
+        /// How many threads serve the volumes.
+        #[command(flatten)]
+        threads: Threads,
     },
 }
 
 /// Runs one of them.
 pub fn run(context: &Context, command: &Action) -> Result<Report> {
-    let Action::Serve { listen } = command else {
+    let Action::Serve { listen, threads } = command else {
         return context
             .with_cluster(async |client, cluster| configure(&Handle::attach(client, cluster), cluster, command).await);
     };
@@ -118,7 +122,9 @@ pub fn run(context: &Context, command: &Action) -> Result<Report> {
     // As a service it may start together with the whole cluster.
     let config = ClientConfig { patience: PATIENCE_MAX, ..context.client_config(SessionKind::Client, "nvme")? };
     let own_ip = context.own_ip()?;
-    block_on_config(config.clone(), async |client| serve(client, &config, &addresses, own_ip).await.map(Report::from))
+    threads
+        .run(&config, async |client, threads| serve(client, &config, threads, &addresses, own_ip).await)
+        .map(Report::from)
 }
 
 async fn configure(handle: &Handle, cluster: &Cluster, command: &Action) -> Result<Report> {
@@ -193,7 +199,13 @@ fn print_gateways(gateways: &[Gateway]) {
     print_table(["PORT", "STATE", "HOST", "ADDRESSES"], gateways.iter().map(row));
 }
 
-async fn serve(client: LocalClient, config: &ClientConfig, addresses: &[SocketAddr], own_ip: IpAddr) -> Result<()> {
+async fn serve(
+    client: LocalClient,
+    config: &ClientConfig,
+    threads: &VolumeThreads,
+    addresses: &[SocketAddr],
+    own_ip: IpAddr,
+) -> Result<()> {
     // The first poll installs the handlers: whoever sees the gateway listen can stop it cleanly.
     let mut stop = std::pin::pin!(stop_signal());
     if let std::task::Poll::Ready(stopped) = futures::poll!(&mut stop) {
@@ -212,7 +224,7 @@ async fn serve(client: LocalClient, config: &ClientConfig, addresses: &[SocketAd
     let (start, first) =
         (cairn_alerts::PortStart::prepare(handle.store(), "nvme", config.host).await?, portals.first().copied());
     let options = GatewayOptions { protocol: "nvme", portals, link_ip: own_ip };
-    let gateway = cairn_target::Gateway::start(&local, config, options).await?;
+    let gateway = cairn_target::Gateway::start(&local, config, options).await?.with_threads(threads, config).await?;
     if let Some(address) = first {
         tokio::task::spawn_local(start.announce(address));
     }
@@ -227,6 +239,7 @@ async fn serve(client: LocalClient, config: &ClientConfig, addresses: &[SocketAd
         biased;
         stopped = stop => stopped,
         () = follower.run() => Ok(()),
+        error = threads::revoked(&local.client, threads) => Err(error),
     };
     server.shutdown(STOP_GRACE).await;
     gateway.stop().await;

@@ -151,7 +151,7 @@ async fn serve(
         for export in exports {
             start(&site, args, export, &mut served).await?;
         }
-        record_served(&site, &served.chains).await;
+        record_served(&site.store, &served.chains).await;
         Err::<(), _>(served.tasks.join_next().await.context("no volume is served")??)
     };
     tokio::select! {

@@ -1,21 +1,22 @@
 //! `cairn iscsi serve`.
 
-use crate::context::{Context, block_on_config};
+use crate::context::Context;
 use crate::verbs::nbd::stop_signal;
+use crate::verbs::nbd::threads::{self, Threads};
 use anyhow::{Context as _, Result};
 use cairn_client::PATIENCE_MAX;
 use cairn_service::Local;
 use cairn_wire::mds::{MdsError, SessionKind};
 use tokio::net::TcpListener;
 
-pub(super) fn run(context: &Context, listen: &[String]) -> Result<()> {
+pub(super) fn run(context: &Context, listen: &[String], threads: Threads) -> Result<()> {
     let addresses = listen.iter().map(|text| crate::address::listen(text, cairn_iscsi::PORT_DEFAULT));
     let addresses = addresses.collect::<Result<Vec<_>>>()?;
     let mut config = context.client_config(SessionKind::Client, "iscsi")?;
     // As a service it may start together with the whole cluster.
     config.patience = PATIENCE_MAX;
     let link_ip = context.own_ip()?;
-    block_on_config(config.clone(), async |client| {
+    threads.run(&config, async |client, threads| {
         // The first poll installs the handlers, so whoever sees the gateway listen can stop it cleanly.
         let mut signal = std::pin::pin!(stop_signal());
         if let std::task::Poll::Ready(stopped) = futures::poll!(&mut signal) {
@@ -38,16 +39,17 @@ pub(super) fn run(context: &Context, listen: &[String]) -> Result<()> {
                 tokio::task::spawn_local(start.announce(address));
             }
         };
+        let mut revoked = None;
         let stop = async {
             tokio::select! {
                 _ = signal => {}
-                _ = cairn_access::revoked(&client) => {}
+                error = threads::revoked(&client, threads) => revoked = Some(error),
             }
         };
-        let outcome = cairn_iscsi::serve(&local, &config, (listeners, link_ip), on_ready, stop).await;
+        let outcome = cairn_iscsi::serve(&local, &config, threads, (listeners, link_ip), on_ready, stop).await;
         match client.revoked() {
             Some(session) => Err(MdsError::SessionRevoked(session).into()),
-            None => Ok(outcome?),
+            None => revoked.map_or(outcome.map_err(Into::into), Err),
         }
     })
 }
