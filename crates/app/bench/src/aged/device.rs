@@ -28,6 +28,11 @@ impl SparseDevice {
         Self { size, file, offsets: FixedMap::default(), file_size: 0, appended: Vec::with_capacity(APPEND_BYTES) }
     }
 
+    /// What its table takes of the process's memory.
+    pub fn memory_bytes(&self) -> u64 {
+        (self.offsets.len() * size_of::<(u64, u64)>()) as u64
+    }
+
     pub fn read(&self, offset: u64, len: u32) -> Result<Buf> {
         let mut buf = BufMut::recycled(len as usize);
         for (block, out) in (offset / BLOCK_SIZE_U64..).zip(buf.chunks_exact_mut(BLOCK_SIZE)) {

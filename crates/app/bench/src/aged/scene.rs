@@ -58,11 +58,11 @@ pub struct Scene {
 #[derive(Debug)]
 pub struct Measured {
     pub open: Counts,
-    /// Peak memory of this process until the store was open.
+    /// Peak memory of this process, less that of the device, until the store was open.
     pub open_peak_bytes: u64,
     pub memory_bytes_min: u64,
     pub loads: Vec<(Load, Cost)>,
-    /// Peak memory of this process until the loads had ended.
+    /// Peak memory of this process, less that of the device, until the loads had ended.
     pub load_peak_bytes: u64,
     pub open_after_crash: Counts,
 }
@@ -72,8 +72,9 @@ impl Scene {
     pub fn measure(&self, file: File) -> Result<Measured> {
         let device = &mut SparseDevice::new(file, self.size);
         let leaf_count = if self.kind == Kind::Overwritten { self.overwrite(device)? } else { self.generate(device)? };
+        let device_bytes = device.memory_bytes();
         let (mut driver, open) = self.open(device)?;
-        let open_peak_bytes = peak_rss_bytes(std::process::id());
+        let open_peak_bytes = peak_rss_bytes(std::process::id()).saturating_sub(device_bytes);
         let memory_bytes_min = driver.store.stats().memory_bytes_min;
         if !matches!(self.kind, Kind::Cold { .. }) {
             run(&mut driver, Load { count: leaf_count, ..SMALL_READS }, &mut (0..leaf_count))?;
@@ -83,8 +84,8 @@ impl Scene {
             let scaled = self.scaled(load);
             loads.push((load, run(&mut driver, scaled, &mut random_leaves(scaled, leaf_count))?));
         }
-        let load_peak_bytes = peak_rss_bytes(std::process::id());
         drop(driver);
+        let load_peak_bytes = peak_rss_bytes(std::process::id()).saturating_sub(device.memory_bytes());
         let (_, open_after_crash) = self.open(device)?;
         Ok(Measured { open, open_peak_bytes, memory_bytes_min, loads, load_peak_bytes, open_after_crash })
     }
