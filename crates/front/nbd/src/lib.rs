@@ -1,8 +1,8 @@
 //! Serves block devices over NBD, on TCP and unix sockets.
 //!
 //! Start at [`NbdServer`]: give it [`Exports`] and listeners. Everything runs on one thread, inside a
-//! `tokio::task::LocalSet`, beside the devices it serves, unless they are [`RemoteVolume`]s. The protocol itself lives in
-//! `cairn-nbd-proto`.
+//! `tokio::task::LocalSet`, beside the devices it serves, unless they are [`RemoteVolume`]s. The protocol itself
+//! lives in `cairn-nbd-proto`.
 //!
 //! How a connection moves bytes: one task per connection reads what the socket has, hands every complete request to
 //! the device and sends the replies that are ready, all in one turn. The payload of a large write is read from the

@@ -187,7 +187,7 @@ impl ImageFile {
         }))
     }
 
-    /// Brings the image into the page cache, in order. redb then verifies it in the order of its trees, 4 KiB at a time.
+    /// Brings the image into the page cache, in order. redb verifies it along its trees, 4 KiB at a time.
     pub fn read_ahead(&self) {
         let mut run = vec![0; READ_AHEAD_BYTES];
         let mut offset = 0;

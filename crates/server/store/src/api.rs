@@ -49,7 +49,7 @@ pub struct StoreOptions {
 
 impl StoreOptions {
     /// Longer intervals between checkpoints, for a device of `device_size` bytes that does not seek. Each page is then
-    /// written for more changes, and a crash leaves more to replay. The memory of the leaves may end an interval sooner.
+    /// written for more changes, and a crash leaves more to replay. A full leaf cache ends an interval sooner.
     pub fn for_solid_state(self, device_size: u64) -> Self {
         let slots = device_size / SLOT_U64;
         // What an interval overwrites stays in quarantine, so it keeps to the working space of 1/32.

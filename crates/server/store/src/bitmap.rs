@@ -126,7 +126,7 @@ impl LiveMap {
         self.snapshot = Some(MapSnapshot { dirty, next_page: 0, flipped: BTreeMap::new() });
     }
 
-    /// Puts the next changed page of the snapshot into `out`, and returns its number. After the last, the snapshot ends.
+    /// Puts the next changed page of the snapshot into `out`, and returns its number. None ends the snapshot.
     pub(crate) fn next_snapshot_page(&mut self, out: &mut [u8]) -> Option<usize> {
         let snapshot = self.snapshot.as_mut()?;
         let Some(page) = snapshot.dirty.pop_first(snapshot.next_page) else {

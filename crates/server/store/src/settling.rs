@@ -1,6 +1,6 @@
 //! Takes settled writes out of the tails, a bounded number in each turn.
 //!
-//! One mark can settle thousands of writes, each in another chunk. The store then goes there by way of lower marks, as if
+//! One mark can settle thousands of writes, each in another chunk. The store then goes by way of lower marks, as if
 //! it had been told those first.
 
 use crate::api::StoreRequest;

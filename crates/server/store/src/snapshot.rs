@@ -2,7 +2,7 @@
 //!
 //! Taking a snapshot does not visit the changed leaves, chunks or pages of the bitmap. A sweep *captures* the changed
 //! chunks: it gives their changed leaves new slots, and keeps a reference to each. A group that changes a chunk before
-//! the sweep has come captures it first. Pages go from the bottom up, since each pointer has the checksum of its target:
+//! the sweep has come captures it first. Pages go from the bottom up, since a pointer has its target's checksum:
 //! the leaves, and then for each tree its pages and its pointer pages.
 
 use crate::chunks::NOT_CACHED;

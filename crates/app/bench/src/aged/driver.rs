@@ -1,7 +1,7 @@
 //! Drives a store on the calling thread, and counts what it asks of the device.
 //!
 //! The device completes the oldest requests first, a limited number in each step. A step is what a chunk server does in
-//! one turn: it takes completions and new requests, and calls [`Store::turn`]. Flushes are counted, but not carried out.
+//! one turn: it takes completions and new requests, and calls [`Store::turn`]. Flushes are only counted.
 
 use super::device::SparseDevice;
 use crate::cpu::thread_time;

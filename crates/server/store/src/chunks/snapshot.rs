@@ -1,7 +1,7 @@
 //! The chunk table as a checkpoint writes it, while the chunks go on changing.
 //!
 //! A chunk that was dirty at the snapshot is *frozen* until the checkpoint has captured it. A chunk that changes after
-//! the snapshot keeps what its record said before. One that is deleted stays in its page until all pages are serialized.
+//! the snapshot keeps what its record said before. A deleted one stays in its page until all pages are serialized.
 //! Only a checkpoint changes leaf pointers, so those need no copy.
 
 use super::{Chunk, ChunkInfo, ChunkTable, LeafRef, NO_HOME, PAGE_ROOM, begin_page, put_record};
@@ -121,7 +121,7 @@ impl ChunkTable {
         }
     }
 
-    /// Puts the next changed page of the snapshot into `out`, and returns its number. After the last, the snapshot ends.
+    /// Puts the next changed page of the snapshot into `out`, and returns its number. None ends the snapshot.
     pub(crate) fn next_snapshot_page(&mut self, out: &mut [u8]) -> Option<usize> {
         let snapshot = self.snapshot.as_ref()?;
         let Some(number) = self.dirty_pages.pop_first() else {
