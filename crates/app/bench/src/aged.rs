@@ -83,6 +83,9 @@ pub fn run(args: &BenchArgs) -> Result<Report> {
         scene("80 GiB", (80 << 30) / 100 * percent, 16 << 30, Kind::Warm),
         scene("500 MiB", 500 << 20, 128 << 20, Kind::Overwritten),
     ];
+    if percent < 100 {
+        eprintln!("note: the two large stores have {percent}% of the size in their names");
+    }
     let dir = raw_dir(args);
     let mut outcome = Outcome::default();
     for scene in &scenes {
