@@ -298,7 +298,8 @@ fn newest_of_group<'a>(found: &[&'a Manifest], wanted: &BTreeMap<Series, Vec<&Ma
         let mut members = it.group.iter().filter_map(|volume| wanted.get(&series(volume)));
         members.all(|backups| backups.iter().any(|other| moment(other) == moment(it)))
     };
-    found.iter().copied().filter(|it| is_complete(it)).max_by_key(|it| (it.point_ns(), it.id.time_ns)).ok_or_else(
+    let now_ns = cairn_env_real::clock::wall_ns();
+    found.iter().copied().filter(|it| is_complete(it)).max_by_key(|it| (it.order_ns(now_ns), it.id.time_ns)).ok_or_else(
         || {
             let name = &found[0].name;
             Error::Refused(format!(
@@ -402,6 +403,16 @@ pub(crate) mod tests {
         let [words, tags] = [words, tags].map(|all| Vec::from_iter(all.iter().map(ToString::to_string)));
         let found = choose(all, (&words, &tags), several).map_err(|error| error.to_string())?;
         Ok(found.iter().map(|(id, _)| (id.series.volume, id.time_ns / 1_000_000_000)).collect())
+    }
+
+    #[test]
+    fn a_backup_from_a_clock_that_was_ahead_does_not_stay_the_newest() {
+        const FUTURE: u64 = 10_000_000_000;
+        let mut later = backup('a', (1, "a"), FUTURE + 1, &[]);
+        later.1.as_mut().unwrap().snapshot.as_mut().unwrap().created_ns = 2_000_000_000;
+        let all = [backup('a', (1, "a"), 1, &[]), backup('a', (1, "a"), FUTURE, &[]), later];
+        assert_eq!(chosen(&all, &["a"], &[], Several::Newest), Ok(vec![(1, FUTURE + 1)]));
+        assert_eq!(chosen(&all[..2], &["a"], &[], Several::Newest), Ok(vec![(1, FUTURE)]));
     }
 
     #[test]

@@ -22,8 +22,9 @@ fn by_series(all: &[Listed]) -> BTreeMap<&Series, Vec<&Manifest>> {
 /// The newest backups of the volumes of which an older one was `chosen`.
 pub(crate) fn newer_backups(all: &[Listed], chosen: &[&Manifest]) -> Vec<Omission> {
     let series = by_series(all);
+    let now_ns = cairn_env_real::clock::wall_ns();
     let newer = |it: &&Manifest| {
-        let newest = series.get(&it.id.series)?.iter().max_by_key(|other| other.point_ns())?;
+        let newest = series.get(&it.id.series)?.iter().max_by_key(|other| other.order_ns(now_ns))?;
         let why = if newest.name != it.name {
             "the volume has another name in it"
         } else if newest.settings.tags != it.settings.tags {
@@ -32,7 +33,7 @@ pub(crate) fn newer_backups(all: &[Listed], chosen: &[&Manifest]) -> Vec<Omissio
             "another volume of its group has no backup of that moment"
         };
         let text = format!("{} is restored from {}, and not from the newer {}: {why}", it.name, it.id, newest.id);
-        (newest.point_ns() > it.point_ns()).then(|| Omission { volume: Some(it.name.clone()), text })
+        (newest.order_ns(now_ns) > it.order_ns(now_ns)).then(|| Omission { volume: Some(it.name.clone()), text })
     };
     chosen.iter().filter_map(newer).collect()
 }

@@ -213,6 +213,15 @@ impl Manifest {
         self.snapshot.as_ref().map_or(self.id.time_ns, |snapshot| snapshot.created_ns)
     }
 
+    /// Its place among the backups of its series, for a reader whose clock shows `now_ns`.
+    ///
+    /// After a backup under a clock that was ahead, all later ids are in the future too, while their moments are right
+    /// again. Only the ids then tell which is the newest.
+    pub(crate) fn order_ns(&self, now_ns: u64) -> u64 {
+        let tolerance_ns = cairn_wire::mds::clocks::TOLERANCE.as_nanos() as u64;
+        if self.id.time_ns > now_ns.saturating_add(tolerance_ns) { self.id.time_ns } else { self.point_ns() }
+    }
+
     /// A line of JSON, and a line with its checksum.
     pub fn encode(&self) -> Vec<u8> {
         let line = serde_json::to_string(self).expect("a manifest is JSON");

@@ -36,7 +36,8 @@ pub(crate) async fn expired(repository: &Repository, series: &Series, rules: Rul
     let ((ids, protected), (policy, keep, time_zone)) = (repository.ids_and_protected(Some(series)).await?, rules);
     let all = repository.read(ids).await?.into_iter().filter_map(|(_, it)| it.ok());
     let mut own = Vec::from_iter(all.filter(|it| it.policy.as_ref() == policy));
-    own.sort_by_key(Manifest::point_ns);
+    // A policy saves what is there when it runs, so the ids give the order even after the clocks were wrong.
+    own.sort_by_key(|backup| backup.id.time_ns);
     let expired = keep.expired(time_zone, own, Manifest::point_ns).into_iter().map(|it| it.id);
     Ok(expired.filter(|id| !protected.contains(id)).collect())
 }
