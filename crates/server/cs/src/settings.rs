@@ -100,6 +100,13 @@ impl Settings {
         self.memory_bytes.unwrap_or((host_bytes / HOST_SHARES).max(MEMORY_BYTES_MIN))
     }
 
+    /// As [`Settings::memory`], for this process. The default stays below the limit of its container or unit.
+    pub fn own_memory(self) -> u64 {
+        let memory = self.memory(host_memory());
+        let limit = cgroup_limit().filter(|_| self.memory_bytes.is_none());
+        limit.map_or(memory, |limit| memory.min(limit / 4 * 3).max(MEMORY_BYTES_MIN))
+    }
+
     /// The period of the scrub.
     pub fn scrub_period(self) -> Duration {
         Duration::from_secs(u64::from(self.scrub_days.unwrap_or(SCRUB_DAYS_DEFAULT)) * 86_400)
@@ -111,6 +118,17 @@ pub fn host_memory() -> u64 {
     let text = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
     let kib = |line: &str| line.strip_prefix("MemTotal:")?.trim().strip_suffix(" kB")?.parse::<u64>().ok();
     text.lines().find_map(kib).unwrap_or(0) << 10
+}
+
+/// The lowest `memory.max` of this process's cgroup and of those above it.
+fn cgroup_limit() -> Option<u64> {
+    let membership = std::fs::read_to_string("/proc/self/cgroup").ok()?;
+    let own = membership.lines().find_map(|line| line.strip_prefix("0::/"))?;
+    let limit_of = |group: &Path| {
+        let text = std::fs::read_to_string(Path::new("/sys/fs/cgroup").join(group).join("memory.max")).ok()?;
+        text.trim().parse().ok()
+    };
+    Path::new(own).ancestors().filter_map(limit_of).min()
 }
 
 #[cfg(test)]

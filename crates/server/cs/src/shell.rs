@@ -5,7 +5,7 @@ use crate::growth;
 use crate::journal::{self, JournalFileError};
 use crate::repository::{Repository, RepositoryError};
 use crate::server::CsServer;
-use crate::settings::{self, PROGRAM_BYTES, Settings};
+use crate::settings::{PROGRAM_BYTES, Settings};
 use cairn_env_real::metrics::Reporter;
 use cairn_env_real::{
     Disk, DiskOptions, Identity, InBackground, OpenDiskError, Reactor, ReactorConfig, ReactorOptions, Stopped,
@@ -26,7 +26,9 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::{Arc, Mutex, PoisonError};
 
-/// How long a planned stop may take to leave a fresh checkpoint behind.
+/// How long a planned stop may take to leave a fresh checkpoint behind. That of a large SSD has gigabytes.
+const LAST_CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long it may take to drain the journal.
 const STOP_PATIENCE: Duration = Duration::from_secs(5);
 /// How long the store file of a locked directory may stay locked, and how often to look.
 const RING_PATIENCE: Duration = Duration::from_secs(10);
@@ -345,13 +347,15 @@ impl RunningCs {
                 signal.borrow_mut().take().expect("looked at above").notify_one();
             }
         });
-        let _ = tokio::time::timeout(STOP_PATIENCE, stopped.notified()).await;
+        if tokio::time::timeout(LAST_CHECKPOINT_TIMEOUT, stopped.notified()).await.is_err() {
+            cairn_env_real::log::write_line("stopping without a last checkpoint; the next start replays the log");
+        }
         self.drain_journal(STOP_PATIENCE).await;
         self.reactor.stop();
     }
 
     fn apply(&self, settings: Settings) {
-        let memory = settings.memory(settings::host_memory());
+        let memory = settings.own_memory();
         self.memory_bytes.set(memory);
         self.reactor.with(|server, now, out| {
             server.with_core(now, out, |core, _| {

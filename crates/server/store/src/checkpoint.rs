@@ -23,6 +23,8 @@ use std::collections::VecDeque;
 const WRITE_SLOTS_MAX: usize = 64;
 /// Leaves of deleted chunks that start a checkpoint. A replay holds them all, whatever the memory.
 const REPLAY_LEAVES_MAX: u64 = 8192;
+/// A changed chunk stays in memory until the next checkpoint, so more of them need room in `open_chunks_max`.
+const DIRTY_CHUNKS_MAX: u64 = 8192;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Step {
@@ -80,7 +82,7 @@ impl Engine {
             || self.superblocks_bad > 0
             || !self.checkpoint_waiters.is_empty()
             || state.dirty_leaf_count >= options.dirty_leaves_max
-            || state.chunks.dirty_count() > options.dirty_leaves_max.max(options.open_chunks_max)
+            || state.chunks.dirty_count() > options.dirty_leaves_max.min(DIRTY_CHUNKS_MAX).max(options.open_chunks_max)
             || state.cache.is_nearly_held()
             || state.replay_leaves >= options.dirty_leaves_max.min(REPLAY_LEAVES_MAX)
             || self.chain_groups >= options.chain_groups_max

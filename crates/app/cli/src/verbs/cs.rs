@@ -429,10 +429,10 @@ fn serve(repository: &Path) -> Result<()> {
     Ok(())
 }
 
-/// False if the drives are unknown. Linux calls every virtio disk rotational, so that says nothing about one.
+/// False if the drives are unknown. A replay after a long interval would take too long on a slow one.
 fn is_solid_state(store: &Path) -> bool {
     let devices = cairn_hardware::devices::below(store);
-    !devices.is_empty() && devices.iter().all(|device| !device.is_rotational || device.name.starts_with("vd"))
+    !devices.is_empty() && devices.iter().all(|device| !device.is_rotational)
 }
 
 /// The configured address. If this host has lost that, the server follows a metadata server that an operator has moved
