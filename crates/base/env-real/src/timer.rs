@@ -30,13 +30,14 @@ impl Timer {
 
     /// Waits until `at`, and at least until the next whole millisecond. Each call replaces the previous deadline.
     pub async fn sleep_until(&mut self, at: Instant) -> io::Result<()> {
-        let at = Instant(at.0.max(clock::monotonic().0 + 1).div_ceil(GRAIN_NS).saturating_mul(GRAIN_NS));
-        let it_value = libc::timespec { tv_sec: (at.0 / SECOND_NS) as _, tv_nsec: (at.0 % SECOND_NS) as _ };
+        let now = clock::monotonic();
+        let at = Instant(at.0.max(now.0 + 1).div_ceil(GRAIN_NS).saturating_mul(GRAIN_NS));
+        // libfaketime moves absolute deadlines, and a process under it would never wake.
+        let wait_ns = at.0 - now.0;
+        let it_value = libc::timespec { tv_sec: (wait_ns / SECOND_NS) as _, tv_nsec: (wait_ns % SECOND_NS) as _ };
         let setting = libc::itimerspec { it_interval: libc::timespec { tv_sec: 0, tv_nsec: 0 }, it_value };
         // SAFETY: `setting` is valid for the kernel to read, and the old setting is not asked for.
-        let result = unsafe {
-            libc::timerfd_settime(self.0.as_raw_fd(), libc::TFD_TIMER_ABSTIME, &raw const setting, std::ptr::null_mut())
-        };
+        let result = unsafe { libc::timerfd_settime(self.0.as_raw_fd(), 0, &raw const setting, std::ptr::null_mut()) };
         if result < 0 {
             return Err(io::Error::last_os_error());
         }
