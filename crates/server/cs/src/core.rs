@@ -801,6 +801,7 @@ impl CsCore {
         let next = [
             self.flushes.wake_at().filter(|_| self.failed.is_none()),
             self.settle_at,
+            self.store.wants_turn().then_some(now.mono),
             self.mds.wake_at(),
             self.reporter.wake_at(self.can_report()),
             self.peers.wake_at(),

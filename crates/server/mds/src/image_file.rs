@@ -189,7 +189,8 @@ impl ImageFile {
 
     /// Brings the image into the page cache, in order. redb verifies it along its trees, 4 KiB at a time.
     pub fn read_ahead(&self) {
-        let mut run = vec![0; READ_AHEAD_BYTES];
+        let size = self.file.metadata().map_or(0, |image| image.len());
+        let mut run = vec![0; size.min(READ_AHEAD_BYTES as u64) as usize];
         let mut offset = 0;
         // An error counts only in a page that is in use, and then the verification reports it.
         while let Ok(count @ 1..) = self.file.read_at(&mut run, offset) {

@@ -26,6 +26,10 @@ impl Settling {
         self.approach(volume, goal, state);
     }
 
+    pub(crate) fn is_pending(&self) -> bool {
+        !self.goals.is_empty()
+    }
+
     pub(crate) fn end_turn(&mut self, state: &mut State) {
         while self.entries_this_turn < ENTRIES_PER_TURN_MAX
             && let Some((volume, goal)) = self.goals.pop_first()

@@ -109,6 +109,11 @@ impl Store {
         }
     }
 
+    /// True when [`Store::turn`] has work left that no completion of the disk will bring it back to.
+    pub fn wants_turn(&self) -> bool {
+        matches!(&self.phase, Phase::Running(engine) if engine.failed.is_none() && engine.settling.is_pending())
+    }
+
     /// A disk request completed.
     pub fn disk_done(&mut self, done: DiskDone, out: &mut StoreOutput) {
         match &mut self.phase {
