@@ -57,6 +57,8 @@ pub(crate) struct Cache {
     held_bytes: u64,
     /// Leaves only a checkpoint holds any more: they were changed or deleted before it had written them.
     copied_bytes: u64,
+    /// The leaf of the last read that found damage. It stays, because the repair needs its checksums.
+    pub(crate) damaged: Option<(ChunkId, u32)>,
 }
 
 impl Cache {
@@ -73,6 +75,7 @@ impl Cache {
             held_len: 0,
             held_bytes: 0,
             copied_bytes: 0,
+            damaged: None,
         }
     }
 
@@ -222,7 +225,7 @@ impl Cache {
             }
             self.hand = if self.hand + 1 >= self.slab.len() { 0 } else { self.hand + 1 };
             let Some(cached) = &mut self.slab[self.hand] else { continue };
-            if !cached.is_evictable() {
+            if !cached.is_evictable() || self.damaged == Some((cached.chunk, cached.number)) {
                 continue;
             }
             if cached.recently_used {

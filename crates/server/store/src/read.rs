@@ -237,7 +237,8 @@ impl Engine {
         } else if read.kind == ReadKind::Verify {
             let end = read.first + read.count;
             Ok(StoreReply::Verified { bad: news, next: (end < read.block_count).then_some(end) })
-        } else if !bad.is_empty() {
+        } else if let Some(first) = bad.first() {
+            self.state.cache.damaged = Some((read.chunk, first / LEAF_BLOCKS));
             Err(StoreError::Corrupt { chunk: read.chunk, blocks: bad })
         } else {
             Ok(StoreReply::Data(read.take_data(&self.zeros)))
