@@ -4,13 +4,16 @@ use super::wires::Pipe;
 use super::{Happening, NodeIndex, SECOND, SimProcess, World};
 use cairn_env::DiskOp;
 use cairn_mds::{MdsCore, MemBase};
-use cairn_wire::{DiskIndex, Event, NetEffect, NetEvent};
-use std::collections::BTreeMap;
+use cairn_wire::reach::ECHO_ID;
+use cairn_wire::{DiskIndex, Event, LinkId, NetEffect, NetEvent};
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Nanoseconds of CPU for any step, for a frame that is sent, and for a handshake.
 const STEP_NS: u64 = 2_000;
 const SEND_NS: u64 = 3_000;
 const HANDSHAKE_NS: u64 = 300_000;
+/// A higher slowness stands for a process that waits long for each of its turns, and a handshake takes only a few.
+const HANDSHAKE_SLOWNESS_MAX: u64 = 200;
 /// For a unit of the work that a metadata server counts: an operation on its store, or a fifteenth of an entry.
 const EFFORT_NS: u64 = 1_000;
 /// Bytes that a CPU receives or sends in a nanosecond.
@@ -39,7 +42,8 @@ pub(crate) struct Host {
     /// Bytes through its port.
     pub sent: u64,
     pub received: u64,
-    pub handshakes: u64,
+    /// The links that have carried more than a probe.
+    pub used_links: BTreeSet<LinkId>,
     pub(super) sends_until: u64,
     pub(super) receives_until: u64,
     computes_until: u64,
@@ -70,10 +74,15 @@ impl Costs {
     /// The CPU time for taking an event.
     pub(super) fn of_event(&mut self, node: NodeIndex, event: &Event) -> u64 {
         match event {
-            Event::Net(NetEvent::Frame { frame, .. }) => STEP_NS + frame.payload.len() as u64 / BYTES_PER_NS,
+            Event::Net(NetEvent::Frame { link, frame }) => {
+                if frame.id != ECHO_ID {
+                    self.host(node).used_links.insert(*link);
+                }
+                STEP_NS + frame.payload.len() as u64 / BYTES_PER_NS
+            }
             Event::Net(NetEvent::Up { .. }) => {
-                self.host(node).handshakes += 1;
-                HANDSHAKE_NS
+                let slowness = self.host(node).speeds.cpu_slowness;
+                HANDSHAKE_NS * slowness.min(HANDSHAKE_SLOWNESS_MAX) / slowness
             }
             _ => STEP_NS,
         }

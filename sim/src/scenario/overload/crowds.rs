@@ -65,7 +65,9 @@ pub(super) fn mass_silence(run: &mut Run) -> Verdict {
     run.cut_off_servers(&cut, false);
     run.pass(15 * SECOND)?;
     let count = run.events("MDS-4017");
-    require(count == 1, || format!("{count} events tell of one mass silence"))?;
+    // Followers relay for the servers that do not reach the leader, so those never fall silent.
+    let expected = usize::from(cut.len() > 1);
+    require(count == expected, || format!("{count} events tell of a mass silence, and not {expected}"))?;
     run.recover(normal)
 }
 

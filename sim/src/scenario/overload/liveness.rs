@@ -48,7 +48,7 @@ impl Run {
     /// Of all chunk servers together.
     fn handshakes(&mut self) -> u64 {
         let nodes: Vec<NodeIndex> = self.scenario.cluster.cs.iter().map(|cs| cs.node).collect();
-        nodes.into_iter().map(|node| self.world().host(node).handshakes).sum()
+        nodes.into_iter().map(|node| self.world().host(node).used_links.len() as u64).sum()
     }
 }
 
