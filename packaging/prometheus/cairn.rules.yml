@@ -392,6 +392,30 @@ groups:
         annotations:
           summary: "A job of the last 7 days has failed and was not retried."
           command: "cairn -c {{ $labels.cluster }} explain {{ $labels.alert }}"
+      # io-waiting
+      - alert: CairnIoWaiting
+        expr: max by (cluster, alert, severity, subject, host) (cairn_alert_active{rule="io-waiting"})
+        annotations:
+          summary: "A read, write or flush of a client has waited for 30 seconds."
+          command: "cairn -c {{ $labels.cluster }} explain {{ $labels.alert }}"
+      # network-fault
+      - alert: CairnNetworkFault
+        expr: max by (cluster, alert, severity, subject, host) (cairn_alert_active{rule="network-fault"})
+        annotations:
+          summary: "The probes between two hosts keep failing."
+          command: "cairn -c {{ $labels.cluster }} explain {{ $labels.alert }}"
+      # clock-wrong
+      - alert: CairnClockWrong
+        expr: max by (cluster, alert, severity, subject, host) (cairn_alert_active{rule="clock-wrong"})
+        annotations:
+          summary: "The clock of a host is more than 3 minutes off."
+          command: "cairn -c {{ $labels.cluster }} explain {{ $labels.alert }}"
+      # clock-stepped
+      - alert: CairnClockStepped
+        expr: max by (cluster, alert, severity, subject, host) (cairn_alert_active{rule="clock-stepped"})
+        annotations:
+          summary: "All clocks have stepped by more than a day, so nothing expires until the time is confirmed."
+          command: "cairn -c {{ $labels.cluster }} explain {{ $labels.alert }}"
       # recovery-hold
       - alert: CairnRecoveryHold
         expr: max by (cluster, alert, severity, subject, host) (cairn_alert_active{rule="recovery-hold"})

@@ -12,7 +12,9 @@ use utoipa::ToSchema;
 pub struct ClockReport {
     /// The time of a majority of the metadata servers, in nanoseconds since 1970. Absent if no majority agrees.
     pub agreed_ns: Option<u64>,
-    /// By how much all clocks have stepped, while that holds all expiry. Negative for a step back.
+    /// All clocks have stepped, which holds all expiry.
+    pub has_stepped: bool,
+    /// By how much. Negative for a step back.
     pub step_seconds: Option<i64>,
     /// How much longer that hold lasts, unless an operator confirms the time.
     pub hold_seconds: Option<u64>,
@@ -47,6 +49,7 @@ fn describe(status: ClockStatus) -> ClockReport {
         status.wrong.into_iter().map(|clock| WrongClock { host: clock.host, offset_seconds: clock.offset_seconds });
     ClockReport {
         agreed_ns: status.agreed_ns,
+        has_stepped: status.step.is_some(),
         step_seconds: status.step.map(|step| step.seconds),
         hold_seconds: status.step.map(|step| step.hold_seconds),
         hold: hold.map(|hold| hold.to_string()),

@@ -1,6 +1,7 @@
 // Which hosts reach which, the clients that wait, and the clocks that are wrong.
 
 import { type Schemas, api, call, useLive } from "../../api/client";
+import { seenAt } from "../../api/seen";
 import { cairn } from "../../lib/command";
 import { Action, ActionDialog } from "../../ui/dialogs";
 import { None, Notice, Status, type Tone } from "../../ui/display";
@@ -60,6 +61,7 @@ function Clocks() {
       submit="Confirm the time"
       loses={`Whatever is overdue at ${new Date((data.agreed_ns ?? 0) / 1e6).toUTCString()} is deleted or unlocked.`}
       command={cairn("clock confirm", [])}
+      seen={seenAt("/clock", data, "has_stepped")}
       run={async (headers) => {
         await call(api.POST("/clock/confirm", { headers }));
         return "The time is confirmed.";
@@ -74,7 +76,7 @@ function Clocks() {
           {offset_seconds < 0 ? "behind" : "ahead"}.
         </Notice>
       ))}
-      {typeof data.step_seconds === "number" && (
+      {data.has_stepped && (
         <Notice tone="warn">
           All clocks have stepped, so nothing expires.{" "}
           <Action needs="admin" danger dialog={dialog}>

@@ -67,6 +67,7 @@ pub enum ProbeOutcome {
 
 /// What a chunk server or a client sees of the network.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename = "PathReport")]
 pub struct Report {
     /// The chunk server, or the client's session.
     pub reporter: NodeId,

@@ -10,6 +10,7 @@ use cairn_store::{Store, StoreConfig, StoreOptions, StoreOutput, StoreRequest};
 use cairn_types::*;
 use cairn_wire::cs::{CsError, CsReply, CsRequest};
 use cairn_wire::data::{DataOp, DataReply, DataRequest, DataStatus, FLAG_ZERO};
+use cairn_wire::mds::network::{NetworkReply, NetworkRequest};
 use cairn_wire::mds::replicas::{ReplicaReply, ReplicaRequest};
 use cairn_wire::mds::*;
 use cairn_wire::{Effects, Event, Frame, FrameKind, LinkId, NetEffect, NetEvent, Now, Process};
@@ -432,6 +433,10 @@ impl World {
 
     fn answer_as_mds(&mut self, node: usize, call: Frame) {
         let request = cairn_wire::decode::<Call>("call", &call.prefix).unwrap().request;
+        // These metadata servers do not relay.
+        if matches!(request, MdsRequest::Network(NetworkRequest::Relay { .. })) {
+            return;
+        }
         let n = &mut self.nodes[node];
         let reply = match (n.mds_errors.pop_front(), request) {
             (Some(error), _) => Err(error),
@@ -496,6 +501,9 @@ impl World {
             (None, MdsRequest::VolumesGone { volumes }) => {
                 let volumes = volumes.into_iter().filter(|volume| self.gone.contains(volume)).collect();
                 Ok(MdsReply::VolumesGone { volumes })
+            }
+            (None, MdsRequest::Network(NetworkRequest::Report(_))) => {
+                Ok(MdsReply::Network(NetworkReply::Assignment(Default::default())))
             }
             (None, other) => panic!("a chunk server asks {other:?}"),
         };
