@@ -127,6 +127,8 @@ fn failed_resync(run: &mut Run) -> Verdict {
     let server = run.holders(0)?[0];
     run.stop(server)?;
     run.write(1..3, false)?;
+    // The resync then begins at its return, before probes could prevent it.
+    run.pass(30 * SECOND)?;
     let target = run.node(server);
     let sources = nodes_except(run, server);
     let cut = Cut::begin(run, &[target], &sources);
