@@ -1040,6 +1040,78 @@ tests:
             exp_annotations:
               summary: "A job of the last 7 days has failed and was not retried."
               command: "cairn -c bad explain job-failed"
+  - name: CairnIoWaiting
+    interval: 1m
+    input_series:
+      - series: 'cairn_alert_active{cluster="bad",instance="a",alert="io-waiting",rule="io-waiting",severity="critical"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="bad",instance="b",alert="io-waiting",rule="io-waiting",severity="critical"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="good",instance="c",alert="other",rule="other",severity="critical"}'
+        values: _ 1+0x5
+    alert_rule_test:
+      - {alertname: CairnIoWaiting, eval_time: 0m, exp_alerts: []}
+      - alertname: CairnIoWaiting
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: critical, cluster: "bad", alert: "io-waiting"}
+            exp_annotations:
+              summary: "A read, write or flush of a client has waited for 30 seconds."
+              command: "cairn -c bad explain io-waiting"
+  - name: CairnNetworkFault
+    interval: 1m
+    input_series:
+      - series: 'cairn_alert_active{cluster="bad",instance="a",alert="network-fault",rule="network-fault",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="bad",instance="b",alert="network-fault",rule="network-fault",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="good",instance="c",alert="other",rule="other",severity="warning"}'
+        values: _ 1+0x5
+    alert_rule_test:
+      - {alertname: CairnNetworkFault, eval_time: 0m, exp_alerts: []}
+      - alertname: CairnNetworkFault
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: "bad", alert: "network-fault"}
+            exp_annotations:
+              summary: "The probes between two hosts keep failing."
+              command: "cairn -c bad explain network-fault"
+  - name: CairnClockWrong
+    interval: 1m
+    input_series:
+      - series: 'cairn_alert_active{cluster="bad",instance="a",alert="clock-wrong",rule="clock-wrong",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="bad",instance="b",alert="clock-wrong",rule="clock-wrong",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="good",instance="c",alert="other",rule="other",severity="warning"}'
+        values: _ 1+0x5
+    alert_rule_test:
+      - {alertname: CairnClockWrong, eval_time: 0m, exp_alerts: []}
+      - alertname: CairnClockWrong
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: "bad", alert: "clock-wrong"}
+            exp_annotations:
+              summary: "The clock of a host is more than 3 minutes off."
+              command: "cairn -c bad explain clock-wrong"
+  - name: CairnClockStepped
+    interval: 1m
+    input_series:
+      - series: 'cairn_alert_active{cluster="bad",instance="a",alert="clock-stepped",rule="clock-stepped",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="bad",instance="b",alert="clock-stepped",rule="clock-stepped",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="good",instance="c",alert="other",rule="other",severity="warning"}'
+        values: _ 1+0x5
+    alert_rule_test:
+      - {alertname: CairnClockStepped, eval_time: 0m, exp_alerts: []}
+      - alertname: CairnClockStepped
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: "bad", alert: "clock-stepped"}
+            exp_annotations:
+              summary: "All clocks have stepped by more than a day, so nothing expires until the time is confirmed."
+              command: "cairn -c bad explain clock-stepped"
   - name: CairnRecoveryHold
     interval: 1m
     input_series:
