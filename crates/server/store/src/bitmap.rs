@@ -245,11 +245,17 @@ impl BusyMap {
         let first = page * WORDS_PER_PAGE;
         for start in (first..self.words.len().min(first + WORDS_PER_PAGE)).step_by(ZONE_WORDS) {
             let wanted = &live.words[start..start + ZONE_WORDS];
-            for (index, (busy, wanted)) in self.words[start..start + ZONE_WORDS].iter_mut().zip(wanted).enumerate() {
-                if *busy & wanted != 0 {
-                    return Err((start + index) as u64 * 64 + u64::from((*busy & wanted).trailing_zeros()));
+            let zone = &mut self.words[start..start + ZONE_WORDS];
+            if u64::from(self.zone_free[start / ZONE_WORDS]) == ZONE_SLOTS {
+                // Fresh memory that is read before it is written takes two page faults.
+                zone.copy_from_slice(wanted);
+            } else {
+                for (index, (busy, wanted)) in zone.iter_mut().zip(wanted).enumerate() {
+                    if *busy & wanted != 0 {
+                        return Err((start + index) as u64 * 64 + u64::from((*busy & wanted).trailing_zeros()));
+                    }
+                    *busy |= wanted;
                 }
-                *busy |= wanted;
             }
             let ones = count_ones(wanted);
             self.zone_free[start / ZONE_WORDS] -= ones as u32;

@@ -4,6 +4,7 @@
 use crate::api::{Notice, OpenReport, StoreError, StoreOptions, StoreOutput, StoreReply, StoreRequest};
 use crate::checkpoint::Checkpoint;
 use crate::chunks::NOT_CACHED;
+use crate::deletions::Deletions;
 use crate::layout::group::RecordWriter;
 use crate::layout::superblock::ChainPosition;
 use crate::layout::{GROWTH_BYTES_MIN, SLOT, SLOT_U64, SLOTS_MAX, SUPERBLOCK_SLOTS};
@@ -120,6 +121,7 @@ pub(crate) struct Engine {
 
     pub(crate) fifo: VecDeque<Mutation>,
     pub(crate) staged: BTreeMap<ChunkId, VecDeque<Mutation>>,
+    pub(crate) deletions: Deletions,
     pub(crate) creating: BTreeSet<ChunkId>,
     pub(crate) next_mutation: u64,
     pub(crate) settling: Settling,
@@ -182,6 +184,7 @@ impl Engine {
             opening: Some(report),
             fifo: VecDeque::new(),
             staged: BTreeMap::new(),
+            deletions: Deletions::default(),
             creating: BTreeSet::new(),
             next_mutation: 1,
             settling: Settling::default(),
@@ -372,6 +375,7 @@ impl Engine {
             tokens.extend(group.finished.iter().map(|mutation| mutation.token));
         }
         tokens.extend(self.fifo.drain(..).map(|mutation| mutation.token));
+        tokens.extend(std::mem::take(&mut self.deletions).into_tokens());
         tokens.extend(std::mem::take(&mut self.staged).into_values().flatten().map(|mutation| mutation.token));
         tokens.extend(std::mem::take(&mut self.reads).into_values().map(|read| read.token));
         tokens.extend(std::mem::take(&mut self.page_loads).into_values().flat_map(PageLoad::into_tokens));

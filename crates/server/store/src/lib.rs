@@ -20,6 +20,7 @@ mod bitmap;
 mod cache;
 mod checkpoint;
 mod chunks;
+mod deletions;
 pub mod doctor;
 mod engine;
 mod format;

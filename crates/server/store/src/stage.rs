@@ -254,6 +254,9 @@ impl Engine {
                 if mutation.error.is_some() {
                     failed = true;
                     self.finish(mutation, 0, out);
+                } else if mutation.is_delete() {
+                    let owner = self.state.chunks.get(chunk).expect("acquired mutations keep their chunk");
+                    self.deletions.add(mutation, owner.info.mapped_blocks, &mut self.fifo);
                 } else {
                     self.fifo.push_back(mutation);
                 }
@@ -368,6 +371,9 @@ impl Engine {
             if let Some(owner) = self.state.chunks.get_mut(chunk) {
                 owner.open_mut().inflight -= 1;
                 owner.open_mut().exclusive &= !mutation.is_exclusive();
+            }
+            if mutation.is_delete() {
+                self.deletions.end(chunk, &mut self.fifo);
             }
         }
         if matches!(mutation.change, Change::Create(_)) && !matches!(mutation.error, Some(StoreError::Exists { .. })) {

@@ -17,7 +17,7 @@ use cairn_types::reserve;
 
 /// Most blocks of one write record: a piece that fits a header whatever the fragmentation.
 const PIECE_BLOCKS_MAX: u32 = 128;
-/// Most blocks of one unmap record: bounds the leaves one group makes dirty.
+/// Most blocks of one unmap record, and most that a group unmaps in leaves that exist. Applying a group is one step.
 const UNMAP_BLOCKS_MAX: u32 = 4096;
 /// A write with so many blocks left is large.
 const LARGE_BLOCKS: u32 = 64;
@@ -105,7 +105,14 @@ impl Engine {
             let data_slots = if matches!(mutation.change, Change::Write { .. }) { u64::from(blocks) } else { 0 };
             let first = mutation.first + mutation.formed;
             let new_slots = self.new_slots(mutation, first, blocks);
-            let leaves = PAGES_PER_CHANGE + mutation.leaves_changed(first, blocks);
+            let leaves_changed = mutation.leaves_changed(first, blocks);
+            if matches!(mutation.change, Change::Unmap { .. }) {
+                sums.unmapped_blocks += blocks.min(leaves_changed as u32 * LEAF_BLOCKS);
+                if sums.unmapped_blocks > UNMAP_BLOCKS_MAX && writer.count > 0 {
+                    break;
+                }
+            }
+            let leaves = PAGES_PER_CHANGE + leaves_changed;
             if mutation.formed == 0 && mutation.count > blocks && self.is_too_large(mutation) {
                 // All of it or nothing: a write of which a part is in the log cannot be refused any more.
                 self.refuse_front(StoreError::NoSpace, out, &mut sums);
@@ -403,6 +410,7 @@ impl Engine {
 #[derive(Default)]
 struct GroupSums {
     blocks: u64,
+    unmapped_blocks: u32,
     new_slots: u64,
     leaves: u64,
     finished: Vec<Mutation>,

@@ -73,3 +73,28 @@ fn a_large_store_keeps_random_writes_through_checkpoints_and_a_crash() {
         assert_eq!(world.read_stamps(ChunkId(chunk), 7, 1), Ok(vec![stamp]));
     }
 }
+
+/// Frees all 12 chunks of a store whose index is cached. Returns the most that one completion of the disk has freed.
+fn most_bytes_freed_at_once(request: fn(u64) -> StoreRequest) -> u64 {
+    let mut world = aged(1 << 30, &|_| true, options());
+    for (chunk, block) in (0..12 * CHUNK_LEAVES).map(place_of) {
+        world.read_stamps(ChunkId(chunk), block, 1).unwrap();
+    }
+    let tokens: Vec<u64> = (1..=12).map(|chunk| world.submit(request(chunk))).collect();
+    let mut most = 0;
+    while !tokens.iter().all(|token| world.answers.contains_key(token)) {
+        let before = world.store.stats().used_bytes;
+        world.turn();
+        assert!(world.step(), "the store waits for nothing");
+        most = most.max(before.saturating_sub(world.store.stats().used_bytes));
+    }
+    assert!(world.answers.values().all(Result::is_ok));
+    assert!(world.store.stats().used_bytes < 70 << 20);
+    most
+}
+
+#[test]
+fn a_deleted_or_trimmed_volume_is_freed_in_many_steps() {
+    assert!(most_bytes_freed_at_once(|chunk| StoreRequest::DeleteChunk { chunk: ChunkId(chunk) }) <= 65 << 20);
+    assert!(most_bytes_freed_at_once(|chunk| unmap(chunk, 0, 16_384, chunk)) <= 96 << 20);
+}
