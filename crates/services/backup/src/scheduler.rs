@@ -14,7 +14,7 @@ use cairn_admin::{Local, Result};
 use cairn_env_real::clock::wall_ns;
 use cairn_policy::Policy;
 use cairn_service::schedule::{self, Entry};
-use cairn_service::{Backoff, Batch, Duty, Handle, Record, Store, Stored};
+use cairn_service::{AgreedClock, Backoff, Batch, Duty, Handle, Record, Store, Stored};
 use futures::StreamExt;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -29,6 +29,8 @@ const BACKOFF: Backoff = Backoff::fixed(Duration::from_secs(1));
 const RUNS_MAX: usize = 1;
 const SECOND_NS: u64 = 1_000_000_000;
 const RETRY_AFTER_NS: u64 = 60 * SECOND_NS;
+/// How far apart the times of two agents can be: each is within the tolerance of the agreed one.
+const CLOCK_SPREAD_NS: u64 = 2 * cairn_wire::mds::clocks::TOLERANCE.as_secs() * SECOND_NS;
 const METADATA_EVERY_SECONDS: u64 = 3600;
 /// A backup is overdue after one period, within these bounds.
 const GRACE_SECONDS: (u64, u64) = (30, 86_400);
@@ -99,8 +101,8 @@ impl Schedule {
     fn is_due(&self, status: &BackupPolicyStatus, now_ns: u64) -> bool {
         let Some(run_ns) = status.run_ns else { return true };
         // An agent whose clock is a little behind must not run it again, but a clock that was wrong must not stop it.
-        let is_retried =
-            status.running || status.error.is_some() || run_ns > now_ns + self.period_seconds() * SECOND_NS;
+        let is_in_future = run_ns > now_ns + self.period_seconds() * SECOND_NS + CLOCK_SPREAD_NS;
+        let is_retried = status.running || status.error.is_some() || is_in_future;
         let timing = self.timing();
         timing.period_of(now_ns) > timing.period_of(run_ns) || (is_retried && now_ns.abs_diff(run_ns) > RETRY_AFTER_NS)
     }
@@ -125,15 +127,16 @@ pub(crate) async fn schedules(store: &Store) -> Result<Vec<(Schedule, Stored<Bac
 
 /// A schedule with its status.
 #[derive(Clone)]
-struct Scheduled(Schedule, Stored<BackupPolicyStatus>);
+struct Scheduled(Schedule, Stored<BackupPolicyStatus>, AgreedClock);
 
 impl Entry for Scheduled {
     fn name(&self) -> String {
         self.0.describe()
     }
 
-    fn is_due(&self, now_ns: u64) -> bool {
-        self.0.is_due(&self.1.value, now_ns)
+    /// By their own clocks, two agents that disagree would undo each other's status without end.
+    fn is_due(&self, _: u64) -> bool {
+        self.0.is_due(&self.1.value, self.2.present_ns())
     }
 }
 
@@ -146,9 +149,11 @@ async fn follow(local: &Local, duty: &Duty) -> Result<Infallible> {
     let handle = Handle::attach(&local.client, &local.cluster);
     let (mut changes, store) = (handle.subscribe_keys(&[PREFIX]).await?.key_changes(PREFIX), &handle.store());
     let read = move || async move {
-        Ok(Vec::from_iter(schedules(store).await?.into_iter().map(|(schedule, status)| Scheduled(schedule, status))))
+        let schedules = schedules(store).await?;
+        let clock = local.clock().await?;
+        Ok(schedules.into_iter().map(|(schedule, status)| Scheduled(schedule, status, clock.clone())).collect())
     };
-    let run = move |Scheduled(schedule, status)| async move {
+    let run = move |Scheduled(schedule, status, _)| async move {
         let _step = duty.begin_step();
         match run_once(local, store, &schedule, &status).await {
             // Another agent came first, or the policy was changed.
@@ -163,7 +168,8 @@ async fn follow(local: &Local, duty: &Duty) -> Result<Infallible> {
 }
 
 async fn run_once(local: &Local, store: &Store, schedule: &Schedule, old: &Stored<BackupPolicyStatus>) -> Result<()> {
-    let (key, now) = (&old.key, wall_ns());
+    let key = &old.key;
+    let now = local.clock().await?.present_ns();
     let status = BackupPolicyStatus { run_ns: Some(now), checked_ns: now, running: true, ..old.value.clone() };
     let revision = store.commit(Batch::new().expect(key, old.revision).put(key, &status)).await?;
     let run = match schedule {
@@ -200,7 +206,7 @@ async fn pending(local: &Local, order: &Order<'_>) -> Result<BTreeSet<String>> {
 
 async fn run_metadata(local: &Local, target: &BackupTarget) -> Result<()> {
     if !pending(local, &Order::new(target)).await?.contains(&Series::METADATA.to_string()) {
-        let late_ns = Some(late_ns(METADATA_EVERY_SECONDS, wall_ns()));
+        let late_ns = Some(late_ns(METADATA_EVERY_SECONDS, local.clock().await?.present_ns()));
         Order { late_ns, ..Order::new(target) }.submit_metadata(local).await?;
     }
     Ok(())
@@ -245,4 +251,18 @@ pub(crate) async fn run_policy(local: &Local, policy: &BackupPolicy, force: bool
         }
     }
     Ok(run)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_run_by_an_agent_whose_clock_is_ahead_within_the_tolerance_is_not_repeated() {
+        let schedule = Schedule::Policy(BackupPolicy { every_seconds: Some(60), ..BackupPolicy::default() });
+        let status = BackupPolicyStatus { run_ns: Some(10_000 * SECOND_NS), ..BackupPolicyStatus::default() };
+        assert!(!schedule.is_due(&status, 9_700 * SECOND_NS));
+        assert!(schedule.is_due(&status, 9_000 * SECOND_NS));
+        assert!(schedule.is_due(&status, 10_060 * SECOND_NS));
+    }
 }

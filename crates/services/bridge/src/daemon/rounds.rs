@@ -15,7 +15,6 @@ use crate::tracked::{Role, Tracked};
 use cairn_admin::locks::Mark;
 use cairn_admin::transfer::changed_size;
 use cairn_admin::{Error, Result};
-use cairn_env_real::clock::wall_ns;
 use cairn_peer::net::share::LinkSettings;
 use cairn_policy::{Hold, hold_key};
 use cairn_service::Batch;
@@ -40,10 +39,15 @@ pub(super) struct Round<'a> {
     pub members: Vec<(Outgoing, Sender<'a>)>,
 }
 
-/// True when the newest recovery point is an interval old.
-pub(super) fn is_due(out: &Outgoing) -> bool {
+/// True when the newest recovery point is an interval old. The metadata leader dates the points, so `now_ns` is its
+/// time: by a clock that is off, points would be taken without a pause, and would push out the older ones.
+pub(super) fn is_due(out: &Outgoing, now_ns: u64) -> bool {
     let every_ns = out.schedule.every_seconds.saturating_mul(SECOND_NS);
-    every_ns > 0 && out.newest.as_ref().is_none_or(|newest| wall_ns().abs_diff(newest.created_ns) >= every_ns)
+    every_ns > 0 && out.newest.as_ref().is_none_or(|newest| now_ns.abs_diff(newest.created_ns) >= every_ns)
+}
+
+fn awaits_first_point(out: &Outgoing) -> bool {
+    out.newest.is_none() && out.schedule.every_seconds > 0
 }
 
 /// Keeps the policy from deleting the next snapshot to send, or its base, however long the transfer takes.
@@ -100,7 +104,7 @@ impl<'a> Round<'a> {
         if self.members.iter().all(|(out, _)| out.newest.is_none()) {
             return Ok(());
         }
-        for (out, _) in self.members.iter().filter(|(out, _)| out.newest.is_none() && is_due(out)) {
+        for (out, _) in self.members.iter().filter(|(out, _)| awaits_first_point(out)) {
             // A disk with a point of its own was cut together with the others.
             if !out.is_joining {
                 if site.snapshots(out.id()).await?.iter().any(|it| self.points.is_point(&it.label.name))
@@ -236,9 +240,11 @@ impl Bridge {
             let is_new_source = round
                 .members
                 .iter()
-                .any(|(out, sender)| out.newest.is_none() && is_due(out) && sender.tracked.generation.is_some());
+                .any(|(out, sender)| awaits_first_point(out) && sender.tracked.generation.is_some());
             claim.yielding(Box::pin(round.send())).await?;
-            if is_new_source || !joining.is_empty() || round.members.iter().any(|(out, _)| force || is_due(out)) {
+            let now_ns = cairn_service::AgreedClock::read(&self.site.cluster).await?.status().believed_ns;
+            let is_any_due = round.members.iter().any(|(out, _)| force || is_due(out, now_ns));
+            if is_new_source || !joining.is_empty() || is_any_due {
                 // A cut is short, and one that is interrupted would hold up the command that interrupted it.
                 round.cut().await?;
                 claim.yielding(Box::pin(round.send())).await?;

@@ -92,6 +92,8 @@ struct Known {
     tracked: Vec<Tracked>,
     outgoing: Vec<Outgoing>,
     moves: Vec<moves::Move>,
+    /// None without replications.
+    clock: Option<cairn_service::AgreedClock>,
 }
 
 struct Scheduler {
@@ -164,7 +166,11 @@ impl Known {
         let store = &bridge.site.store;
         let (peers, tracked, outgoing, moves) =
             futures::try_join!(peers::all(store), tracked::all(store), outgoing(store, None), moves::list(store))?;
-        Ok(Self { peers, tracked, outgoing, moves })
+        let mut clock = None;
+        if !outgoing.is_empty() {
+            clock = Some(cairn_service::AgreedClock::read(&bridge.site.cluster).await?);
+        }
+        Ok(Self { peers, tracked, outgoing, moves, clock })
     }
 
     /// The replications of each volume that is the primary here, without their progress.
@@ -194,7 +200,7 @@ impl Scheduler {
     }
 
     fn plan(&self) -> Vec<Planned> {
-        let Known { peers, tracked, outgoing, moves } = &self.known;
+        let Known { peers, tracked, outgoing, moves, clock } = &self.known;
         let mut due: Vec<Work> = peers.iter().map(|peer| Work::Probe(peer.fingerprint.clone())).collect();
         due.extend((self.needs_reconcile && !(peers.is_empty() && tracked.is_empty())).then_some(Work::Reconcile));
         due.extend(tracked.iter().any(|it| matches!(it.role, Role::Replica { .. })).then_some(Work::CheckPoints));
@@ -224,6 +230,8 @@ impl Scheduler {
             let group = out.group.as_ref().filter(|_| !out.is_joining || out.newest.is_some());
             groups.entry((&out.peer, group.ok_or(out.volume))).or_default().push(out);
         }
+        let Some(clock) = clock else { return plan };
+        let now_ns = clock.status().believed_ns;
         for ((peer, _), group) in groups {
             let work = Work::Replicate(peer.clone(), group.iter().map(|out| out.id()).collect());
             let has_news = |out: &Outgoing| {
@@ -231,7 +239,10 @@ impl Scheduler {
                     || self.outdated.contains(&(out.id(), out.peer.clone()))
             };
             let is_wanted = group.iter().any(|out| {
-                rounds::is_due(out) || (out.is_joining && out.newest.is_some()) || out.error.is_some() || has_news(out)
+                rounds::is_due(out, now_ns)
+                    || (out.is_joining && out.newest.is_some())
+                    || out.error.is_some()
+                    || has_news(out)
             });
             plan.push(Planned { work, newest_ns: newest.get(&group[0].id()).copied(), is_wanted });
         }
