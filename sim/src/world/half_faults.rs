@@ -49,6 +49,17 @@ impl World {
         self.half_faults.closed_listeners.insert(node, rejection);
     }
 
+    /// Ends the connections that other hosts have opened to a node, as a firewall without a rule for them does.
+    pub(crate) fn reset_accepted_connections(&mut self, node: NodeIndex) {
+        for (id, is_accepted) in self.net.conns_of(node) {
+            let is_rejected = self.net.conn(id).is_some_and(|conn| self.rejection(conn.initiator.0, node).is_some());
+            if is_accepted && is_rejected {
+                self.break_side(id, false, "connection reset");
+                self.break_side(id, true, "connection reset");
+            }
+        }
+    }
+
     /// What a listener does with the attempts of a node. A firewall lets those of its own host pass.
     pub(super) fn rejection(&self, from: NodeIndex, to: NodeIndex) -> Option<Rejection> {
         let is_remote = self.nodes[from.0].addr.ip() != self.nodes[to.0].addr.ip();

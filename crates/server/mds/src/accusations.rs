@@ -102,7 +102,8 @@ impl<B: Base> MdsCore<B> {
         let accusation = Accusation::of(request).filter(|_| self.leading)?;
         let Accusation { volume, cs } = accusation;
         let is_alive = self.is_active(cs) && self.liveness.is_heard(cs, now);
-        if !is_alive || planted!("report_goes_below_minimum") {
+        let may_be_alive = is_alive || self.is_isolated_with(call.session, cs, now);
+        if !may_be_alive || planted!("report_goes_below_minimum") {
             return None;
         }
         // A long removal is asked for again until it is done.
@@ -130,7 +131,7 @@ impl<B: Base> MdsCore<B> {
                 if now >= self.accusations.next_log_line {
                     self.accusations.next_log_line = now + LOG_PAUSE;
                     effects.log.push(format!(
-                        "a client of {volume} does not reach {cs}, but this server does; its writes wait, because a \
+                        "a client of {volume} does not reach {cs}, which may be running; its writes wait, because a \
                          chunk would fall below its minimum without {cs}; check the network between them"
                     ));
                 }

@@ -28,6 +28,8 @@ struct Peer {
     up: bool,
     /// It had spoken when `link` was begun, so it was listening somewhere.
     was_heard: bool,
+    /// Its last message came over `link`, so it has no link of its own to this server.
+    borrows_link: bool,
     retry_at: Instant,
 }
 
@@ -60,7 +62,7 @@ impl Group {
         if info.mds == self.own {
             return;
         }
-        let peer = Peer { addr, link: None, up: false, was_heard: false, retry_at: Instant(0) };
+        let peer = Peer { addr, link: None, up: false, was_heard: false, borrows_link: false, retry_at: Instant(0) };
         let known = self.peers.entry(info.mds).or_insert(peer);
         known.addr = addr;
     }
@@ -87,6 +89,11 @@ impl Group {
     /// True when there is a link over which to send to a peer.
     pub fn reaches(&self, mds: MdsId) -> bool {
         self.link(mds).is_some() || self.heard.contains_key(&mds)
+    }
+
+    /// True for a peer that speaks, but has not been able to connect to this server.
+    pub fn fails_to_connect(&self, mds: MdsId) -> bool {
+        self.peers.get(&mds).is_some_and(|peer| peer.up && peer.borrows_link)
     }
 
     pub fn send(&mut self, to: MdsId, bytes: Vec<u8>, effects: &mut Effects) {
@@ -121,6 +128,9 @@ impl Group {
 
     /// A peer spoke over a link.
     pub fn hear(&mut self, from: MdsId, link: LinkId) {
+        if let Some(peer) = self.peers.get_mut(&from) {
+            peer.borrows_link = peer.link == Some(link);
+        }
         if self.link(from) != Some(link) && !planted!("answers_only_whom_it_knows") {
             self.heard.insert(from, link);
         }

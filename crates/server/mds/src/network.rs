@@ -59,6 +59,7 @@ impl Network {
         self.directory = Directory::default();
         self.matrix = Matrix::default();
         self.faults.clear();
+        self.own_paths.closed_since = None;
         self.leads_since = now;
     }
 

@@ -305,7 +305,13 @@ fn deaf_leader(run: &mut Run) -> Verdict {
     let leader = run.watch.leader();
     let rejection = run.pick(&[Rejection::Dropped, Rejection::Refused]);
     run.world().close_listener(leader, rejection);
-    go_on(run, &[0, 1, 2], 20 * SECOND, SECOND)?;
+    let mut pause_max = SECOND;
+    if run.rng.chance(1, 2) {
+        run.note("the connections that the leader had accepted end too".to_owned());
+        run.world().reset_accepted_connections(leader);
+        pause_max = PAUSE_MAX;
+    }
+    go_on(run, &[0, 1, 2], 20 * SECOND, pause_max)?;
     require_other_leader(run, leader)?;
     let newcomer = run.scenario.add_load();
     run.scenario.call_through(newcomer, MdsRequest::Stat).map(drop)

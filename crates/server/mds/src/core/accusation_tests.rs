@@ -22,8 +22,13 @@ fn link_of(cs: CsId) -> LinkId {
 
 impl Site {
     fn new() -> Self {
+        Self::on_hosts([2, 3, 4])
+    }
+
+    /// The leader and the client are on host 1.
+    fn on_hosts(hosts: [u8; 3]) -> Self {
         let mut lone = Lone::start(true);
-        let servers = [2, 3, 4].map(|host| lone.join_on(host, host + 1));
+        let servers = hosts.map(|host| lone.join_at([127, 0, 0, host], host, host + 1));
         for cs in servers {
             let link = link_of(cs);
             let level = cairn_types::Level::CURRENT;
@@ -90,5 +95,18 @@ fn a_report_counts_one_that_is_still_in_the_log() {
     let mut site = Site::new();
     let reports = [site.report(site.servers[0]), site.report(site.servers[1])];
     site.lone.ask_together(HOLDER, site.client, reports);
+    assert_eq!(site.replica_counts(), [2; CHUNKS as usize]);
+}
+
+#[test]
+fn a_leader_that_is_cut_off_with_the_client_is_no_second_witness() {
+    let mut site = Site::on_hosts([2, 3, 1]);
+    let [first, second, _] = site.servers;
+    site.lone.ms += 1000;
+    for cs in [first, second] {
+        site.lone.step(Event::Net(NetEvent::Down { link: link_of(cs), reason: "reset".into() }));
+    }
+    assert_eq!(site.accuse(first), []);
+    assert!(site.accuse(second).contains(&second));
     assert_eq!(site.replica_counts(), [2; CHUNKS as usize]);
 }

@@ -134,10 +134,14 @@ impl Lone {
     }
 
     pub fn join_on(&mut self, host: u8, store: u8) -> CsId {
+        self.join_at([127, 0, 0, 1], host, store)
+    }
+
+    pub fn join_at(&mut self, ip: [u8; 4], host: u8, store: u8) -> CsId {
         let server = CsProfile {
             cs: None,
             store: [store; 16],
-            addr: SocketAddr::from(([127, 0, 0, 1], u16::from(store) - 1)),
+            addr: SocketAddr::from((ip, u16::from(store) - 1)),
             location: Location { host: HostId([host; 16]), host_name: format!("s{host}"), ..Location::default() },
             tier: 0,
             capacity: 1 << 40,

@@ -4,7 +4,7 @@ use super::directory::HostKey;
 use crate::base::Base;
 use crate::core::MdsCore;
 use cairn_stdx::planted;
-use cairn_types::{Duration, Instant, MdsId, NodeId};
+use cairn_types::{ClientId, CsId, Duration, Instant, MdsId, NodeId};
 use cairn_wire::mds::network::{ProbeOutcome, Report};
 use cairn_wire::reach::{PROBE_TIME_MAX, Prober};
 use cairn_wire::{Effects, Now};
@@ -16,6 +16,8 @@ const PERIOD: Duration = Duration::from_secs(3);
 const PERIOD_URGENT: Duration = Duration::from_millis(500);
 /// The hosts that reach the leader have so long to say so, after the first has failed.
 const POLL_TIME: Duration = Duration::from_secs(4);
+/// Followers try to connect five times a second. This is less than the time after which their hosts count as silent.
+const CONNECT_TIME: Duration = Duration::from_millis(1500);
 /// The pause after a hand-over doubles between these, since the next leader may be no better off.
 const PAUSE_MIN: Duration = Duration::from_secs(5);
 const PAUSE_MAX: Duration = Duration::from_secs(600);
@@ -27,6 +29,8 @@ pub(super) struct OwnPaths {
     pub prober: Prober,
     /// The other metadata servers that answer this leader.
     pub active: BTreeSet<MdsId>,
+    /// Since when none of them has been able to connect to it.
+    pub closed_since: Option<Instant>,
     probed: Instant,
     is_urgent: bool,
     handed_over: Instant,
@@ -54,6 +58,7 @@ impl<B: Base> MdsCore<B> {
         let peers = self.consensus.status().peers;
         let active = peers.iter().filter(|peer| peer.active && peer.id != self.config.id);
         self.network.own_paths.active = active.map(|peer| peer.id).collect();
+        self.look_at_listener(now.mono);
         self.record_own_probes(now);
         self.probe_followers(now.mono, effects);
         let own_paths = &self.network.own_paths;
@@ -65,6 +70,14 @@ impl<B: Base> MdsCore<B> {
             self.network.own_paths.note_hand_over(now.mono);
             effects.log.push(format!("{why}: transferring leadership to {next}; check the network of this host"));
         }
+    }
+
+    /// Behind a closed port no report and no relay arrives, and Raft goes on over the links that the leader opened.
+    fn look_at_listener(&mut self, now: Instant) {
+        let own_paths = &mut self.network.own_paths;
+        let followers = &own_paths.active;
+        let is_closed = followers.len() > 1 && followers.iter().all(|mds| self.group.fails_to_connect(*mds));
+        own_paths.closed_since = is_closed.then(|| own_paths.closed_since.unwrap_or(now));
     }
 
     /// Runs on a follower too, which may have probes left from its time as the leader.
@@ -109,7 +122,8 @@ impl<B: Base> MdsCore<B> {
     fn better_leader(&self, now: Instant) -> Option<(MdsId, String)> {
         let loses_large = self.loses_large_packets();
         let unreached = self.hosts_that_fail_leader(now);
-        if !loses_large && unreached.is_empty() {
+        let is_closed = self.network.own_paths.closed_since.is_some_and(|since| now >= since + CONNECT_TIME);
+        if !loses_large && !is_closed && unreached.is_empty() {
             return None;
         }
         let status = self.consensus.status();
@@ -117,6 +131,9 @@ impl<B: Base> MdsCore<B> {
         let candidates = voters.filter(|peer| self.network.own_paths.active.contains(&peer.id));
         let ranked = candidates.map(|peer| (self.count_reaching(peer.id, &unreached), peer.matched, peer.id));
         let (reached_by, _, next) = ranked.max()?;
+        if is_closed {
+            return Some((next, "the other metadata servers cannot connect to this one".to_owned()));
+        }
         if loses_large {
             return Some((next, "large packets between this server and the others are lost".to_owned()));
         }
@@ -169,6 +186,20 @@ impl<B: Base> MdsCore<B> {
             failing.all(|(_, _, path)| now < path.fails_since + DOUBT_MAX)
         };
         self.liveness.brake.is_on() || self.has_lost_most_hosts(now) || (is_in_trouble && has_just_begun())
+    }
+
+    /// True when this leader shares the host of a client that accuses `cs`, and hears no chunk server elsewhere. That it
+    /// does not hear `cs` either is then no second opinion.
+    pub(crate) fn is_isolated_with(&mut self, client: ClientId, cs: CsId, now: Instant) -> bool {
+        self.network.directory.refresh(now, &self.meta);
+        let directory = &self.network.directory;
+        let Some(own) = directory.get(self.own_node()) else { return false };
+        let is_remote = |node: NodeId| directory.get(node).is_some_and(|server| server.addr.ip() != own.addr.ip());
+        if self.host_of(NodeId::Client(client)) != Some(own.host) || !is_remote(NodeId::Cs(cs)) {
+            return false;
+        }
+        let mut servers = self.meta.servers().map(|(other, _)| NodeId::Cs(other));
+        !servers.any(|node| is_remote(node) && self.hears(node, now))
     }
 
     /// True when several storage hosts have fallen silent lately, and more than are still heard on other hosts.

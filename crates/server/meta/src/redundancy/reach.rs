@@ -121,6 +121,18 @@ pub(crate) fn barred<K: Kv>(tx: &Tx<K>, fleet: &Fleet, chunk: &Chunk) -> Vec<CsI
     };
     let mut barred = barred_for_holder(fleet, if fleet.reach.paths.cut.is_empty() { None } else { holder() });
     barred.extend(without_source(fleet, chunk));
+    // These take over if the faulty host is switched off, unless a failed resync comes first.
+    if chunk.current() > 0 && chunk.currents().all(|cs| fleet.reach.is_faulty(cs)) {
+        barred.extend(chunk.unwritten());
+    }
+    barred
+}
+
+/// The same while writes wait anyway: only the servers that could not copy the chunk.
+pub(crate) fn barred_when_blocked<K: Kv>(tx: &Tx<K>, fleet: &Fleet, chunk: &Chunk) -> Vec<CsId> {
+    let mut barred = barred(tx, fleet, chunk);
+    barred.retain(|cs| fleet.reach.is_faulty(*cs));
+    barred.extend(without_source(fleet, chunk));
     barred
 }
 

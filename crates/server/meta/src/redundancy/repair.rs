@@ -475,9 +475,11 @@ pub(crate) fn targets<K: Kv>(
     let domain = |cs: CsId| placement::domain_of(slots, cs, policy.domain as usize);
     let is_busy = |cs: &CsId| fleet.servers[cs].rebuilding >= busy_at;
     let mut barred = stripes::health::barred_for(tx, fleet, chunk);
-    let mut unreachable = reach::barred(tx, fleet, chunk);
-    // Writes wait anyway, so only a server that could not copy the chunk is passed over.
-    unreachable.retain(|cs| priority != PRIORITY_BLOCKED || fleet.reach.is_faulty(*cs));
+    let unreachable = if priority == PRIORITY_BLOCKED {
+        reach::barred_when_blocked(tx, fleet, chunk)
+    } else {
+        reach::barred(tx, fleet, chunk)
+    };
     barred.extend(&unreachable);
     let may_return = |cs: CsId, members: &[CsId]| {
         let conflict = strict && members.iter().any(|member| domain(*member) == domain(cs));
