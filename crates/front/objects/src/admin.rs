@@ -268,6 +268,39 @@ impl Catalog {
         self.change(plan).await
     }
 
+    /// Stores a user from a backup with all keys and limits, in one step. It replaces the user with that id, or one
+    /// with that name who owns no bucket. Returns true if it has replaced one.
+    pub async fn restore_user(&self, user: &User) -> Result<bool, Error> {
+        check_user(&user.name, user.email.as_deref())?;
+        let has_key = &|key: &Key| user.keys.iter().any(|own| own.access_key == key.access_key);
+        let plan = move |view: Arc<View>| async move {
+            let mut batch = self.audit.clone();
+            let mut replaces = false;
+            for other in view.users().await?.iter() {
+                let refusal =
+                    |why| Error::from(MdsError::Refused(format!("this cluster's user `{}` {why}", other.name)));
+                if other.id != user.id && other.name != user.name {
+                    if other.keys.iter().any(has_key) || (user.email.is_some() && other.email == user.email) {
+                        return Err(refusal("has the same access key or email address"));
+                    }
+                    continue;
+                }
+                if other.id != user.id {
+                    if view.buckets().await?.iter().any(|bucket| bucket.owner == other.id) {
+                        return Err(refusal("has another id, and owns a bucket"));
+                    }
+                    batch = batch.delete(format!("{USERS}{}", other.id));
+                }
+                for key in other.keys.iter().filter(|key| !has_key(key)) {
+                    batch = batch.delete(format!("{KEYS}{}", key.access_key));
+                }
+                replaces |= other != user;
+            }
+            Ok((save(batch, user), replaces))
+        };
+        self.change(plan).await
+    }
+
     /// Disables or enables a user, or changes the user's limits.
     pub async fn update_user(&self, name: &str, disabled: Option<bool>, quota: QuotaChange) -> Result<(), Error> {
         let plan = move |view: Arc<View>| async move {

@@ -110,7 +110,8 @@ pub struct Quota {
 }
 
 impl Quota {
-    fn admits(self, used: Usage, more: Usage) -> bool {
+    /// Whether it leaves room for `more`.
+    pub fn admits(self, used: Usage, more: Usage) -> bool {
         self.bytes.is_none_or(|limit| used.bytes + more.bytes <= limit)
             && self.objects.is_none_or(|limit| more.objects == 0 || used.objects + more.objects <= limit)
     }
@@ -579,6 +580,20 @@ impl Catalog {
             *sum = [*sum, stored.value].into_iter().sum();
         }
         Ok(all)
+    }
+
+    /// How much the quotas of a bucket and of its owner still admit.
+    pub async fn headroom(&self, bucket: &Bucket) -> Result<Quota, Error> {
+        let view = self.refresh().await?;
+        let user_quota = view.user(&bucket.owner).await?.map(|user| user.quota).unwrap_or_default();
+        let usage = self.usage().await?;
+        let usage_of = |bucket: &Bucket| usage.get(&bucket.id).copied().unwrap_or_default();
+        let user_usage = view.buckets().await?.iter().filter(|other| other.owner == bucket.owner).map(usage_of).sum();
+        let limits = [(bucket.quota, usage_of(bucket)), (user_quota, user_usage)];
+        Ok(Quota {
+            bytes: limits.iter().filter_map(|(quota, used)| Some(quota.bytes?.saturating_sub(used.bytes))).min(),
+            objects: limits.iter().filter_map(|(quota, used)| Some(quota.objects?.saturating_sub(used.objects))).min(),
+        })
     }
 
     /// Whether the quotas of a bucket and of its owner leave room for `more`.

@@ -6,7 +6,8 @@ use crate::listing::{After, Entry, Kind, Listing};
 use crate::model::Which;
 use crate::{Error, Objects};
 use cairn_admin::keys::{EncryptionKey, WrappedKey, are_buckets_known, buckets_of};
-use cairn_records::keys::BUCKET_USE_AGE_MAX;
+use cairn_export::keys::S3_KEY;
+use cairn_records::keys::{BUCKET_USE_AGE_MAX, Reference};
 
 /// The master key for `aws:kms` without a key id.
 pub const DEFAULT_KEY: &str = "default";
@@ -31,6 +32,11 @@ fn defaults_to(bucket: &Bucket, name: &str, id: &str) -> bool {
 }
 
 impl Catalog {
+    /// The id of the master key that encrypts all volumes of the store.
+    pub async fn store_key(&self) -> Result<Option<String>, cairn_service::Error> {
+        Ok(self.handle().store().get::<Reference>(S3_KEY).await?.map(|stored| stored.value.0.id))
+    }
+
     /// Adds to the `used_by` of each key the buckets that have it as their default, or have encrypted objects with it.
     pub async fn add_key_users(&self, keys: &mut [EncryptionKey]) -> Result<(), cairn_service::Error> {
         let buckets = self.refresh().await?.buckets().await?;

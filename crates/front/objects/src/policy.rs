@@ -1,6 +1,10 @@
 //! Policies of buckets and of access keys. A policy with anything that is not evaluated here is refused, so no `Deny`
 //! is ever skipped.
 
+mod rename;
+
+pub use rename::{Rename, Renamed};
+
 use crate::catalog::User;
 use cairn_types::Network;
 use serde::Deserialize;
@@ -417,6 +421,21 @@ impl Policy {
             }
         }
         Ok(())
+    }
+
+    /// The ids that a `Deny` names, and that none of `users` has.
+    pub fn unknown_denied(&self, users: &[User]) -> Vec<&str> {
+        let mut ids = Vec::new();
+        for statement in self.0.iter().filter(|statement| statement.effect == Effect::Deny) {
+            if let Some(Principal::Users(names)) = &statement.principal {
+                ids.extend(names.iter().map(|name| user_id(name)));
+            }
+            for (_, _, values) in statement.conditions().filter(|(_, key, _)| key.eq_ignore_ascii_case("aws:userid")) {
+                ids.extend(values.iter().filter_map(Value::as_str));
+            }
+        }
+        ids.retain(|id| !id.contains(['*', '?', '$']) && users.iter().all(|user| user.id != *id));
+        ids
     }
 
     /// `Deny` if any statement denies, else `Allow` if any allows.

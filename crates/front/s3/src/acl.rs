@@ -8,7 +8,7 @@ use cairn_objects::model::{Grant, Grantee, Permission};
 use s3s::dto;
 
 const GRANTS_MAX: usize = 100;
-const PRIVATE: &[Grant] = &[Grant { grantee: Grantee::BucketOwner, permission: Permission::FullControl }];
+pub const PRIVATE: &[Grant] = &[Grant { grantee: Grantee::BucketOwner, permission: Permission::FullControl }];
 const GROUPS: [(Grantee, &str); 3] = [
     (Grantee::Everyone, "http://acs.amazonaws.com/groups/global/AllUsers"),
     (Grantee::Authenticated, "http://acs.amazonaws.com/groups/global/AuthenticatedUsers"),

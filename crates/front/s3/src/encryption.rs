@@ -3,7 +3,7 @@
 use crate::call::Call;
 use crate::documents;
 use crate::error::{Failure, Result};
-use cairn_objects::catalog::Bucket;
+use cairn_objects::catalog::{Bucket, Catalog};
 use cairn_objects::encryption::{Cipher, Envelope, KeySource};
 use cairn_objects::key_users::{DEFAULT_KEY, key_name};
 use cairn_objects::model::{Attributes, Object};
@@ -41,12 +41,12 @@ fn customer_key(call: &Call, names: CustomerHeaders) -> Result<Option<MasterKey>
 }
 
 /// A key id is the name or id of a master key, alone or at the end of an ARN or alias.
-async fn source_of(call: &Call, bucket: &Bucket, algorithm: &str, key_id: Option<&str>) -> Result<KeySource> {
+async fn source_of(catalog: &Catalog, bucket: &Bucket, algorithm: &str, key_id: Option<&str>) -> Result<KeySource> {
     match (algorithm, key_id.filter(|id| !id.is_empty())) {
         ("AES256", None) => Ok(KeySource::Store),
         ("aws:kms", id) if id.is_none_or(|id| id.len() <= KEY_ID_SIZE_MAX) => {
             let shown = id.unwrap_or(DEFAULT_KEY);
-            let found = call.objects.catalog().use_key(key_name(shown), bucket.id).await?;
+            let found = catalog.use_key(key_name(shown), bucket.id).await?;
             let message = "the cluster has no key of this name; without a key id, the name is `default`";
             let missing = || Failure::custom(StatusCode::BAD_REQUEST, "KMS.NotFoundException", message);
             Ok(KeySource::Named(found.ok_or_else(missing)?, shown.to_owned()))
@@ -57,7 +57,7 @@ async fn source_of(call: &Call, bucket: &Bucket, algorithm: &str, key_id: Option
 
 /// The key that the default encryption of a bucket names.
 pub async fn default_source(
-    call: &Call,
+    catalog: &Catalog,
     bucket: &Bucket,
     configuration: &ServerSideEncryptionConfiguration,
 ) -> Result<KeySource> {
@@ -65,7 +65,7 @@ pub async fn default_source(
     let default = rule.and_then(|rule| rule.apply_server_side_encryption_by_default.as_ref());
     let ServerSideEncryptionByDefault { sse_algorithm, kms_master_key_id } =
         default.ok_or_else(|| fail!(MalformedXML, "the configuration has one rule with a default encryption"))?;
-    source_of(call, bucket, sse_algorithm.as_str(), kms_master_key_id.as_deref()).await
+    source_of(catalog, bucket, sse_algorithm.as_str(), kms_master_key_id.as_deref()).await
 }
 
 async fn key_of(call: &Call, source: &KeySource, customer: Option<MasterKey>) -> Result<MasterKey> {
@@ -100,8 +100,10 @@ pub async fn create(call: &mut Call, bucket: &Bucket, attributes: &mut Attribute
         (true, None, None, _) => KeySource::Customer,
         (true, ..) => return Err(fail!(InvalidArgument, "a customer key cannot be combined with {ALGORITHM}")),
         (false, None, None, None) => return Ok(None),
-        (false, None, None, Some(default)) => default_source(call, bucket, default).await?,
-        (false, algorithm, key_id, _) => source_of(call, bucket, algorithm.unwrap_or_default(), key_id).await?,
+        (false, None, None, Some(default)) => default_source(call.objects.catalog(), bucket, default).await?,
+        (false, algorithm, key_id, _) => {
+            source_of(call.objects.catalog(), bucket, algorithm.unwrap_or_default(), key_id).await?
+        }
     };
     call.require_finalized("server-side encryption").await?;
     let key = key_of(call, &source, customer).await?;

@@ -8,6 +8,7 @@
 mod error;
 
 mod acl;
+pub mod admission;
 mod attributes;
 mod call;
 mod controls;

@@ -252,9 +252,20 @@ impl Objects {
     /// `spare_key` stands in for one that the cluster lacks. It needs cluster level 5.
     pub async fn import(
         &self,
+        place: (&Bucket, &str),
+        version: Version,
+        spare_key: Option<&str>,
+    ) -> Result<Import, Error> {
+        self.import_with_default(place, version, spare_key, None).await
+    }
+
+    /// As [`Objects::import`]. `default_key` encrypts a version that has neither a named key nor a customer's.
+    pub async fn import_with_default(
+        &self,
         (bucket, key): (&Bucket, &str),
         mut version: Version,
         spare_key: Option<&str>,
+        default_key: Option<KeySource>,
     ) -> Result<Import, Error> {
         let source = match version.key_source()? {
             Some(KeySource::Named(id, name)) => match self.catalog().use_key(&id.to_string(), bucket.id).await? {
@@ -266,7 +277,8 @@ impl Objects {
                     Some(KeySource::Named(id, spare.to_owned()))
                 }
             },
-            other => other,
+            Some(KeySource::Customer) => Some(KeySource::Customer),
+            other => default_key.or(other),
         };
         let mut cipher = None;
         if let Some(source) = source

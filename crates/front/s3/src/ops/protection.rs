@@ -86,7 +86,7 @@ pub async fn put_bucket_encryption(
     let bucket = call.bucket(&input.bucket, "PutEncryptionConfiguration", None).await?;
     call.require_finalized("server-side encryption").await?;
     let configuration = input.server_side_encryption_configuration;
-    encryption::default_source(call, &bucket, &configuration).await?;
+    encryption::default_source(call.objects.catalog(), &bucket, &configuration).await?;
     update(call, &bucket, |it| documents::set(it, &configuration)).await.map(|()| Default::default())
 }
 

@@ -105,6 +105,9 @@ pub(crate) struct Checkpoint {
     pub result: Option<u64>,
     /// Objects that exist, and were not overwritten.
     pub spared: Losses,
+    /// What objects have lost to the rules of the receiving bucket.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub adjustments: BTreeSet<String>,
 }
 
 /// See the module.

@@ -76,7 +76,7 @@ impl Subject {
     async fn bucket(local: &Local, name: &str) -> Result<Self> {
         let bucket = buckets(local).refresh().await?.bucket(name).await?;
         let bucket = bucket.ok_or_else(|| Error::NotFound(format!("there is no bucket {name:?}")))?;
-        let key = id_of_key(local, key_users::default_key(&bucket)).await?;
+        let key = id_of_key(local, key_users::default_key(&bucket)).await?.or(buckets(local).store_key().await?);
         let series = Series { kind: SourceKind::Bucket, ..Series::own(local, bucket.id) };
         let is_encrypted = bucket.documents.contains_key("encryption");
         Ok(Self { series, name: format!("{BUCKET_PREFIX}{name}"), is_encrypted, key })

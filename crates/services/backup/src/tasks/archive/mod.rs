@@ -1,5 +1,6 @@
 //! The jobs for directories and buckets. They connect [`crate::archive`] with the cluster.
 
+mod bucket_quota;
 mod bucket_source;
 mod directory_source;
 mod file_writer;

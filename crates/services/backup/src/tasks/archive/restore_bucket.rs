@@ -1,6 +1,7 @@
 //! Restores the versions of a bucket into a new one, which gets its name and settings when it is complete. Or it adds
 //! the current objects of a backup to a bucket that exists.
 
+use super::bucket_quota::BucketQuota;
 use super::{buckets, key_name, open, outcome};
 use crate::access::of_store;
 use crate::archive::catalogue::Catalogue;
@@ -12,9 +13,12 @@ use crate::tasks::{Attempt, restore};
 use crate::{Error, Result};
 use cairn_admin::protection::Protection;
 use cairn_objects::Error::{Conflict, NoSuchKey, PreconditionFailed};
-use cairn_objects::catalog::{Bucket, Catalog};
-use cairn_objects::model::{Condition, Grant, Grantee, Which};
+use cairn_objects::catalog::{Bucket, Catalog, User};
+use cairn_objects::encryption::KeySource;
+use cairn_objects::model::{Attributes, Condition, Grant, Grantee, Which};
+use cairn_objects::policy::{Policy, Rename};
 use cairn_objects::{Import, Objects, key_users};
+use cairn_s3::admission::{self, AdmissionError};
 use futures::{StreamExt, TryStreamExt, stream};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -24,6 +28,8 @@ const TEMPORARY_PREFIX: &str = "restoring";
 const WRITES_MAX: usize = 16;
 /// The policy of a temporary bucket. Without the settings of the original, the grants of its objects would count.
 const CLOSED: &str = r#"{"Statement":{"Effect":"Deny","Principal":"*","Action":"*","Resource":"*"}}"#;
+/// Users that a remark names.
+const NAMED_MAX: usize = 5;
 static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -68,6 +74,39 @@ pub(crate) fn weaker_store(store: Protection, former: &VolumeSettings, name: &st
     Ok((!warnings.is_empty()).then(|| format!("{}; {advice}", warnings.join("; "))))
 }
 
+/// Says so if the S3 store of a backup was encrypted, and this one is not.
+pub(crate) async fn unencrypted_store(
+    catalog: &Catalog,
+    former: &VolumeSettings,
+    name: &str,
+) -> Result<Option<String>> {
+    let is_lost = former.encryption_key.is_some() && catalog.store_key().await?.is_none();
+    Ok(is_lost.then(|| format!("{name} came from an encrypted S3 store, and this store is not encrypted")))
+}
+
+/// Names each `Deny` that protected the original, and does not reach the restored bucket.
+fn lapsed_denials(restored: &Bucket, rename: Rename<'_>, users: &[User]) -> Vec<String> {
+    let some =
+        |names: &[&str]| format!("{} user(s), such as {}", names.len(), names[..names.len().min(NAMED_MAX)].join(", "));
+    let mut remarks = Vec::new();
+    if let Some(Ok(policy)) = restored.documents.get("policy").map(|text| Policy::parse(text)) {
+        let unknown = policy.unknown_denied(users);
+        if !unknown.is_empty() {
+            remarks.push(format!("a Deny of its policy names ids that this cluster lacks: {}", some(&unknown)));
+        }
+    }
+    let has_lapsed_key = |user: &&User| {
+        let mut policies = user.keys.iter().filter_map(|key| Policy::parse_for_key(key.policy.as_ref()?).ok());
+        policies.any(|policy| rename.escapes(&policy))
+    };
+    let names = Vec::from_iter(users.iter().filter(has_lapsed_key).map(|user| user.name.as_str()));
+    if !names.is_empty() {
+        let Rename { old, new } = rename;
+        remarks.push(format!("policies of access keys deny access to {old}, but not to {new}: {}", some(&names)));
+    }
+    remarks
+}
+
 /// Fits owners and grants to the users of this cluster.
 struct Users {
     known: BTreeSet<String>,
@@ -91,18 +130,25 @@ impl Users {
         }
     }
 
-    /// The settings of the new bucket, and whether lifecycle rules were disabled. They could expire versions at once.
-    fn settings(&self, mut bucket: Bucket, name: &str) -> (Bucket, bool) {
+    /// The settings of the new bucket, and remarks on how they differ. Lifecycle rules could expire versions at once.
+    fn settings(&self, mut bucket: Bucket, name: &str) -> Result<(Bucket, Vec<String>)> {
         const ENABLED: &str = "<Status>Enabled</Status>";
+        let mut remarks = Vec::new();
         self.adopt(&mut Grantee::BucketOwner, &mut bucket.grants);
-        let rules = bucket.documents.get_mut("lifecycle").filter(|rules| rules.contains(ENABLED));
-        let had_rules = rules.map(|rules| *rules = rules.replace(ENABLED, "<Status>Disabled</Status>")).is_some();
+        if let Some(rules) = bucket.documents.get_mut("lifecycle").filter(|rules| rules.contains(ENABLED)) {
+            *rules = rules.replace(ENABLED, "<Status>Disabled</Status>");
+            remarks.push("its lifecycle rules are disabled".to_owned());
+        }
         if let Some(policy) = bucket.documents.get_mut("policy") {
-            for end in ['"', '/'] {
-                *policy = policy.replace(&format!(":s3:::{}{end}", bucket.name), &format!(":s3:::{name}{end}"));
+            let renamed = Rename { old: &bucket.name, new: name }.apply(policy);
+            let renamed =
+                renamed.map_err(|why| Error::refused(format!("its policy cannot get another name: {why}")))?;
+            *policy = renamed.text;
+            if renamed.is_stricter {
+                remarks.push("its policy may allow less, because a variable stood for the old name".to_owned());
             }
         }
-        (Bucket { name: name.to_owned(), ..bucket }, had_rules)
+        Ok((Bucket { name: name.to_owned(), ..bucket }, remarks))
     }
 }
 
@@ -113,6 +159,7 @@ struct BucketWriter<'a> {
     bucket: &'a Bucket,
     users: &'a Users,
     spare_key: Option<String>,
+    quota: BucketQuota,
 }
 
 impl BucketWriter<'_> {
@@ -128,18 +175,25 @@ impl BucketWriter<'_> {
         self.reading.checkpoint.borrow_mut().spared.add(&format!("{key:?}"));
     }
 
+    /// Treats an object as an upload to the bucket with its present settings. Returns the default key.
+    async fn admit(&self, attributes: &mut Attributes) -> Result<Option<KeySource>> {
+        let catalog = self.objects.catalog();
+        let present = catalog.recent().await?.bucket(&self.bucket.name).await?;
+        let bucket = present.as_deref().filter(|present| present.id == self.bucket.id).unwrap_or(self.bucket);
+        let explain = |error| match error {
+            AdmissionError::Unavailable(why) => Error::Waiting(why),
+            AdmissionError::Refused(why) => Error::refused(format!("bucket {} takes no objects: {why}", bucket.name)),
+        };
+        let losses = admission::conform(bucket, attributes).map_err(explain)?;
+        self.reading.checkpoint.borrow_mut().adjustments.extend(losses.into_iter().map(str::to_owned));
+        admission::default_key(catalog, bucket).await.map_err(explain)
+    }
+
     /// None if there is nothing to write.
     async fn begin(&self, item: &Item) -> Result<Option<(String, Import)>> {
         let (key, mut version) = versions::decode(&item.key, &item.value)?;
         let attributes = &mut version.object.attributes;
         self.users.adopt(&mut attributes.owner, &mut attributes.grants);
-        if matches!(self.task.place, Place::Existing { .. }) {
-            version.object.sequence = 0;
-            // Nobody could lift them there.
-            if !self.bucket.documents.contains_key("object-lock") {
-                (attributes.retention, attributes.legal_hold) = (None, None);
-            }
-        }
         if self.spares_objects() {
             let present = match self.objects.get(self.bucket, &key, Which::Latest, false).await {
                 Err(NoSuchKey) => None,
@@ -152,7 +206,14 @@ impl BucketWriter<'_> {
                 return Ok(None);
             }
         }
-        let import = self.objects.import((self.bucket, key.as_str()), version, self.spare_key.as_deref()).await;
+        let mut default_key = None;
+        if matches!(self.task.place, Place::Existing { .. }) {
+            version.object.sequence = 0;
+            default_key = self.admit(&mut version.object.attributes).await?;
+        }
+        self.quota.charge(self.objects, self.bucket, &key, &version.object).await?;
+        let place = (self.bucket, key.as_str());
+        let import = self.objects.import_with_default(place, version, self.spare_key.as_deref(), default_key).await;
         let import = import.map_err(|error| self.failed(&key, error))?;
         Ok(Some((key, import)))
     }
@@ -241,8 +302,16 @@ pub(crate) async fn run(attempt: &Attempt, task: &Restore) -> Result<()> {
     let is_new = matches!(task.place, Place::New { .. });
     if reading.result().is_none() {
         let spare_key = key_name(local, &manifest).await?;
-        let writer =
-            BucketWriter { task, reading: &reading, objects: &objects, bucket: &bucket, users: &users, spare_key };
+        let quota = BucketQuota::read(&objects, &bucket).await?;
+        let writer = BucketWriter {
+            task,
+            reading: &reading,
+            objects: &objects,
+            bucket: &bucket,
+            users: &users,
+            spare_key,
+            quota,
+        };
         let mut selected = Versions::new(&catalogue, &task.selection, !is_new);
         Box::pin(reading.copy(&mut selected, &writer)).await?;
         if selected.count == 0 && !is_whole && reading.losses().is_none() {
@@ -250,23 +319,42 @@ pub(crate) async fn run(attempt: &Attempt, task: &Restore) -> Result<()> {
         }
         reading.complete(bucket.id).await?;
     }
+    let catalog = objects.catalog();
+    let mut remarks = Vec::from_iter(reading.checkpoint.borrow().adjustments.iter().cloned());
     if is_new {
-        let (settings, had_rules) = users.settings(original, &task.name);
-        if !objects.catalog().rename_bucket(&bucket, &settings).await? {
+        let (settings, changes) = users.settings(original.clone(), &task.name)?;
+        if !catalog.rename_bucket(&bucket, &settings).await? {
             let (name, other) = (&task.name, format!("restored-{}", attempt.job.id));
-            objects.catalog().rename_bucket(&bucket, &Bucket { name: other.clone(), ..settings }).await?;
+            catalog.rename_bucket(&bucket, &users.settings(original, &other)?.0).await?;
             return Err(Error::refused(format!("the name {name} was taken meanwhile; the bucket is named {other}")));
         }
-        attempt.remarks.borrow_mut().extend(had_rules.then(|| "its lifecycle rules are disabled".to_owned()));
+        remarks.extend(changes);
+        let rename = Rename { old: &original.name, new: &task.name };
+        remarks.extend(lapsed_denials(&settings, rename, &catalog.view().users().await?));
         if let Some(key) = key_users::default_key(&settings)
-            && objects.catalog().use_key(key, bucket.id).await?.is_none()
+            && catalog.use_key(key, bucket.id).await?.is_none()
         {
-            attempt.remarks.borrow_mut().push(format!("uploads fail until the cluster has its default key {key:?}"));
+            remarks.push(format!("uploads fail until the cluster has its default key {key:?}"));
         }
+    } else if original.name != bucket.name && original.documents.contains_key("policy") {
+        remarks.push(format!("the policy of bucket {} does not apply there", original.name));
     }
-    let weaker = weaker_store(objects.catalog().protection(local).await?, &manifest.settings, "the objects")?;
-    attempt.remarks.borrow_mut().extend(weaker);
-    outcome(attempt, &reading)
+    remarks.extend(weaker_store(catalog.protection(local).await?, &manifest.settings, "the objects")?);
+    remarks.extend(unencrypted_store(catalog, &manifest.settings, "the objects").await?);
+    conclude(attempt, &reading, &remarks)
+}
+
+/// A job shows only its first remarks, and none if it fails. These tell of lost protection, so all must be seen.
+fn conclude(attempt: &Attempt, reading: &Reading<'_>, remarks: &[String]) -> Result<()> {
+    if remarks.is_empty() {
+        return outcome(attempt, reading);
+    }
+    let remarks = remarks.join("; ");
+    attempt.remarks.borrow_mut().insert(0, remarks.clone());
+    outcome(attempt, reading).map_err(|error| match error {
+        Error::Damaged(why) => Error::Damaged(format!("{why}; {remarks}")),
+        other => Error::refused(format!("{other}; {remarks}")),
+    })
 }
 
 pub(crate) async fn abandon(attempt: &Attempt, task: &Restore) -> Result<()> {
@@ -328,10 +416,15 @@ mod tests {
     fn lifecycle_rules_come_back_disabled_and_the_policy_follows_the_name() {
         let documents = |status: &str, name: &str| {
             let policy = format!(r#"["arn:aws:s3:::{name}","arn:aws:s3:::{name}/*","arn:aws:s3:::old2"]"#);
+            let policy = CLOSED.replace(r#""Resource":"*""#, &format!(r#""Resource":{policy}"#));
+            let policy = policy.parse::<serde_json::Value>().unwrap().to_string();
             [("lifecycle".to_owned(), format!("<Status>{status}</Status>")), ("policy".to_owned(), policy)].into()
         };
         let original = Bucket { name: "old".to_owned(), documents: documents("Enabled", "old"), ..Bucket::default() };
         let expected = Bucket { name: "new".to_owned(), documents: documents("Disabled", "new"), ..Bucket::default() };
-        assert_eq!(users().settings(original, "new"), (expected, true));
+        assert_eq!(
+            users().settings(original, "new").unwrap(),
+            (expected, vec!["its lifecycle rules are disabled".to_owned()])
+        );
     }
 }

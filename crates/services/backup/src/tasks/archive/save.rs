@@ -188,6 +188,7 @@ impl Saving<'_> {
             settings.replicas = store.encoding.is_none().then(|| store.redundancy.to_string());
             settings.encoding = store.encoding.map(|it| it.to_string());
             settings.failure_domain = Some(store.domain.to_string());
+            settings.encryption_key = buckets(local).store_key().await?;
         }
         Ok(Manifest {
             version: series.kind.version(),
