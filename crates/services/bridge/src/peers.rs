@@ -203,8 +203,9 @@ impl Site {
         if self.store.get::<PeerState>(&key).await?.is_none_or(|old| old.value.error.is_some() != error.is_some()) {
             self.store.commit(batch.clone().put(key, &PeerState { error })).await?;
         }
-        if let Ok((_, Introduction { addresses, location, .. })) = probe {
-            let new = Peer { addresses, location, ..stored.value.clone() };
+        if let Ok((_, Introduction { cluster_id, addresses, location, .. })) = probe {
+            // A site that was recovered from its backups has its former key and a new id.
+            let new = Peer { cluster_id, addresses, location, ..stored.value.clone() };
             if new != stored.value {
                 self.store.commit(batch.put(&stored.key, &new)).await?;
             }

@@ -53,6 +53,16 @@ pub struct BackupTarget {
     /// Sends a backup of the metadata every hour.
     #[serde(default)]
     pub metadata: bool,
+    /// Whether it gets backups of the cluster's configuration. They need a key, and with one they are the default.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub configuration: Option<bool>,
+}
+
+impl BackupTarget {
+    /// True if the agents keep the cluster's configuration on it.
+    pub fn takes_configuration(&self) -> bool {
+        self.encryption_key.is_some() && self.configuration != Some(false)
+    }
 }
 
 impl Record for BackupTarget {}
