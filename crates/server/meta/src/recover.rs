@@ -16,9 +16,12 @@ mod files;
 pub(crate) mod freed;
 mod gone;
 mod layers;
+mod new_files;
 mod packs;
 mod plausible;
+mod replaced;
 mod report;
+mod snapshots;
 mod stripes;
 
 pub use layers::{FoundHeader, is_header_chunk};
@@ -44,6 +47,9 @@ use cairn_wire::mds::{ChunkCounts, CsStats, InodeKind, Location, MdsInfo, Replic
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::ops::Range;
+
+/// From this level on, the marker of a chain tells a file from a volume, and the index of the packs serves snapshots.
+pub(crate) const FILES_LEVEL: Level = Level(6);
 
 /// How far ids, epochs and indexes go beyond the highest one found: more than was handed out unseen.
 const CHUNK_MARGIN: u64 = 1 << 32;
@@ -150,6 +156,8 @@ fn make(
         read: BTreeSet::new(),
         inodes: BTreeMap::new(),
         gone: BTreeMap::new(),
+        vanished: gone::Vanished::default(),
+        cuts: BTreeMap::new(),
         grown: BTreeMap::new(),
         version,
         past,
@@ -211,6 +219,9 @@ struct Recovery<'a> {
     inodes: BTreeMap<InodeId, Inode>,
     /// Chunks of the old state that nobody has, by volume.
     gone: BTreeMap<VolumeId, u64>,
+    vanished: gone::Vanished,
+    /// See [`Self::first_cuts`].
+    cuts: BTreeMap<InodeId, LayerId>,
     /// Volumes with data beyond their end, with the size they had.
     grown: BTreeMap<VolumeId, u64>,
     /// The version with which all chunks go on.
@@ -225,7 +236,7 @@ struct Recovery<'a> {
     heads: BTreeMap<VolumeId, LayerId>,
     stripes: stripes::Stripes,
     /// The directory for what has no name, once it is made.
-    directory: Option<InodeId>,
+    directory: Option<(InodeId, String)>,
     /// Volumes of which a chunk server has data.
     with_data: BTreeSet<VolumeId>,
 }
@@ -435,6 +446,7 @@ impl Recovery<'_> {
         self.leave_out_freed(&old, &mut places);
         self.follow_chunk_sizes(&mut old, &places);
         self.make_unknown_packs(&places);
+        self.drop_forged_headers(&mut places);
         self.admit_headers(&places);
         self.make_nameless_volumes(&places);
         self.drop_odd_copies(&mut places);
@@ -445,6 +457,7 @@ impl Recovery<'_> {
                 self.place_chunk((*volume, *index), claims, old.get(&(*volume, *index)), wanted);
             }
         }
+        self.note_emptied_files();
         self.gather_groups(&places);
         let mut epochs: BTreeMap<VolumeId, Epoch> = BTreeMap::new();
         for (listing, _) in given {
@@ -498,7 +511,6 @@ impl Recovery<'_> {
                 volumes.entry(*volume).or_default().push((index, claims));
             }
         }
-        let mut directory: Option<(InodeId, String)> = None;
         for (volume, chunks) in volumes {
             let copies = || chunks.iter().flat_map(|(_, claims)| claims.values().flatten());
             let sizes = chunks.iter().flat_map(|(_, claims)| claims.iter());
@@ -533,12 +545,7 @@ impl Recovery<'_> {
             inode.allocated = chunks.iter().map(|(_, claims)| mapped(claims) * BLOCK_SIZE_U64).sum();
             let name = match kind {
                 InodeKind::Volume => self.name_volume(volume, &mut inode),
-                _ => {
-                    let place = directory.take().unwrap_or_else(|| self.make_directory());
-                    let name = self.name_file(&place, volume);
-                    directory = Some(place);
-                    name
-                }
+                _ => self.name_file(volume),
             };
             self.inodes.insert(InodeId(volume.0), inode);
             self.report.nameless.push(RecoveredVolume {
@@ -579,12 +586,12 @@ impl Recovery<'_> {
         root.size += 1;
         root.nlink += 1;
         self.meta.tx.put_inode(InodeId::ROOT, &root);
-        self.directory = Some(id);
+        self.directory = Some((id, name.clone()));
         (id, name)
     }
 
-    fn name_file(&mut self, directory: &(InodeId, String), volume: VolumeId) -> String {
-        let (id, path) = directory;
+    fn name_file(&mut self, volume: VolumeId) -> String {
+        let (id, path) = &self.directory.clone().unwrap_or_else(|| self.make_directory());
         let name = format!("volume-{}", volume.0);
         let added = self.meta.namespace().add_entry(*id, name.as_bytes(), InodeId(volume.0), InodeKind::File);
         added.expect("each volume has its own name in a new directory");
@@ -758,6 +765,8 @@ impl Recovery<'_> {
     /// Writes back what has content and frees what nobody can reach any more.
     fn finish(&mut self) {
         self.keep_unseen();
+        let without_content = self.files_without_content();
+        self.excuse_files_of_snapshots(&without_content);
         self.tell_gone();
         self.tell_of_lost_packs();
         for volume in &mut self.report.nameless {
@@ -766,6 +775,9 @@ impl Recovery<'_> {
             if volume.block_volume && !self.heads.contains_key(&volume.volume) {
                 // A block volume ends where its last chunk ends: nobody can say that it was shorter.
                 inode.size = inode.size.next_multiple_of(inode.policy.chunk_size()).max(inode.policy.chunk_size());
+            }
+            if !volume.block_volume && self.heads.contains_key(&volume.volume) {
+                inode.allocated = inode.size;
             }
             (volume.size, volume.chunks) = (inode.size, inode.chunks);
         }
@@ -785,6 +797,7 @@ impl Recovery<'_> {
             }
         }
         self.finish_layers();
+        self.fail_in_snapshots(&without_content);
         self.finish_packs();
         crate::directory_quotas::settle(&mut self.meta.tx);
         self.report.inexact_snapshots = crate::directory_snapshots::mark_inexact(&mut self.meta.tx);

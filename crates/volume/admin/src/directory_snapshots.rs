@@ -29,6 +29,8 @@ use utoipa::ToSchema;
 
 /// Roots or snapshots that are asked about at once.
 const QUESTIONS_MAX: usize = 8;
+/// A pack may be on a server that a recovery was not given, and is then never indexed.
+const INDEX_WAIT_MAX: std::time::Duration = std::time::Duration::from_secs(60);
 
 /// A snapshot of a directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
@@ -90,6 +92,8 @@ pub struct SnapshotFile {
 /// Takes a snapshot. The first one of a directory waits until its files are counted.
 pub async fn create(local: &Local, path: &str, name: &str) -> Result<DirectorySnapshot> {
     let (inode, path) = directory(local, path).await?;
+    // After a recovery, small files lack their content until their packs are indexed. The job reports what fails.
+    local.cluster.within(INDEX_WAIT_MAX, Box::pin(cairn_export::packs::index_packs(&local.cluster))).await;
     match local.cluster.snapshot_directory(inode, path.as_bytes(), name).await {
         Err(Mds(MdsError::Exists(_))) => Err(Error::Exists(format!("{path:?} has a snapshot {name:?} already"))),
         taken => Ok(DirectorySnapshot::new(&path, taken?)),

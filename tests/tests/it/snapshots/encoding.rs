@@ -261,7 +261,7 @@ fn sealed_layers_are_recovered_after_all_metadata_and_a_server_are_lost() {
     let (id, dir) = (json(&cluster, "volume info saved")["id"].to_string(), cluster.dir().display().to_string());
     let state: Value = std::fs::read_to_string(format!("{dir}/quickstart.json")).expect("read").parse().expect("JSON");
     let lost = format!(" --removed {}", server_id(&cluster, "cs4"));
-    for (options, count) in [(format!(" --from-backup {backup} --accept-gone"), 4), (lost, 3)] {
+    for (options, count) in [(format!(" --from-backup {backup}"), 4), (lost, 3)] {
         cluster.kill_everything();
         (1..=3).for_each(|number| drop(std::fs::remove_dir_all(format!("{dir}/mds{number}"))));
         let servers: Vec<String> = (1..=count).map(|number| format!("{dir}/cs{number}")).collect();

@@ -13,7 +13,7 @@ use crate::storage::record::Inode;
 use crate::storage::versioned::{DataRole, VolumeExtras};
 use crate::tx::Tx;
 use cairn_stdx::planted;
-use cairn_types::{ClientId, InodeId, VolumeId};
+use cairn_types::{ClientId, InodeId, LayerId, VolumeId};
 use cairn_wire::mds::directory_snapshots::DirectorySnapshotReply as Reply;
 use cairn_wire::mds::encryption::KEY_TAG;
 use cairn_wire::mds::file_layers::CloneBasis;
@@ -25,7 +25,8 @@ pub(super) fn borrow_key(file: InodeId, copy: InodeId) -> [u8; 17] {
     keys::two(keys::BORROWED, file.0, copy.0)
 }
 
-fn borrowers<K: Kv>(tx: &Tx<K>, file: InodeId, limit: usize) -> Vec<InodeId> {
+/// The saved inodes that read the chunks of this file.
+pub(crate) fn borrowers<K: Kv>(tx: &Tx<K>, file: InodeId, limit: usize) -> Vec<InodeId> {
     if !tx.snapshots.is_in_use() {
         return Vec::new();
     }
@@ -103,17 +104,28 @@ pub(super) fn preserve<K: Kv>(
     let basis = cut.filter(|(witness, _)| copies.contains(witness)).map(|(_, basis)| basis);
     let content = basis.and_then(|basis| clone::content_of(namespace.tx, &namespace.sessions, volume, &inode, basis));
     let Some(content) = content else { return reply(Reply::NeedsCut(newest)) };
-    let encoding = layers::extras(namespace.tx, volume).encoding;
-    for copy in copies {
-        namespace.tx.delete(&borrow_key(file, copy));
-        let mut saved = namespace.tx.inode(copy).expect("a borrower exists");
-        (saved.policy, saved.lease.remains) = (inode.policy, content.remains);
-        namespace.tx.put_inode(copy, &saved);
-        namespace.layers().change_extras(VolumeId::of_inode(copy), |extras| extras.encoding = encoding);
-        namespace.replace_content(file, copy, &saved, content.layer);
-    }
+    preserve_in(namespace, file, content.layer, content.remains);
     namespace.free_if_orphan(file, inode);
     Ok(MdsReply::Done)
+}
+
+/// Makes each borrower of a file a clone over a frozen layer. With `remains`, that may have data past their end.
+pub(crate) fn preserve_in<K: Kv>(
+    namespace: &mut NamespaceHandler<'_, K>,
+    file: InodeId,
+    layer: Option<LayerId>,
+    remains: bool,
+) {
+    let encoding = layers::extras(namespace.tx, VolumeId::of_inode(file)).encoding;
+    for copy in borrowers(namespace.tx, file, usize::MAX) {
+        let inode = namespace.tx.inode(file).expect("a borrowed file is not freed");
+        namespace.tx.delete(&borrow_key(file, copy));
+        let mut saved = namespace.tx.inode(copy).expect("a borrower exists");
+        (saved.policy, saved.lease.remains) = (inode.policy, remains);
+        namespace.tx.put_inode(copy, &saved);
+        namespace.layers().change_extras(VolumeId::of_inode(copy), |extras| extras.encoding = encoding);
+        namespace.replace_content(file, copy, &saved, layer);
+    }
 }
 
 /// Frees a saved inode, and the file that only it has kept.

@@ -16,7 +16,9 @@ mod writers;
 
 pub(crate) use attempt::Attempt;
 pub(crate) use check::check;
-pub(crate) use content::{has_borrowers, note_pointer, refuse_unless_joined, set_attr_of_saved, stop_borrowing};
+pub(crate) use content::{
+    borrowers, has_borrowers, note_pointer, preserve_in, refuse_unless_joined, set_attr_of_saved, stop_borrowing,
+};
 pub(crate) use reading::query;
 pub(crate) use saved::{Saved, entered, left, note_row, original_of, save_inode};
 pub(crate) use writers::{forget_session, note_earlier_writers, note_writer};

@@ -71,7 +71,7 @@ impl<K: Kv> LayerHandler<'_, K> {
         for (volume, name) in wanted {
             let (layer, marker) = match layers::head(self.tx, volume) {
                 Some((id, head)) => (id, head.marker),
-                None => (LayerId(self.fresh_id()), marker_of(marker, volume)),
+                None => (LayerId(self.fresh_id()), files::tag_marker(self.tx, volume, marker_of(marker, volume))),
             };
             let next = self.create_data(files::layer_owner(self.tx, volume)?.policy);
             self.tx.put_row(&keys::one(keys::DATA_ROLE, next.0), &DataRole::NextHead(volume));

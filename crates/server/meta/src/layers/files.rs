@@ -25,7 +25,27 @@ use cairn_wire::mds::small_files::is_pack;
 use cairn_wire::mds::{InodeKind, LIST_MAX, MdsError, MdsReply};
 
 /// The capacity of a file is a multiple of this.
-const CAPACITY_STEP: u64 = 256 << 20;
+pub(crate) const CAPACITY_STEP: u64 = 256 << 20;
+/// What the marker of an unencrypted file has in these bytes, so that a recovery does not take it for a block volume.
+const FILE_TAG: [u8; 8] = *b"CAIRNFL\x01";
+const FILE_TAG_BYTES: std::ops::Range<usize> = 16..24;
+
+/// The marker for the first layer of a volume or a file.
+pub(super) fn tag_marker<K: Kv>(tx: &Tx<K>, owner: VolumeId, mut marker: Marker) -> Marker {
+    if tx.level() >= crate::recover::FILES_LEVEL && is_file(tx, InodeId(owner.0)) {
+        marker[FILE_TAG_BYTES].copy_from_slice(&FILE_TAG);
+    }
+    marker
+}
+
+/// True for a marker that only the chain of a file can have.
+pub(crate) fn is_file_marker<K: Kv>(tx: &Tx<K>, marker: &Marker) -> bool {
+    let Some(Encryption { key, salt }) = Encryption::of_marker(marker) else {
+        return marker[FILE_TAG_BYTES] == FILE_TAG;
+    };
+    // The salt of a block volume is random, and that of a file begins with the id of the cluster.
+    salt[..8] == namespace::storage::encryption_for(tx, VolumeId(0), key).salt[..8]
+}
 
 /// A capacity that covers `end` and leaves space to grow.
 pub(crate) fn capacity_for(end: u64) -> u64 {

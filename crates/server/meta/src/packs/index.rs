@@ -2,6 +2,7 @@
 
 use super::{change_sums, pack, pointer, put_pack, sums};
 use crate::command::Answer;
+use crate::directory_snapshots;
 use crate::handlers::PackHandler;
 use crate::layers::{self, files, lease, whole_blocks};
 use crate::namespace;
@@ -47,6 +48,10 @@ impl<K: Kv> PackHandler<'_, K> {
         if pointer(self.tx, file).is_some_and(|old| old.has_content_of(&record)) {
             return self.set_pointer(file, Some(record));
         }
+        let serves_snapshots = self.tx.level() >= crate::recover::FILES_LEVEL;
+        if serves_snapshots && directory_snapshots::original_of(self.tx, file).is_some() {
+            return self.adopt_in_snapshot(file, record);
+        }
         let recovered_ns = sums(self.tx).recovered_ns;
         // A file that was written after the recovery stays as it is, and what it lacked is kept beside it.
         if is_changed(self.tx, file, recovered_ns) {
@@ -64,8 +69,39 @@ impl<K: Kv> PackHandler<'_, K> {
             (inode.size, inode.allocated) = (record.len.into(), whole_blocks(record.len.into()));
             inode.set_mtime(record.stamp_ns.min(recovered_ns));
             self.tx.put_inode(file, &inode);
+            let borrowers = directory_snapshots::borrowers(self.tx, file, usize::MAX);
             self.set_pointer(file, Some(record));
+            if serves_snapshots && !borrowers.is_empty() {
+                // They share the record now, which may be of a later content.
+                for copy in borrowers {
+                    self.fit_to_record(copy, record);
+                }
+                self.namespace().free_if_orphan(file, inode);
+            }
         }
+    }
+
+    /// Only a compaction names a saved inode in a record, so that is its content whatever the stamp.
+    fn adopt_in_snapshot(&mut self, copy: InodeId, record: Pointer) {
+        let Some((_, original)) = directory_snapshots::original_of(self.tx, copy) else { return };
+        let is_plain = files::is_file(self.tx, copy) && layers::head(self.tx, VolumeId::of_inode(copy)).is_none();
+        if !is_plain || namespace::storage::key_of(self.tx, copy) != record.key {
+            return;
+        }
+        let was_borrowed = directory_snapshots::has_borrowers(self.tx, original);
+        directory_snapshots::stop_borrowing(self.tx, copy);
+        self.fit_to_record(copy, record);
+        self.set_pointer(copy, Some(record));
+        if was_borrowed && let Ok(inode) = self.tx.inode(original) {
+            self.namespace().free_if_orphan(original, inode);
+        }
+    }
+
+    fn fit_to_record(&mut self, copy: InodeId, record: Pointer) {
+        let mut saved = self.tx.inode(copy).expect("a snapshot keeps its saved inodes");
+        saved.size = record.len.into();
+        saved.allocated = whole_blocks(saved.size);
+        self.tx.put_inode(copy, &saved);
     }
 
     /// The file that stands for `file` among those without a name. A new one is empty, and has the class of the pack.

@@ -1,14 +1,13 @@
-//! Files with layers. Only the old state knows that a chain belongs to a file; without it, the chain becomes a block
-//! volume. Rules: `docs/design/file-layers.md`, "Recovery".
+//! Files with layers: their headers and sizes. Rules: `docs/design/file-layers.md`, "Recovery".
 
-use super::{EPOCH_MARGIN, Problem, Recovery};
+use super::{Claims, EPOCH_MARGIN, Place, Problem, Recovery};
 use crate::layers::{self, capacity_for, whole_blocks};
 use crate::storage::versioned::Layer;
 use crate::stripes;
 use cairn_types::{InodeId, LayerId, VolumeId};
 use cairn_wire::mds::InodeKind;
 use cairn_wire::mds::encryption::Encryption;
-use cairn_wire::mds::layers::LayerState;
+use cairn_wire::mds::layers::{LAYER_HEADER_OFFSET, LayerState};
 use std::collections::{BTreeMap, BTreeSet};
 
 impl Recovery<'_> {
@@ -18,7 +17,7 @@ impl Recovery<'_> {
 
     /// Drops the headers that may be a user's data. One in a file counts only if the old state has a layer there, or if
     /// a data volume has its marker, which users cannot learn.
-    pub(super) fn drop_forged_headers(&mut self) {
+    pub(super) fn drop_forged_headers(&mut self, places: &mut BTreeMap<Place, Claims<'_>>) {
         let mut headers = std::mem::take(&mut self.headers);
         let is_volume = |id: VolumeId| self.inodes.get(&InodeId(id.0)).is_none_or(|it| it.kind == InodeKind::Volume);
         let markers: BTreeSet<_> =
@@ -26,6 +25,13 @@ impl Recovery<'_> {
         headers.retain(|data, header| {
             let is_secret = markers.contains(&header.marker) && Encryption::of_marker(&header.marker).is_none();
             let is_root = self.is_file(*data) && (layers::role(&self.meta.tx, *data).is_some() || is_secret);
+            if self.is_file(*data) && !is_root && header.parent.is_none() {
+                // A cut may have left it. As data it would make the file 64 PiB long.
+                let file = &self.inodes[&InodeId(data.0)];
+                if file.size <= LAYER_HEADER_OFFSET && header.marker.ends_with(&data.0.to_le_bytes()) {
+                    places.remove(&(*data, LAYER_HEADER_OFFSET >> file.policy.chunk_shift));
+                }
+            }
             (is_volume(*data) || is_root) && (is_volume(header.volume) || self.is_file(header.volume))
         });
         self.headers = headers;
@@ -55,7 +61,7 @@ impl Recovery<'_> {
             _ => self.inodes.get(&InodeId(layer.data.0)).map_or(0, |data| data.size),
         });
         let now = ends.max().filter(|end| *end > whole_blocks(before) || before == 0).unwrap_or(before);
-        if now > before {
+        if now > before && layers::files::layer_owner(&self.meta.tx, file).is_ok() {
             self.report.problems.push(Problem::Grown { volume: file, before, now });
         }
         self.inodes.get_mut(&InodeId(file.0)).expect("it is a file").size = now;

@@ -7,25 +7,39 @@ use crate::layers;
 use crate::state::decode_record;
 use crate::storage::keys;
 use crate::storage::record::{Chunk, Dentry};
-use crate::storage::versioned::Layer;
-use cairn_types::{InodeId, LayerId, VolumeId};
+use crate::storage::versioned::DataRole;
+use cairn_types::{InodeId, VolumeId};
 use cairn_wire::mds::InodeKind;
-use cairn_wire::mds::layers::LAYER_HEADER_OFFSET;
+use cairn_wire::mds::layers::{LAYER_HEADER_OFFSET, LayerState};
 use cairn_wire::mds::small_files::is_pack;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Directory and name of an inode.
 type Names = BTreeMap<InodeId, (InodeId, Vec<u8>)>;
 
+/// The volumes that have lost chunks, including chunks that no server had reported yet.
+#[derive(Default)]
+pub(super) struct Vanished {
+    pub data: BTreeSet<VolumeId>,
+    pub headers: BTreeSet<VolumeId>,
+}
+
 impl Recovery<'_> {
     pub(super) fn note_gone(&mut self, (volume, index): Place, chunk: &Chunk) {
         self.past.add_unseen(chunk.id);
+        let inode = self.inodes.get(&InodeId(volume.0));
+        let is_header = inode.is_some_and(|inode| index == LAYER_HEADER_OFFSET >> inode.policy.chunk_shift);
+        if is_header {
+            self.vanished.headers.insert(volume);
+        } else {
+            self.vanished.data.insert(volume);
+        }
         // No server may have reported it yet, but a file points only to what is durable.
-        if !chunk.used && !is_pack(volume) {
+        let was_written = chunk.used || is_pack(volume) || (is_header && self.had_header(volume));
+        if !was_written {
             return;
         }
         self.report.problems.push(Problem::GoneSinceBackup { volume, index, chunk: chunk.id });
-        let inode = self.inodes.get(&InodeId(volume.0));
         // Chunks are made ahead of writes: behind the end there was nothing to lose.
         let is_inside = inode.is_some_and(|inode| index.saturating_mul(inode.policy.chunk_size()) < inode.size);
         if is_inside || layers::role(&self.meta.tx, volume).is_some() {
@@ -33,37 +47,29 @@ impl Recovery<'_> {
         }
     }
 
-    /// A file loses its header chunk when a merge makes it plain again. That is no loss, unless a layer above it had
-    /// data that no merge can have copied: the header is then the only sign that they are missing.
-    pub(super) fn excuse_merged_headers(&mut self, old: &BTreeMap<LayerId, Layer>) {
-        let header_of = |problem: &Problem| {
-            let Problem::GoneSinceBackup { volume, index, .. } = *problem else { return None };
-            let offset = index.saturating_mul(self.inodes.get(&InodeId(volume.0))?.policy.chunk_size());
-            (offset == LAYER_HEADER_OFFSET).then_some(volume)
-        };
-        let headless: BTreeSet<VolumeId> = self.report.problems.iter().filter_map(header_of).collect();
-        let had_data = |data: VolumeId| {
-            self.chunks_of(data) > 0 || self.gone.get(&data).is_some_and(|it| *it > u64::from(headless.contains(&data)))
-        };
-        let written = old.values().filter(|it| it.data != it.volume && had_data(it.data)).map(|it| it.volume);
-        let written: BTreeSet<VolumeId> = written.chain(self.headers.values().map(|it| it.volume)).collect();
-        let is_merged = |file: &VolumeId| {
-            let is_plain = self.is_file(*file) && layers::extras(&self.meta.tx, *file).head.is_none();
-            let has_all_data = self.gone.get(file) == Some(&1) && (!written.contains(file) || self.was_reopened(*file));
-            is_plain && !self.heads.contains_key(file) && has_all_data && self.is_fully_seen(*file)
-        };
-        let merged: BTreeSet<VolumeId> =
-            old.values().map(|it| it.data).filter(|it| headless.contains(it)).filter(is_merged).collect();
-        let layers = old.values().filter(|it| merged.contains(&it.volume)).map(|it| it.data);
-        let freed: BTreeSet<VolumeId> = layers.chain(merged.iter().copied()).collect();
-        self.gone.retain(|volume, _| !merged.contains(volume));
-        self.report
-            .problems
-            .retain(|it| !matches!(it, Problem::GoneSinceBackup { volume, .. } if freed.contains(volume)));
+    /// False while the first holder of a layer may have been about to write its header. A cut writes both beforehand.
+    fn had_header(&self, data: VolumeId) -> bool {
+        let tx = &self.meta.tx;
+        let Some(DataRole::Layer(id)) = layers::role(tx, data) else { return false };
+        let Ok(layer) = layers::layer(tx, id) else { return false };
+        let parent = layer.parent.and_then(|parent| layers::layer(tx, parent).ok());
+        let is_cut = layer.state != LayerState::Head || parent.is_some_and(|parent| parent.volume == layer.volume);
+        is_cut || tx.inode(InodeId(data.0)).is_ok_and(|inode| !inode.lease.unclean)
+    }
+
+    /// A file that had data and has none is gone, whether or not a server had reported its chunks.
+    pub(super) fn note_emptied_files(&mut self) {
+        for &file in self.vanished.data.difference(&self.with_data) {
+            let had_data = self.inodes.get(&InodeId(file.0)).is_some_and(|inode| inode.size.min(inode.allocated) > 0);
+            let is_plain = self.is_file(file) && crate::packs::pointer(&self.meta.tx, InodeId(file.0)).is_none();
+            if had_data && is_plain && !self.is_of_layer(file) {
+                self.gone.entry(file).or_insert(1);
+            }
+        }
     }
 
     /// True when the chunk servers know a later writer of a data volume than the old state does.
-    fn was_reopened(&self, data: VolumeId) -> bool {
+    pub(super) fn was_reopened(&self, data: VolumeId) -> bool {
         let both = self.meta.tx.inode(InodeId(data.0)).ok().zip(self.inodes.get(&InodeId(data.0)));
         both.is_some_and(|(old, new)| new.lease.epoch.0 > old.lease.epoch.0 + EPOCH_MARGIN)
     }
@@ -102,7 +108,7 @@ impl Recovery<'_> {
         }
     }
 
-    fn shown_path(&self, names: &Names, file: InodeId) -> String {
+    pub(super) fn shown_path(&self, names: &Names, file: InodeId) -> String {
         match directory_snapshots::original_of(&self.meta.tx, file) {
             Some((root, original)) => format!("{original} in {}/.snapshots", path(names, root)),
             None if directory_snapshots::has_borrowers(&self.meta.tx, file) && !names.contains_key(&file) => {
@@ -113,7 +119,7 @@ impl Recovery<'_> {
     }
 
     /// The names of the wanted files and of all directories.
-    fn names(&self, is_wanted: impl Fn(InodeId) -> bool) -> Names {
+    pub(super) fn names(&self, is_wanted: impl Fn(InodeId) -> bool) -> Names {
         let mut names = Names::new();
         for (key, value) in self.scan(keys::DENTRY) {
             let entry: Dentry = decode_record(&value);

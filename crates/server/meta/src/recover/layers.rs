@@ -16,7 +16,7 @@ use cairn_wire::mds::InodeKind;
 use cairn_wire::mds::layers::{LAYER_HEADER_OFFSET, LAYERED_SIZE_MAX, LayerState, SnapshotLabel};
 use std::collections::{BTreeMap, BTreeSet};
 
-type Layers = BTreeMap<LayerId, Layer>;
+pub(super) type Layers = BTreeMap<LayerId, Layer>;
 
 /// A header block found in a chunk server's store.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
@@ -46,7 +46,6 @@ pub(super) fn newest_headers(found: &[FoundHeader]) -> BTreeMap<VolumeId, LayerH
 impl Recovery<'_> {
     /// Drops the headers that cannot be of a layer in use, and sets the next ids above the others.
     pub(super) fn admit_headers(&mut self, places: &BTreeMap<Place, Claims<'_>>) {
-        self.drop_forged_headers();
         // A volume whose root was moved to another data volume is never plain again, whatever is left in its own.
         let roots = self.headers.iter().filter(|(data, header)| header.parent.is_none() && **data != header.volume);
         // A discarded draft can have left its header on a server that was down.
@@ -86,7 +85,9 @@ impl Recovery<'_> {
         let old: Layers = self.scan(keys::LAYER).iter().map(decode).collect();
         let mut layers = self.layers_from_headers(listings, &old);
         let used: BTreeSet<VolumeId> = layers.values().map(|layer| layer.data).collect();
-        for (id, layer) in &old {
+        let plain = self.plain_again(&old, &layers);
+        self.borrow_changed_files(&old);
+        for (id, layer) in old.iter().filter(|(_, layer)| !plain.contains(&layer.volume)) {
             let is_intact = layer.state != LayerState::Receiving && !self.gone.contains_key(&layer.data);
             let is_needed = layers.values().any(|other| other.parent == Some(*id));
             // A merge has made the file plain again, and its head was never written or is not freed yet.
@@ -122,9 +123,13 @@ impl Recovery<'_> {
             let volume = VolumeId(keys::number(&key, 1));
             self.meta.layers().change_extras(volume, |extras| (extras.head, extras.cut) = (None, None));
         }
-        self.install(layers, &old);
-        self.excuse_merged_headers(&old);
+        self.install(layers, &old, &plain);
+        self.excuse_first_layers(&plain);
+        self.note_lost_heads(&old, &plain);
         self.find_incomplete(&old);
+        self.sort_missing_snapshots(&old);
+        self.excuse_unused_data();
+        self.cuts = self.first_cuts(&old);
         // A saved inode that has a head was preserved after the old state.
         for volume in self.heads.keys() {
             stop_borrowing(&mut self.meta.tx, InodeId(volume.0));
@@ -250,7 +255,9 @@ impl Recovery<'_> {
     }
 
     /// Makes the layers a tree with one head for each volume, and writes it.
-    fn install(&mut self, mut layers: Layers, old: &Layers) {
+    fn install(&mut self, mut layers: Layers, old: &Layers, plain: &BTreeSet<VolumeId>) {
+        let file_markers = self.file_markers(&layers, old);
+        self.name_new_files(&mut layers, &file_markers);
         let parents: BTreeSet<LayerId> = layers.values().filter_map(|layer| layer.parent).collect();
         let mut heads: BTreeMap<VolumeId, LayerId> = BTreeMap::new();
         let mut below_heads = BTreeSet::new();
@@ -266,7 +273,7 @@ impl Recovery<'_> {
             if is_head && *heads.entry(layer.volume).or_insert(*id) == *id {
                 layer.state = LayerState::Head;
                 below_heads.extend(layer.parent.map(|parent| (parent, layer.volume)));
-            } else if self.is_file(layer.volume) {
+            } else if self.is_layer_of_file(layer, &file_markers) {
                 // The layers of files have no names.
             } else if layer.snapshot.is_none() && (lost_name || !parents.contains(id)) && self.chunks_of(layer.data) > 0
             {
@@ -311,7 +318,7 @@ impl Recovery<'_> {
             }));
         }
         self.install_groups();
-        self.retire_volumes(old, &newest);
+        self.retire_volumes(old, &newest, plain);
         self.heads =
             newest.into_iter().map(|(volume, id)| (volume, heads.get(&volume).copied().unwrap_or(id))).collect();
     }
@@ -338,8 +345,9 @@ impl Recovery<'_> {
     }
 
     /// Frees the data volumes that hold no layer. A volume of the old state that has none left is reported as gone.
-    fn retire_volumes(&mut self, old: &Layers, alive: &BTreeMap<VolumeId, LayerId>) {
+    fn retire_volumes(&mut self, old: &Layers, alive: &BTreeMap<VolumeId, LayerId>, plain: &BTreeSet<VolumeId>) {
         let heads = old.values().filter(|layer| layer.state == LayerState::Head).map(|layer| layer.volume);
+        let heads = heads.filter(|volume| !plain.contains(volume));
         for volume in heads.chain(self.headers.keys().copied()).filter(|volume| !alive.contains_key(volume)) {
             let is_root = layers::role(&self.meta.tx, volume).is_some();
             let inode = self.inodes.get_mut(&InodeId(volume.0)).filter(|inode| !inode.is_hidden() && inode.nlink > 0);
@@ -350,15 +358,6 @@ impl Recovery<'_> {
                 self.meta.layers().change_extras(volume, |extras| *extras = Default::default());
                 self.meta.tx.globals.volumes -= 1;
                 inode.text.clear();
-            }
-        }
-        for (id, layer) in old.iter().filter(|(_, layer)| layer.snapshot.is_some()) {
-            if layers::layer(&self.meta.tx, *id).is_err() {
-                self.report.gone.push((
-                    layer.data,
-                    layers::layer_name(&self.meta.tx, layer),
-                    self.gone.remove(&layer.data).unwrap_or(0),
-                ));
             }
         }
         self.grown.retain(|volume, _| !alive.contains_key(volume) && !self.inodes[&InodeId(volume.0)].is_hidden());
@@ -377,6 +376,7 @@ impl Recovery<'_> {
                 self.meta.layers().new_head(volume, id);
             }
         }
+        self.preserve_cut_files();
         for file in heads.into_keys() {
             if let Ok(inode) = files::file_inode(&self.meta.tx, file) {
                 self.meta.namespace().free_if_orphan(InodeId(file.0), inode);

@@ -423,6 +423,10 @@ pub struct Report {
     /// were dropped since, or are lost with a server that nobody named: only the operator can tell. A file
     /// whose pack is gone has the number zero.
     pub gone: Vec<(VolumeId, String, u64)>,
+    /// Snapshots of the backup that were deleted and merged since, as `VOLUME@NAME`. They are no loss.
+    pub deleted_snapshots: Vec<String>,
+    /// Files that only snapshots of directories had, and whose data is on no server. Reading them fails.
+    pub gone_from_snapshots: Vec<String>,
     /// What to look at.
     pub problems: Vec<Problem>,
     /// Packs of small files. The first mount or agent finds the files in them that the backup lacks.
@@ -511,6 +515,15 @@ impl fmt::Display for Report {
             let count = self.unreadable_in_snapshots;
             writeln!(f, "{count} files in them cannot be opened, as happens when a snapshot was deleted since.")?;
         }
+        for name in &self.gone_from_snapshots {
+            writeln!(f, "  {}", escape(name))?;
+        }
+        if !self.deleted_snapshots.is_empty() {
+            writeln!(f, "Snapshots that were deleted since the backup:")?;
+        }
+        for name in &self.deleted_snapshots {
+            writeln!(f, "  {}", escape(name))?;
+        }
         if !self.gone.is_empty() {
             writeln!(
                 f,
@@ -519,7 +532,7 @@ impl fmt::Display for Report {
         }
         for (volume, name, chunks) in &self.gone {
             match chunks {
-                0 => writeln!(f, "  {volume:<9} {}: its pack is on no server, and reads fail", escape(name))?,
+                0 => writeln!(f, "  {volume:<9} {}: its pack or its layer is on no server", escape(name))?,
                 _ => writeln!(f, "  {volume:<9} {}: {chunks} chunks are on no server and read as zeros", escape(name))?,
             }
         }

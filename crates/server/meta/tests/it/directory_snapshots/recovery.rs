@@ -3,13 +3,14 @@
 use super::{SIZE, Site};
 use crate::recover::{copy, listing, options};
 use crate::support::{SECOND, World};
+use cairn_meta::MemKv;
 use cairn_meta::recover::{FoundCopy, FoundHeader, Listing, Problem, Report, recover_with_layers};
 use cairn_types::{
-    BLOCK_SIZE_U64, CHUNK_SIZE_DEFAULT, ChunkId, ChunkVersion, ClientId, CsId, Epoch, InodeId, VolumeId,
+    BLOCK_SIZE_U64, CHUNK_SIZE_DEFAULT, ChunkId, ChunkVersion, ClientId, CsId, Epoch, InodeId, Level, VolumeId,
 };
 use cairn_wire::layer_header::LayerHeader;
 use cairn_wire::mds::directory_snapshots::Source;
-use cairn_wire::mds::layers::{LAYER_HEADER_OFFSET, LayerRequest};
+use cairn_wire::mds::layers::{ChainOf, LAYER_HEADER_OFFSET, LayerRequest};
 use cairn_wire::mds::{ChunkReport, InodeKind, LeaseMode, MdsRequest};
 
 #[test]
@@ -39,12 +40,8 @@ fn a_removed_file_that_was_preserved_after_the_backup_stays_in_its_snapshot() {
         assert!(!report.problems.iter().any(|it| matches!(it, Problem::LayerLost { .. })), "{:?}", report.problems);
         site.world = World::resume(state, SECOND);
         site.world.meta.check();
-        let (source, reader) = match has_own_header {
-            true => (Source::Saved(saved), saved),
-            false => (Source::Live { holder: None }, file),
-        };
-        assert_eq!(site.node(snapshot, file).source, source);
-        assert_eq!(site.chain(VolumeId::of_inode(reader)).layers[1].data, volume);
+        assert_eq!(site.node(snapshot, file).source, Source::Saved(saved));
+        assert_eq!(site.chain(VolumeId::of_inode(saved)).layers[1].data, volume);
     }
 }
 
@@ -150,4 +147,123 @@ fn the_loss_of_another_file_does_not_bring_a_merged_head_back() {
 fn a_head_with_data_stays_while_a_missing_server_may_have_the_header_below_it() {
     let (report, is_plain) = Merged::with_unfreed_head().recover(2);
     assert!(!is_plain, "{:?}", report.problems);
+}
+
+const HEADER_INDEX: u64 = LAYER_HEADER_OFFSET / CHUNK_SIZE_DEFAULT;
+
+impl Site {
+    fn back_up(&self) -> MemKv {
+        self.world.meta.image_page(None, usize::MAX).into_iter().collect()
+    }
+
+    /// The headers of a file, that of its first layer first.
+    fn headers(&self, file: InodeId) -> Vec<FoundHeader> {
+        let chain = self.chain(VolumeId::of_inode(file));
+        let found = chain.layers.iter().rev().map(|layer| FoundHeader {
+            data: layer.data,
+            version: ChunkVersion(1),
+            header: Some(LayerHeader::of(layer, chain.marker.unwrap())),
+            stripe: None,
+        });
+        found.collect()
+    }
+
+    /// Recovers from servers that have only these headers, and the first chunk of a file.
+    fn recover(&mut self, backup: MemKv, file: Option<InodeId>, headers: &[FoundHeader]) -> Report {
+        let mut copies =
+            Vec::from_iter((1000..).zip(headers).map(|(id, found)| whole_copy(id, found.data, HEADER_INDEX)));
+        if let Some(volume) = file.map(VolumeId::of_inode) {
+            let end_block = Some((SIZE / BLOCK_SIZE_U64) as u32);
+            copies.push(FoundCopy { end_block, ..whole_copy(self.world.chunks(volume)[0].chunk.0, volume, 0) });
+        }
+        let listings = Vec::from_iter((1025..1028).map(|cs| Listing { copies: copies.clone(), ..listing(CsId(cs)) }));
+        let options = cairn_meta::recover::Options { all_block_volumes: false, ..options() };
+        let (state, report) = recover_with_layers(&options, &listings, headers, Some(backup)).unwrap();
+        self.world = World::resume(state, SECOND);
+        self.world.meta.check();
+        report
+    }
+}
+
+#[test]
+fn a_new_file_with_layers_is_known_by_its_shape_and_from_level_6_by_its_marker() {
+    for has_tag in [false, true] {
+        let mut site = Site::new();
+        if has_tag {
+            site.call(site.admin, MdsRequest::LevelRaise { level: Level(6) }).unwrap();
+        }
+        let backup = site.back_up();
+        let file = site.closed("a");
+        site.cut(file);
+        let mut headers = site.headers(file);
+        if has_tag {
+            // Its holder has stopped during the cut, so the shape is that of a block volume.
+            let first = headers[0].header.as_mut().unwrap();
+            first.size = first.span;
+            first.is_head = true;
+        }
+        let report = site.recover(backup, Some(file), &headers);
+        let found = Vec::from_iter(report.nameless.iter().map(|new| (new.name.clone(), new.size)));
+        assert_eq!(found, [(format!("/recovered/volume-{}", file.0), SIZE)]);
+        assert_eq!(site.world.attr(file).unwrap().kind, InodeKind::File);
+    }
+}
+
+#[test]
+fn a_snapshot_keeps_the_old_content_of_a_file_that_was_edited_after_the_backup() {
+    let mut site = Site::new();
+    let file = site.closed("a");
+    let snapshot = site.snapshot("s");
+    let backup = site.back_up();
+    site.preserved(file);
+    site.recover(backup, Some(file), &site.headers(file));
+    let Source::Saved(saved) = site.node(snapshot, file).source else { panic!("it reads the edited file") };
+    assert_eq!(site.chain(VolumeId::of_inode(saved)).layers[1].data, VolumeId::of_inode(file));
+}
+
+#[test]
+fn the_header_that_a_cut_has_left_in_a_file_is_not_its_data() {
+    let mut site = Site::new();
+    let file = site.closed("a");
+    let backup = site.back_up();
+    site.cut(file);
+    site.recover(backup, Some(file), &site.headers(file)[..1]);
+    assert_eq!(site.world.attr(file).unwrap().size, SIZE);
+}
+
+#[test]
+fn a_head_that_is_on_no_server_is_a_loss() {
+    let mut site = Site::new();
+    let file = site.closed("a");
+    site.cut(file);
+    let headers = site.headers(file);
+    let volume = headers[1].data;
+    let acquire = MdsRequest::Layer(LayerRequest::Acquire { data: volume, mode: LeaseMode::Exclusive });
+    let Ok(cairn_wire::mds::MdsReply::Lease(grant)) = site.call(site.admin, acquire) else { panic!("no lease") };
+    let indexes = vec![0, HEADER_INDEX];
+    site.call(site.admin, MdsRequest::ChunkAllocate { volume, epoch: grant.epoch, indexes }).unwrap();
+    let report = site.recover(site.back_up(), Some(file), &headers[..1]);
+    assert!(matches!(&report.gone[..], [(_, name, _)] if name == "/top/a"), "{report}");
+}
+
+#[test]
+fn a_file_without_content_fails_in_its_snapshot_and_is_a_loss_only_if_it_has_a_name() {
+    for is_removed in [false, true] {
+        let mut site = Site::new();
+        let file = site.closed("a");
+        let snapshot = site.snapshot("s");
+        if is_removed {
+            site.unlink("a");
+        }
+        let report = site.recover(site.back_up(), None, &[]);
+        assert_eq!([report.gone.is_empty(), !report.gone_from_snapshots.is_empty()], [is_removed; 2], "{report}");
+        let Source::Saved(saved) = site.node(snapshot, file).source else { panic!("it reads zeros") };
+        let open = MdsRequest::Layer(LayerRequest::Chain(ChainOf::Volume(VolumeId::of_inode(saved))));
+        assert!(site.world.meta.query(&open).unwrap_err().to_string().contains("is lost"));
+        site.admin = site.world.session();
+        site.send(site.admin, super::Request::Delete { snapshot }).unwrap();
+        site.world.settle();
+        site.world.meta.check();
+        assert_eq!(site.world.attr(saved), None);
+    }
 }
