@@ -19,6 +19,7 @@ use cairn_mirror::{DirtyMap, Log, Side, Standing, Watch};
 use cairn_peer::mirror::checksums;
 use cairn_peer::net::heartbeat;
 use cairn_service::{Batch, Subscription};
+use cairn_stdx::planted;
 use cairn_types::{Duration, Instant, VolumeId};
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -154,6 +155,19 @@ impl Site {
         Ok(())
     }
 
+    /// Discards what a secondary has beyond the end of its primary: the tail from before a shrink, or a growth that a
+    /// failover has passed over.
+    async fn shrink_secondary(&self, volume: VolumeId, size: u64) -> Result<()> {
+        let info = self.info(volume).await?;
+        if info.size > size && !planted!("secondary_keeps_its_tail") {
+            let open = volumes::open(&self.local, volume, false).await?;
+            if let Some(note) = volumes::shrink(&self.cluster, &info, open, size).await? {
+                tracing::warn!("{note}");
+            }
+        }
+        Ok(())
+    }
+
     /// Prepares a secondary for a link. Returns its volume and its own dirty regions.
     async fn open_secondary(&self, pair: &Pair, hello: Hello, disks: &Disks) -> Result<(Volume, DirtyMap)> {
         let (id, cutting) = (pair.volume(), disks.lock(pair.volume()).await);
@@ -172,6 +186,8 @@ impl Site {
         if hello.has_dirty || !dirty.is_empty() {
             self.preserve(&now, is_forced, (disks, &cutting)).await?;
         }
+        // After the snapshots, which keep what only this side had.
+        Box::pin(self.shrink_secondary(id, hello.size)).await?;
         Ok((volumes::open(&self.local, id, false).await?, dirty))
     }
 }

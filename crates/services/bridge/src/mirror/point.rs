@@ -29,7 +29,9 @@ impl Site {
         // The secondary of any release may be forced when its primary cannot write.
         let is_stalled = (now.side.is_primary() && now.may_lack_data) || self.is_stalled(pair).await?;
         let is_blocked = now.side.is_primary() && (now.side.is_recovered || log.standing == Standing::Leaving);
-        Ok(MirrorReply::Inspected { is_stalled, round: stands.then_some(log.round), last_test, is_blocked })
+        let has_followed = !now.side.is_primary() && now.content != super::records::Content::Partial;
+        let size = has_followed.then_some(self.info(pair.volume()).await?.size);
+        Ok(MirrorReply::Inspected { is_stalled, round: stands.then_some(log.round), last_test, is_blocked, size })
     }
 
     /// The standing round and the last test of the other side.

@@ -247,6 +247,7 @@ impl Primary {
 
     /// Waits until both sides durably have the same data. Returns false if that takes longer than `limit`.
     pub async fn settle(&self, limit: Duration) -> bool {
+        self.0.follow_size();
         self.0.apply(Mirror::settle);
         self.0.wait_until(limit, Mirror::is_settled).await
     }

@@ -111,6 +111,9 @@ pub enum MirrorReply {
         /// Of a primary: it serves nothing until the other side, the witness or an operator lets it.
         #[serde(default)]
         is_blocked: bool,
+        /// Of a secondary with a complete first copy: its size in bytes. None from release 0.4.
+        #[serde(default)]
+        size: Option<u64>,
     },
     /// The secondary has moved to this generation, in which its recovered primary goes on.
     Rejoined(u64),

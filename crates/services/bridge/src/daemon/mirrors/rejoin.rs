@@ -5,14 +5,17 @@ use super::Bridge;
 use crate::mirror::message::{Action, MirrorReply, MirrorRequest};
 use crate::mirror::records::{Pair, why_recovered_side_waits};
 use crate::net::message::{Reply, Request};
-use cairn_admin::{Error, Result};
+use cairn_admin::{Error, Result, volumes};
+use cairn_peer::mirror::message::PairRequests;
 use cairn_service::Batch;
+use cairn_stdx::planted;
 use cairn_types::VolumeId;
 
 impl Bridge {
     pub(super) async fn rejoin(&self, pair: &Pair) -> Result<()> {
         let (site, generation) = (&self.site, pair.side.generation);
         let changed = "the roles have changed since the backup of the metadata";
+        Box::pin(self.regain_size(pair)).await?;
         // The secondary keeps its round and its data, until an operator chooses a side.
         if !pair.may_rejoin() {
             site.adopt(pair, site.ask_other_side(pair, Action::Compare).await?, changed).await?;
@@ -32,6 +35,21 @@ impl Bridge {
             }
             _ => Err(Error::Invalid("the other cluster gave an unexpected answer".to_owned())),
         }
+    }
+
+    /// A mirrored volume never shrinks. So a larger secondary has a size that the backup did not know, and that the
+    /// guest may be using.
+    async fn regain_size(&self, pair: &Pair) -> Result<()> {
+        let site = &self.site;
+        let mut link = site.connect(&site.peer(&pair.peer).await?).await?;
+        let reply = link.call(&pair.request(Action::Inspect)).await?;
+        if let Reply::Mirror(MirrorReply::Inspected { size: Some(size), .. }) = reply
+            && site.info(pair.volume()).await?.size < size
+            && !planted!("recovered_primary_keeps_its_size")
+        {
+            volumes::grow(&site.cluster, pair.volume(), size).await?;
+        }
+        Ok(())
     }
 
     /// The secondary's part.
