@@ -11,6 +11,7 @@ mod moves;
 mod peers;
 mod policies;
 mod recovery;
+mod recovery_hold;
 mod succession;
 mod trash;
 

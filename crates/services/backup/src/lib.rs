@@ -29,6 +29,7 @@ mod presence;
 pub mod probes;
 pub mod protection;
 mod proxy;
+pub mod recovered;
 mod repository;
 pub mod requests;
 mod scheduler;

@@ -61,6 +61,12 @@ impl AgreedClock {
         self.expiry_ns().inspect_err(|hold| tracing::info!("{what} waits, because {hold}")).is_ok()
     }
 
+    /// True when a snapshot may go because a newer one has replaced it as the base of a transfer. That depends on no
+    /// date, so only the hold after a recovery forbids it.
+    pub fn allows_replacement(&self) -> bool {
+        !self.status.is_recovery_hold
+    }
+
     /// Those of the `expired` snapshots, oldest first, that a retention may delete now.
     ///
     /// A volume takes only so many snapshots. So while the clocks are in doubt, the oldest stay, which were there

@@ -7,6 +7,8 @@ use anyhow::{Context as _, Result, bail};
 use cairn_backup::metadata_file;
 use cairn_command::facts::{Facts, file_is_stdout};
 use cairn_mds::backup_file;
+use cairn_mds::disaster::TERM_MARGIN;
+use cairn_service::AgreedClock;
 use cairn_types::ClusterId;
 use clap::{Args, Subcommand};
 use std::fs::File;
@@ -53,6 +55,9 @@ fn back_up(context: &Context, args: &BackupArgs) -> Result<Report> {
         let retrying = |error: &cairn_wire::mds::MdsError| eprintln!("starting again: {error}");
         let made = metadata_file::write(&client, (cluster, &name), &created, retrying).await?;
         created.sync_all().context("sync the backup")?;
+        if !AgreedClock::read(&cairn_export::attach(&client)).await?.allows_replacement() {
+            keep_from_before_recovery(&file, &temporary)?;
+        }
         Ok(made)
     });
     let outcome = made.and_then(|made| {
@@ -83,10 +88,25 @@ fn target(file: &Path) -> Result<PathBuf> {
     }
 }
 
+fn header_of(file: &Path) -> Option<backup_file::BackupHeader> {
+    backup_file::read_header(&mut File::open(file).ok()?).ok()
+}
+
+/// The timer reuses its file names each day, and a recovery may have to be repeated from one of these backups.
+fn keep_from_before_recovery(file: &Path, replacement: &Path) -> Result<()> {
+    let Some((old, new)) = header_of(file).zip(header_of(replacement)) else { return Ok(()) };
+    if old.term / TERM_MARGIN != new.term / TERM_MARGIN {
+        let mut kept = file.as_os_str().to_owned();
+        kept.push(format!(".before-recovery-{}", old.index));
+        std::fs::rename(file, &kept).with_context(|| format!("rename {}", file.display()))?;
+        eprintln!("note: the backup from before the recovery is kept as {}", kept.display());
+    }
+    Ok(())
+}
+
 /// A cluster made anew under the name of a lost one must not replace the backups that bring that one back.
 fn refuse_other_cluster(file: &Path, cluster: ClusterId) -> Result<()> {
-    let older = File::open(file).ok().and_then(|mut older| backup_file::read_header(&mut older).ok());
-    match older {
+    match header_of(file) {
         Some(older) if older.cluster != cluster => bail!(
             "{} is a backup of another cluster that was also called {}, and may be its last one: move it elsewhere, \
              or delete it if that cluster is no longer needed",
@@ -113,6 +133,22 @@ mod tests {
         assert_eq!(target(&link).unwrap(), file);
         for other in [dir.as_path(), Path::new("/dev/null")] {
             assert!(target(other).unwrap_err().to_string().contains("is not a regular file"));
+        }
+    }
+
+    #[test]
+    fn only_a_backup_from_before_the_recovery_is_kept_beside_its_replacement() {
+        let scratch = tempfile::tempdir().unwrap();
+        let write = |name: &str, term: u64| {
+            let path = scratch.path().join(name);
+            let header = BackupHeader { cluster: ClusterId([3; 16]), name: "stor1".into(), index: 9, term, wall_ns: 7 };
+            BackupWriter::begin(File::create(&path).unwrap(), &header).unwrap().end().unwrap();
+            path
+        };
+        let replacement = write("new", TERM_MARGIN + 4);
+        for (term, is_kept) in [(TERM_MARGIN + 3, false), (5, true)] {
+            keep_from_before_recovery(&write("hourly", term), &replacement).unwrap();
+            assert_eq!(scratch.path().join("hourly.before-recovery-9").exists(), is_kept);
         }
     }
 

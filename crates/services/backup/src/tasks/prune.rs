@@ -50,10 +50,15 @@ pub(crate) async fn expire(
     rules: Rules<'_>,
 ) -> Result<()> {
     let Attempt { local, store, job: ours, .. } = attempt;
-    let expired = expired(repository, series, rules).await?;
+    let mut expired = expired(repository, series, rules).await?;
+    let clock = local.clock().await?;
+    if expired.is_empty() || !clock.allows_expiry("the retention of backups") {
+        return Ok(());
+    }
+    crate::recovered::spare(store, &mut expired, clock.present_ns()).await?;
     let in_use = backups_in_use(store, &ours.target).await?;
     let expired = Vec::from_iter(expired.into_iter().filter(|id| !in_use.contains_key(id)).take(EXPIRED_MAX));
-    if !expired.is_empty() && local.clock().await?.allows_expiry("the retention of backups") {
+    if !expired.is_empty() {
         backup_jobs::submit(store, vec![job(local, &ours.target, &ours.volume, expired)]).await?;
     }
     Ok(())

@@ -237,7 +237,7 @@ impl Saving<'_> {
     /// Deletes the snapshots that this one replaces as the base, and the backups that its policy no longer keeps.
     async fn tidy(&self) -> Result<()> {
         let Attempt { local, store, job, .. } = self.attempt;
-        if self.task.is_own_snapshot {
+        if self.task.is_own_snapshot && local.clock().await?.allows_replacement() {
             let needed = |job: &backup_jobs::BackupJob| match Task::of(job) {
                 Ok(Task::Save(task)) => Some(task.snapshot),
                 _ => None,

@@ -340,7 +340,13 @@ impl Bridge {
         let protected = Protected::read(&self.site.cluster, Some(tracked.id())).await?;
         let is_named =
             |it: &&cairn_wire::mds::layers::SnapshotInfo| names.contains(&it.label.name) && !protected.contains(it);
-        for snapshot in self.site.snapshots(tracked.id()).await?.iter().filter(is_named) {
+        let snapshots = self.site.snapshots(tracked.id()).await?;
+        let mut expired = Vec::from_iter(snapshots.iter().filter(is_named));
+        if tracked.is_replica_of(&peer.fingerprint) {
+            // The peer does not know of a hold here. It asks again in each round.
+            expired = self.site.local.clock().await?.deletable("the retention of recovery points", expired);
+        }
+        for snapshot in expired {
             // A volume that has failed over keeps the snapshots that its own cluster took.
             if is_all_theirs || is_point_of_any_pair(&snapshot.label.name) {
                 optional(self.site.cluster.delete_snapshot(snapshot.layer).await)?;

@@ -222,7 +222,8 @@ impl Saving<'_> {
         let needed = Vec::from_iter(backup_jobs::queued(store).await?.iter().filter_map(|it| needed(&it.value)));
         for snapshot in self.snapshots.iter().filter(|it| it.id < own.id) {
             let is_ours = backup_jobs::target_of_snapshot(&snapshot.name) == Some(job.target.as_str());
-            if is_ours && !needed.iter().any(|record| is_same(snapshot, record)) {
+            let is_replaced = is_ours && !needed.iter().any(|record| is_same(snapshot, record));
+            if is_replaced && local.clock().await?.allows_replacement() {
                 delete_snapshot(local, snapshot.id.0).await?;
             }
         }
