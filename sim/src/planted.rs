@@ -15,7 +15,10 @@ use crate::scenario::{
     SEEDS_OF, SEEDS_OLD_COPY, SEEDS_REPLACED_OF, SEEDS_SKEW, SEEDS_SKEW_OF, SEEDS_STALE, SEEDS_STRIPES,
     SEEDS_STRIPES_OF, SEEDS_STUCK, SEEDS_TAMPERED_OF, SEEDS_WRONG_LOG_OF, SEEDS_WRONG_OF,
 };
-use crate::sites::{Kind, SEEDS_BRIM_FROM, SEEDS_COUNTERS_FROM, SEEDS_NFS_FROM, SEEDS_SNAPSHOTS_FROM};
+use crate::sites::{
+    Kind, SEEDS_BRIM_FROM, SEEDS_COUNTERS_FROM, SEEDS_MIRROR_SIZES_FROM, SEEDS_NFS_FROM, SEEDS_RECOVERY_FROM,
+    SEEDS_SNAPSHOTS_FROM,
+};
 use cairn_stdx::planted;
 
 /// A planted bug that this world can reach.
@@ -285,6 +288,11 @@ pub const PLANTED: &[Planted] = &[
     among((SEEDS_SNAPSHOTS_FROM, 1), exactly(bug("write_skips_its_cut", Invariant::I13, 100))),
     among((SEEDS_SNAPSHOTS_FROM, 1), exactly(bug("snapshot_row_is_not_saved", Invariant::I13, 200))),
     among((SEEDS_SNAPSHOTS_FROM, 1), bug("pack_forgets_snapshot", Invariant::Assertion, 100)),
+    among((SEEDS_RECOVERY_FROM, 1), bug("recovered_snapshot_reads_holes", Invariant::I21, 60)),
+    among((SEEDS_RECOVERY_FROM, 1), bug("recovery_takes_files_for_volumes", Invariant::I21, 60)),
+    among((SEEDS_RECOVERY_FROM, 1), bug("recovery_misses_merges", Invariant::I21, 60)),
+    among((SEEDS_MIRROR_SIZES_FROM, 1), bug("secondary_keeps_its_tail", Invariant::I14, 60)),
+    among((SEEDS_MIRROR_SIZES_FROM, 1), bug("recovered_primary_keeps_its_size", Invariant::I14, 60)),
     among((SEEDS_NFS_FROM, 1), exactly(bug("nfs_grace_forgets_locks", Invariant::Locks, 100))),
     among((SEEDS_NFS_FROM, 1), exactly(bug("nfs_reclaim_unchecked", Invariant::Locks, 200))),
 ];

@@ -5,9 +5,11 @@ mod faults;
 mod ledger;
 mod log;
 mod machine;
+mod mirror_sizes;
 mod mounts;
 mod nfs;
 mod operator;
+mod recovery;
 mod servers;
 mod small_files;
 mod streams;
@@ -47,6 +49,10 @@ pub const SEEDS_BRIM_FROM: u64 = SEEDS_COUNTERS_FROM + (1 << 54);
 pub const SEEDS_SNAPSHOTS_FROM: u64 = SEEDS_BRIM_FROM + (1 << 53);
 /// From here on, NFS clients and mounts count under locks. Every fourth seed has no faults.
 pub const SEEDS_NFS_FROM: u64 = SEEDS_SNAPSHOTS_FROM + (1 << 52);
+/// From here on, the metadata is recovered from a backup that is older than snapshots, packs and merges.
+pub const SEEDS_RECOVERY_FROM: u64 = SEEDS_NFS_FROM + (1 << 51);
+/// From here on, a mirrored volume is shrunk and grown, and one side is recovered.
+pub const SEEDS_MIRROR_SIZES_FROM: u64 = SEEDS_RECOVERY_FROM + (1 << 50);
 /// The kinds of the seeds below those.
 pub const KINDS: [Kind; 6] = [Kind::Reopen, Kind::Multipath, Kind::Replication, Kind::Move, Kind::Mirror, Kind::Locks];
 
@@ -308,11 +314,7 @@ impl Sites {
         while !self.servers.iter_mut().all(|servers| servers.has_registered(&mut self.world)) {
             self.step();
         }
-        let configs: Vec<ClientConfig> = self.servers.iter().map(|servers| servers.client_config("checker")).collect();
-        let clients = self.check("connect", async move |_| {
-            Ok(futures::future::join_all(configs.iter().map(async |config| Site::new(&connect(config).await))).await)
-        })?;
-        self.clients.replace(clients);
+        self.connect_checker()?;
         for site in (0..2).filter(|_| self.servers.len() == 2).collect::<Vec<_>>() {
             self.add(("bridge", Some(site), Role::Service), operator::serve_bridge);
         }
@@ -328,6 +330,15 @@ impl Sites {
         }
         let witness = Registration { address, fingerprint, group: "sim".to_owned(), is_witness_enabled: true };
         self.check("the setup", async move |sites| operator::set_up(kind, &sites, witness).await)
+    }
+
+    fn connect_checker(&mut self) -> Verdict {
+        let configs: Vec<ClientConfig> = self.servers.iter().map(|servers| servers.client_config("checker")).collect();
+        let clients = self.check("connect", async move |_| {
+            Ok(futures::future::join_all(configs.iter().map(async |config| Site::new(&connect(config).await))).await)
+        })?;
+        self.clients.replace(clients);
+        Ok(())
     }
 
     fn add_guest(&mut self, name: &str, site: usize, guest: Guest) {
@@ -479,6 +490,12 @@ impl Sites {
 
 /// Runs a seed from [`SEEDS_FROM`] on.
 pub(crate) fn run(seed: u64, options: &Options) -> Outcome {
+    if seed >= SEEDS_MIRROR_SIZES_FROM {
+        return Sites::play(seed, Kind::Mirror, options, Sites::run_mirror_sizes).0;
+    }
+    if seed >= SEEDS_RECOVERY_FROM {
+        return Sites::play(seed, Kind::SmallFiles, options, Sites::run_recovery).0;
+    }
     if seed >= SEEDS_NFS_FROM {
         let has_faults = !options.faultless && !seed.is_multiple_of(4);
         let (mut outcome, summary) = Sites::play(seed, Kind::Locks, options, |sites| nfs::run(sites, has_faults));

@@ -5,8 +5,12 @@ use crate::world::{NodeIndex, World};
 use cairn_client::{ClientConfig, OnNoSpace};
 use cairn_consensus::{Consensus, Initial, Member};
 use cairn_cs::{CsConfig, CsCore};
+use cairn_env::DiskRequest;
 use cairn_env_real::trust::Trust;
+use cairn_mds::disaster::{TERM_MARGIN, fill};
 use cairn_mds::{MdsConfig, MdsCore, MemBase};
+use cairn_meta::recover::{FoundHeader, FoundRecord, Listing, Options, Report, recover_with_layers};
+use cairn_meta::{BaseKv, MemKv};
 use cairn_stdx::Rng;
 use cairn_store::{Store, StoreConfig, StoreOptions};
 use cairn_types::{ClusterId, CsId, Duration, HostId, Level, MdsId, NodeId};
@@ -32,13 +36,17 @@ pub(super) struct Servers {
     rng: Rng,
 }
 
+fn log_config(member: Member, cluster: ClusterId) -> cairn_consensus::Config {
+    let usual = cairn_consensus::Config::new(member, cluster);
+    cairn_consensus::Config { log_size_bytes: MDS_LOG, write_through: false, ..usual }
+}
+
 impl Servers {
     pub fn new(world: &mut World, index: u8, (level, disk_size): (Level, u64), mut rng: Rng) -> Self {
         let (cluster, id, store) = (ClusterId([index + 1; 16]), MdsId(1), [index + 11; 16]);
         let [mds_addr, cs_addr] = [1, 2].map(|kind| SocketAddr::from(([127, 8, index, kind], 7000)));
         let member = Member { id, instance: rng.next_u64() | 1 };
-        let mut log = cairn_consensus::Config::new(member, cluster);
-        (log.log_size_bytes, log.write_through) = (MDS_LOG, false);
+        let log = log_config(member, cluster);
         let log_disk = format_disk(MDS_LOG, Consensus::format(&log, &Initial::Bootstrap { voters: vec![member] }));
         let formatted = cairn_store::format(&StoreConfig { cluster, store_uuid: store }, disk_size);
         let cs_disk = format_disk(disk_size, formatted.expect("the size suits a store"));
@@ -87,14 +95,90 @@ impl Servers {
             world.start(mds, Box::new(core));
         }
         if world.nodes[cs.0].process.is_none() {
-            let options = StoreOptions {
-                cluster: Some(self.cs.cluster),
-                store_uuid: Some(self.cs.store),
-                ..StoreOptions::default()
-            };
-            let core = CsCore::new(self.cs.clone(), Store::new(self.disk_size, options), Rng::new(self.rng.next_u64()));
+            let core = CsCore::new(self.cs.clone(), self.store(), Rng::new(self.rng.next_u64()));
             world.start(cs, Box::new(core));
         }
+    }
+
+    fn store(&self) -> Store {
+        let options =
+            StoreOptions { cluster: Some(self.cs.cluster), store_uuid: Some(self.cs.store), ..StoreOptions::default() };
+        Store::new(self.disk_size, options)
+    }
+
+    /// The state of the metadata server, which must be running.
+    pub fn back_up(&self, world: &mut World) -> MemKv {
+        let read = |core: &mut MdsCore<MemBase>| core.meta().image_page(None, usize::MAX);
+        world.inspect(self.nodes[0], read).expect("the metadata server runs").into_iter().collect()
+    }
+
+    /// Stops both servers, and starts them with recovered metadata.
+    pub fn recover(&mut self, world: &mut World, backup: MemKv) -> Result<Report, String> {
+        self.nodes.iter().for_each(|node| world.kill(*node));
+        let (listing, headers, records) = self.scan(world)?;
+        let options = Options {
+            name: self.mds.cluster_name.clone(),
+            addr: self.mds.addr,
+            repository: String::new(),
+            redundancy: None,
+            block_volumes: Default::default(),
+            all_block_volumes: false,
+            removed: Default::default(),
+            records,
+            wall_ns: world.local_now(self.nodes[0]).wall_ns,
+        };
+        let (mut state, report) =
+            recover_with_layers(&options, &[listing], &headers, Some(backup)).map_err(|error| error.to_string())?;
+        let table = cairn_meta::service_values(&state, cairn_bridge::PREFIX).into_iter().collect();
+        for (key, value) in cairn_bridge::recovered::Marks::of(&table, |volume| report.may_lack_data(volume)).written {
+            cairn_meta::put_service_value(&mut state, &key, value, report.index);
+        }
+        let member = Member { id: report.mds, instance: self.rng.next_u64() | 1 };
+        let pairs = state.scan(&[0], &[u8::MAX], usize::MAX);
+        self.base = MemBase::default();
+        let initial = fill(&mut self.base, (member.id, member.instance), report.index, TERM_MARGIN, &pairs)
+            .expect("an image in memory takes everything");
+        self.mds.id = member.id;
+        self.mds.servers[0].mds = member.id;
+        self.mds.log = log_config(member, self.mds.cluster);
+        let node = &mut world.nodes[self.nodes[0].0];
+        node.identity = NodeId::Mds(member.id);
+        node.disks = vec![format_disk(MDS_LOG, Consensus::format(&self.mds.log, &initial))];
+        self.start(world);
+        Ok(report)
+    }
+
+    fn scan(&self, world: &World) -> Result<(Listing, Vec<FoundHeader>, Vec<FoundRecord>), String> {
+        let mut disk = world.nodes[self.nodes[1].0].disks[0].clone();
+        let run = |request: DiskRequest| {
+            let io = request.io;
+            disk.submit(request);
+            disk.complete(io).expect("a request of a disk at rest ends at once")
+        };
+        let mut records = Vec::new();
+        let mut on_pack = |pack, bytes: &[u8]| {
+            for (file, pointer) in cairn_layers::packs::record::decode_all(bytes, pack) {
+                records.push(FoundRecord { file, stamp_ns: pointer.stamp_ns, pack, offset: pointer.offset });
+            }
+        };
+        let (held, headers) =
+            cairn_cs::scan::scan_store(self.store(), run, Some(&mut on_pack)).map_err(|error| error.to_string())?;
+        let listing = Listing {
+            cluster: self.cs.cluster,
+            cs: self.cs.cs,
+            store: self.cs.store,
+            disk: held.disk,
+            host: self.cs.location.host,
+            tier: self.cs.tier,
+            repository: String::new(),
+            capacity: held.capacity,
+            used: held.used,
+            epochs: held.epochs,
+            copies: held.copies,
+            mentioned: held.mentioned,
+            disks: Vec::new(),
+        };
+        Ok((listing, headers, records))
     }
 
     /// True once the chunk server has its id, which this writes down as its shell does.

@@ -171,6 +171,14 @@ fn counters_under_each_kind_of_lock_lose_no_update() {
 }
 
 #[test]
+fn recoveries_falsify_no_file_and_mirrors_stay_equal_in_size() {
+    for (from, count) in [(sites::SEEDS_RECOVERY_FROM, size(6, 400)), (sites::SEEDS_MIRROR_SIZES_FROM, size(2, 40))] {
+        let first = (from + cairn_testkit::seed(0) % (1 << 48)).to_string();
+        assert_eq!(simulate(&["--first", &first, "--seeds", &count.to_string()]).0, count);
+    }
+}
+
+#[test]
 fn clusters_that_are_full_to_the_brim_are_emptied() {
     let first = (sites::SEEDS_BRIM_FROM + cairn_testkit::seed(0) % (1 << 48)).to_string();
     let count = size(6, 400);

@@ -8,6 +8,7 @@ mod counters;
 mod kernel;
 mod mount;
 mod reader;
+mod recovery;
 mod snapshots;
 mod writer;
 
