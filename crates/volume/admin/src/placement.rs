@@ -126,6 +126,35 @@ impl Layout {
         domains.into_values().collect()
     }
 
+    /// True if data stays in its own tier when that is full.
+    pub fn has_strict_tiers(&self) -> bool {
+        self.strict_tier
+    }
+
+    /// The bytes that a job may add to each of `copies` failure domains, in `tier` or else in any. It is 0 when they
+    /// take no new chunks, and `None` while no server reports its space.
+    pub fn room(&self, domain: FailureDomain, tier: Option<u8>, copies: usize) -> Option<u64> {
+        let domain = if self.strict_domain { domain } else { FailureDomain::Disk };
+        let mut domains: BTreeMap<Vec<String>, u64> = BTreeMap::new();
+        for cs in &self.servers {
+            let is_leaving = cs.draining || matches!(cs.state, CsState::Dropped | CsState::Offline | CsState::Failed);
+            let is_in_other_tier = self.strict_tier && tier.is_some_and(|tier| tier != cs.tier);
+            if is_leaving || is_in_other_tier || cs.stats.capacity == 0 {
+                continue;
+            }
+            let free_below = |percent: u64| (cs.stats.capacity / 100 * percent).saturating_sub(cs.stats.used);
+            let for_jobs = free_below(upkeep_fill_percent(self.fill_margin));
+            let for_users = free_below(100_u64.saturating_sub(self.fill_margin));
+            // A nearly full cluster still takes a small job.
+            *domains.entry(domain_of(cs, domain)).or_default() += for_jobs.max(for_users / 2);
+        }
+        let mut free: Vec<u64> = domains.into_values().collect();
+        free.sort_by_key(|bytes| std::cmp::Reverse(*bytes));
+        let copies = copies.min(free.len());
+        // Each of the largest domains takes at most one copy, and the others share the rest.
+        (0..copies).map(|largest| free[largest..].iter().sum::<u64>() / (copies - largest) as u64).min()
+    }
+
     /// Says so if `placement` is met, but every failure domain is needed for that.
     pub fn lacks_spare_domain(&self, placement: Placement) -> Option<String> {
         let (count, domain) = (self.domain_count(placement), placement.domain);
@@ -255,6 +284,19 @@ mod tests {
             layout().require_writable(root, &settings).is_ok()
         };
         assert_eq!(["default", "4:3", "5:4"].map(is_accepted), [true, true, false]);
+    }
+
+    #[test]
+    fn the_room_for_a_job_follows_the_failure_domains_and_leaves_some_to_users() {
+        let mut layout = layout();
+        assert_eq!(layout.room(FailureDomain::Host, None, 3), None);
+        for (server, used) in layout.servers.iter_mut().zip([0, 0, 700, 700, 910, 960]) {
+            server.stats.capacity = 1000;
+            server.stats.used = used;
+        }
+        let rooms = [1, 2, 3, 4].map(|copies| layout.room(FailureDomain::Host, None, copies).unwrap());
+        assert_eq!(rooms, [2220, 420, 20, 20]);
+        assert_eq!(layout.room(FailureDomain::Disk, None, 6), Some(0));
     }
 
     #[test]

@@ -15,12 +15,15 @@ use crate::storage::record::{Inode, Policy};
 use crate::storage::versioned::{Layer, VolumeExtras, decode_row};
 use crate::stripes::{self, draft};
 use crate::tx::Tx;
-use cairn_types::{InodeId, LayerId, VolumeId};
+use cairn_types::{InodeId, LayerId, Level, VolumeId};
 use cairn_wire::mds::jobs::{JobKind, JobState};
 use cairn_wire::mds::layers::{LAYERED_SIZE_MAX, LayerState};
 use cairn_wire::mds::stripes::{Encoding, LayerRun, SealEffort, SealPlan, SealedForm, StripeReply};
-use cairn_wire::mds::{LIST_MAX, MdsError};
+use cairn_wire::mds::{InodeKind, LIST_MAX, MdsError};
 use std::collections::BTreeSet;
+
+/// From this level on, a snapshot keeps the key that a directory had.
+const SAVED_KEYS_LEVEL: Level = Level(6);
 
 impl Policy {
     pub(crate) fn form(&self, encoding: Option<Encoding>) -> Option<SealedForm> {
@@ -43,9 +46,12 @@ impl<K: Kv> StripeHandler<'_, K> {
         if before != after {
             check_form(self.tx, &self.fleet, after, inode.size)?;
         }
+        let changes_key = inode.kind == InodeKind::Directory
+            && self.tx.level() >= SAVED_KEYS_LEVEL
+            && layers::extras(self.tx, volume).tags != extras.tags;
         self.volumes().set_policy(InodeId(volume.0), inode, policy, now_ns)?;
-        if before != after {
-            // The encoding is not in the inode, so a change of it alone would save no row, and reach no backup.
+        if before != after || changes_key {
+            // The encoding and the key are not in the inode, so their change would save no row, and reach no backup.
             directory_snapshots::save_inode(self.tx, InodeId(volume.0));
         }
         self.layers().change_extras(volume, |old| *old = extras);

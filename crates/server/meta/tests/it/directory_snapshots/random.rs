@@ -173,3 +173,20 @@ fn a_change_of_the_encoding_alone_is_listed() {
     };
     assert_eq!(changes, [Changed::Inode(inode)]);
 }
+
+#[test]
+fn a_change_of_the_key_alone_is_listed() {
+    let mut site = Site::new();
+    let inode = site.world.make(site.admin, site.top, "a", InodeKind::Directory).unwrap().inode;
+    let mut from = site.snapshot("first");
+    for (name, key) in [("encrypted", "b745460174effb7c"), ("plain", "none")] {
+        let pairs = vec![("encryption".to_owned(), key.to_owned())];
+        site.call(site.admin, MdsRequest::AttributesSet { inode, pairs }).unwrap();
+        let to = site.snapshot(name);
+        let Ok(Reply::Changes { changes, .. }) = site.ask(Request::Changes { from, to, after: Vec::new() }) else {
+            panic!("no changes")
+        };
+        assert_eq!(changes, [Changed::Inode(inode)], "{name}");
+        from = to;
+    }
+}
