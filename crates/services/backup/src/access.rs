@@ -19,7 +19,7 @@ use std::cell::Cell;
 use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
-use tokio::sync::{OnceCell, oneshot};
+use tokio::sync::{Mutex, OnceCell, oneshot};
 
 /// It outlasts the session of an agent that has died.
 const LEASE_WAIT_SECONDS: u64 = 60;
@@ -30,11 +30,13 @@ const CALLER: Caller = Caller::Thread(0);
 pub(crate) struct Access {
     config: ClientConfig,
     objects: OnceCell<Objects>,
+    /// Held while a restore reserves its space.
+    pub admission: Mutex<()>,
 }
 
 impl Access {
     pub fn new(config: ClientConfig) -> Self {
-        Self { config, objects: OnceCell::new() }
+        Self { config, objects: OnceCell::new(), admission: Mutex::new(()) }
     }
 
     /// The S3 store, which the agent joins as a guest when it first needs it.
@@ -118,10 +120,11 @@ impl FileSession {
 fn of_errno(errno: Errno, inode: InodeId) -> Error {
     let text = format!("the file with inode {}: {}", inode.0, errno.desc());
     match errno {
-        Errno::ENOKEY => Error::Waiting(format!("{text}; run `cairn key load` on a host with an agent")),
+        Errno::ENOKEY => Error::NoItemKey(format!("{text}; run `cairn key load` on a host with an agent")),
         Errno::ENOSPC => Error::Waiting(text),
         Errno::EDQUOT => Error::refused(text),
         // A lost lease or session looks the same as lost data, so the job tries again a few times.
+        Errno::EIO => Error::BadItem(text),
         _ => cairn_export::Error::Failed(text).into(),
     }
 }

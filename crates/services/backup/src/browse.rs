@@ -4,7 +4,7 @@
 use crate::archive::catalogue::{Catalogue, Scan};
 use crate::archive::files::{self, Located};
 use crate::archive::versions::{self, Selection};
-use crate::archive::{malformed, reading};
+use crate::archive::{left_out, malformed, reading};
 use crate::catalog::Filter;
 use crate::contents::Holes;
 use crate::format::rows::{INODES, numbered};
@@ -34,7 +34,8 @@ pub struct BackupEntry {
     pub name: String,
     /// The path of a file within the backup in hexadecimal, which names it even if that is not UTF-8.
     pub path_hex: Option<String>,
-    /// `file`, `directory`, `symlink` or `special`; `object` or `delete_marker`.
+    /// `file`, `directory`, `symlink` or `special`, or `left_out` for a file that could not be read;
+    /// `object` or `delete_marker`.
     pub kind: &'static str,
     /// Its size in bytes.
     pub size: u64,
@@ -189,6 +190,12 @@ impl OpenArchive {
         let keys = Vec::from_iter(entries.iter().map(|entry| numbered(INODES, entry.inode)));
         let mut described = Vec::new();
         for (entry, row) in entries.iter().zip(catalogue.get_many(&keys).await?) {
+            if row.is_none() && left_out::reason(&catalogue, &numbered(INODES, entry.inode)).await?.is_some() {
+                let name = String::from_utf8_lossy(entry.name).into_owned();
+                let path_hex = Some(hex::encode(&[&names[..], &[entry.name]].concat().join(&b'/')));
+                described.push(BackupEntry { name, path_hex, kind: "left_out", ..BackupEntry::default() });
+                continue;
+            }
             described.push(describe_file(&names, entry.name, files::locate(entry.inode, row)?));
         }
         Ok((described, next))
@@ -221,6 +228,10 @@ impl OpenArchive {
             for (position, value) in rows {
                 match versions::decode(&position, &value)? {
                     (_, version) if !selection.admits(&version) => {}
+                    (key, _) if selection.is_outdated(&catalogue, &position).await? => {
+                        let why = "was left out of this backup; give --version-id for an older one";
+                        return Err(crate::Error::refused(format!("the current version of {key:?} {why}")));
+                    }
                     (_, version) if version.object.is_delete_marker => return Err(selection.missing()),
                     (key, version) if version.has_customer_key() => {
                         let why = "is encrypted with a customer's key; restore it to a bucket, and read it there";

@@ -62,6 +62,15 @@ pub struct Backup {
     pub entries: Option<u64>,
     /// The name of the user who owned its bucket.
     pub owner: Option<String>,
+    /// Whether it lacks files or versions that were damaged, or whose key was missing.
+    #[schema(required = false)]
+    pub partial: bool,
+    /// The number of those.
+    #[schema(required = false)]
+    pub left_out: u64,
+    /// The versions that were deleted from its bucket while it ran, before it could read them.
+    #[schema(required = false)]
+    pub vanished: u64,
 }
 
 /// `local` and `check` are absent without a cluster.
@@ -87,6 +96,9 @@ pub(crate) fn describe(
         Err(error) => Backup { cluster: id.series.cluster, error: Some(error), ..known },
         Ok(it) => Backup {
             created_ns: it.point_ns(),
+            partial: it.left_out() > 0,
+            left_out: it.left_out(),
+            vanished: it.vanished(),
             volume: it.name,
             snapshot: it.snapshot.map(|snapshot| snapshot.name),
             cluster: it.cluster_name,

@@ -16,6 +16,12 @@ pub(crate) enum Error {
     /// An object is missing, or is not what was written.
     #[error("{0}")]
     Damaged(String),
+    /// A file or an object of the cluster cannot be read or written. A backup can leave it out.
+    #[error("{0}")]
+    BadItem(String),
+    /// This host lacks the key of a file or an object. A backup waits for a while, and then leaves it out.
+    #[error("{0}")]
+    NoItemKey(String),
     /// The cluster or the target refused.
     #[error("{0}")]
     Other(#[from] cairn_admin::Error),

@@ -36,6 +36,9 @@ pub struct Outcome {
     /// The time of the newest backup that was found damaged. Only a verification of that one or a later one counts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub damaged_ns: Option<u64>,
+    /// The files or versions that the newest backup lacks.
+    #[serde(default)]
+    pub left_out: u64,
 }
 
 impl Record for Outcome {}
@@ -64,9 +67,10 @@ pub async fn outcomes(store: &Store) -> Result<Vec<Outcome>> {
 
 async fn outcome_of(store: &Store, job: &BackupJob, kind: Kind) -> Result<(String, Outcome)> {
     let (key, target, volume) = (key(&job.series, &job.target, kind), job.target.clone(), job.volume.clone());
-    let old = store.get::<Outcome>(&key).await?.map(|it| (it.value.success_ns, it.value.policies, it.value.damaged_ns));
-    let (success_ns, policies, damaged_ns) = old.unwrap_or_default();
-    Ok((key, Outcome { kind, target, volume, success_ns, policies, failure: None, damaged_ns }))
+    let old = store.get::<Outcome>(&key).await?.map(|stored| stored.value);
+    let old = old.map(|old| (old.success_ns, old.policies, old.damaged_ns, old.left_out));
+    let (success_ns, policies, damaged_ns, left_out) = old.unwrap_or_default();
+    Ok((key, Outcome { kind, target, volume, success_ns, policies, failure: None, damaged_ns, left_out }))
 }
 
 /// When the last backup that a policy has made of the job's volume was queued.
@@ -74,15 +78,16 @@ pub(crate) async fn last_of_policy(store: &Store, job: &BackupJob, policy: &str)
     Ok(outcome_of(store, job, Kind::Backup).await?.1.policies.get(policy).copied())
 }
 
-/// Adds the outcome of a job that has ended to a batch.
-pub(crate) async fn record(store: &Store, batch: Batch, job: &BackupJob) -> Result<Batch> {
+/// Adds the outcome of a job that has ended to a batch. A backup that has `left_out` items is stored, but has failed.
+pub(crate) async fn record(store: &Store, batch: Batch, job: &BackupJob, left_out: u64) -> Result<Batch> {
     let (key, mut outcome) = outcome_of(store, job, job.kind).await?;
+    if job.kind == Kind::Backup && (left_out > 0 || matches!(job.state, State::Done(_))) {
+        outcome.left_out = left_out;
+        let policy = Task::of(job).ok().and_then(Task::into_policy);
+        outcome.policies.extend(policy.map(|policy| (policy, job.created_ns)));
+    }
     match (&job.state, job.kind) {
-        (State::Done(_), Kind::Backup) => {
-            outcome.success_ns = Some(job.created_ns);
-            let policy = Task::of(job).ok().and_then(Task::into_policy);
-            outcome.policies.extend(policy.map(|policy| (policy, job.created_ns)));
-        }
+        (State::Done(_), Kind::Backup) => outcome.success_ns = Some(job.created_ns),
         (State::Done(_), Kind::Verify | Kind::Prune) => {
             let verified_ns = Task::of(job).ok().and_then(Task::into_read).map(|backup| backup.time_ns);
             return Ok(if verified_ns < outcome.damaged_ns { batch } else { batch.delete(key) });
@@ -131,6 +136,7 @@ pub(crate) async fn record_key(store: &Store, target: &str, wrapped: &WrappedKey
             policies: BTreeMap::new(),
             failure: Some((wall_ns(), why)),
             damaged_ns: None,
+            left_out: 0,
         };
         store.commit(Batch::new().put(record, &outcome)).await?;
     } else if store.get::<Outcome>(&record).await?.is_some() {

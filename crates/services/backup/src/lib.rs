@@ -29,10 +29,12 @@ mod presence;
 pub mod probes;
 pub mod protection;
 mod proxy;
+mod receipts;
 pub mod recovered;
 mod repository;
 pub mod requests;
 mod scheduler;
+mod space;
 mod storage;
 pub mod targets;
 mod tasks;
@@ -59,6 +61,11 @@ pub async fn run(local: cairn_admin::Local, config: cairn_client::ClientConfig) 
 
 fn store(local: &cairn_admin::Local) -> cairn_service::Store {
     cairn_service::Handle::attach(&local.client, &local.cluster).store()
+}
+
+/// True once no agent of release 0.4.0 can take a job, and snapshots keep the keys of directories.
+async fn has_level_6(local: &cairn_admin::Local) -> Result<bool> {
+    Ok(cairn_admin::cluster::level(&local.client).await? >= cairn_types::Level(6))
 }
 
 /// Refuses a setting that the agents of release 0.3.0 would misread or ignore.

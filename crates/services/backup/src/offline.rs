@@ -40,7 +40,7 @@ pub(crate) async fn choose(repository: &Repository, word: &str, filter: &Filter)
     }
     let manifest = manifest.map_err(Error::Refused)?;
     let warning = omissions::newer_backups(&all, &[&manifest]).pop().filter(|_| manifest.name == word);
-    Ok((manifest, warning.map(|it| it.text)))
+    Ok((manifest, warning))
 }
 
 /// A backup of a volume, ready to be read.

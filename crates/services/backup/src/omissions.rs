@@ -5,26 +5,43 @@ use crate::format::{Manifest, Series};
 use crate::repository::Listed;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Something that is not restored.
-#[derive(Debug)]
-pub(crate) struct Omission {
-    /// The name of the volume, if it is known.
-    pub volume: Option<String>,
-    pub text: String,
-}
-
 fn by_series(all: &[Listed]) -> BTreeMap<&Series, Vec<&Manifest>> {
     let mut series = BTreeMap::<_, Vec<_>>::new();
     all.iter().flat_map(|(_, manifest)| manifest).for_each(|it| series.entry(&it.id.series).or_default().push(it));
     series
 }
 
+pub(crate) fn newest_by_series(all: &[Listed]) -> BTreeMap<&Series, &Manifest> {
+    let now_ns = cairn_env_real::clock::wall_ns();
+    let mut newest = BTreeMap::new();
+    for (series, backups) in by_series(all) {
+        newest.extend(backups.into_iter().max_by_key(|backup| backup.order_ns(now_ns)).map(|backup| (series, backup)));
+    }
+    newest
+}
+
+/// Says so if a backup is partial.
+pub(crate) fn left_out(all: &[Listed], backup: &Manifest) -> Option<String> {
+    let Manifest { id, name, .. } = backup;
+    let count = Some(backup.left_out()).filter(|count| *count > 0)?;
+    let mut others = all.iter().flat_map(|(_, manifest)| manifest);
+    let whole = others.rfind(|other| other.id.series == id.series && other.left_out() == 0);
+    let advice = whole.map(|whole| format!("; the last whole one is {}", whole.id)).unwrap_or_default();
+    Some(format!("{count} item(s) of {name}, which the partial backup {id} could not read{advice}"))
+}
+
+/// Says so if objects were deleted under a backup.
+pub(crate) fn vanished(backup: &Manifest) -> Option<String> {
+    let count = Some(backup.vanished()).filter(|count| *count > 0)?;
+    Some(format!("{} ({}) lacks {count} version(s) that were deleted or moved while it ran", backup.name, backup.id))
+}
+
 /// The newest backups of the volumes of which an older one was `chosen`.
-pub(crate) fn newer_backups(all: &[Listed], chosen: &[&Manifest]) -> Vec<Omission> {
-    let series = by_series(all);
+pub(crate) fn newer_backups(all: &[Listed], chosen: &[&Manifest]) -> Vec<String> {
+    let series = newest_by_series(all);
     let now_ns = cairn_env_real::clock::wall_ns();
     let newer = |it: &&Manifest| {
-        let newest = series.get(&it.id.series)?.iter().max_by_key(|other| other.order_ns(now_ns))?;
+        let newest = series.get(&it.id.series)?;
         let why = if newest.name != it.name {
             "the volume has another name in it"
         } else if newest.settings.tags != it.settings.tags {
@@ -33,13 +50,13 @@ pub(crate) fn newer_backups(all: &[Listed], chosen: &[&Manifest]) -> Vec<Omissio
             "another volume of its group has no backup of that moment"
         };
         let text = format!("{} is restored from {}, and not from the newer {}: {why}", it.name, it.id, newest.id);
-        (newest.order_ns(now_ns) > it.order_ns(now_ns)).then(|| Omission { volume: Some(it.name.clone()), text })
+        (newest.order_ns(now_ns) > it.order_ns(now_ns)).then_some(text)
     };
     chosen.iter().filter_map(newer).collect()
 }
 
 /// The volumes that were cut together with one of `wanted`, are not `chosen`, and have no backup of that moment.
-pub(crate) fn missing_volumes(all: &[Listed], wanted: &[&Manifest], chosen: &[Manifest]) -> Vec<Omission> {
+pub(crate) fn missing_volumes(all: &[Listed], wanted: &[&Manifest], chosen: &[Manifest]) -> Vec<String> {
     let (series, mut missing) = (by_series(all), Vec::new());
     let mut known = BTreeSet::from_iter(chosen.iter().map(|it| it.id.series.clone()));
     for it in wanted {
@@ -50,12 +67,12 @@ pub(crate) fn missing_volumes(all: &[Listed], wanted: &[&Manifest], chosen: &[Ma
                 continue;
             }
             let volume = it.group_names.get(index).or(backups.last().map(|last| &last.name)).cloned();
-            let name = volume.clone().unwrap_or_else(|| format!("the volume with id {id}"));
+            let name = volume.unwrap_or_else(|| format!("the volume with id {id}"));
             let text = format!(
                 "{name} is missing: it is of the group of {} ({}), and has no backup of that moment",
                 it.name, it.id
             );
-            missing.push(Omission { volume, text });
+            missing.push(text);
         }
     }
     missing
@@ -83,10 +100,9 @@ mod tests {
         ];
         let chosen = [0, 1].map(|index| all[index].1.clone().unwrap());
         let (both, first) = ([&chosen[0], &chosen[1]], &chosen[..1]);
-        let texts = |found: Vec<Omission>| Vec::from_iter(found.into_iter().map(|it| it.text));
-        let newer = texts(newer_backups(&all, &both));
+        let newer = newer_backups(&all, &both);
         assert!(newer.len() == 1 && newer[0].contains(&all[2].0.to_string()), "{newer:?}");
-        for missing in [missing_volumes(&all, &both, &chosen), missing_volumes(&all, &both[..1], first)].map(texts) {
+        for missing in [missing_volumes(&all, &both, &chosen), missing_volumes(&all, &both[..1], first)] {
             assert!(missing.len() == 1 && missing[0].starts_with("the volume with id 3 is missing"), "{missing:?}");
         }
         assert_eq!(too_late(&all[..1], &all[1..], |_| true).len(), 1);

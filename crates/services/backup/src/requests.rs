@@ -1,9 +1,10 @@
 //! What users ask for. Each request is checked, and becomes jobs for the agents.
 
 mod archives;
+mod restore_plan;
 mod restores;
 
-pub(crate) use archives::{FEATURE, Subject, check_apart};
+pub(crate) use archives::{BUCKET_PREFIX, FEATURE, Subject, check_apart};
 pub use restores::{NewRestore, Restoring, restore};
 
 use crate::catalog::{self, Several, Wanted};

@@ -192,9 +192,10 @@ impl Worker {
             }
             Some(Err(error)) => State::Failed(error.to_string()),
         };
-        let subject = if matches!(state, State::Done(_)) { attempt.final_subject() } else { job.subject.clone() };
+        let has_result = matches!(state, State::Done(_)) || attempt.left_out.get() > 0;
+        let subject = if has_result { attempt.final_subject() } else { job.subject.clone() };
         let ended = BackupJob { state, subject, ..job.clone() };
-        let mut batch = health::record(&self.store, attempt.batch(), &ended).await?;
+        let mut batch = health::record(&self.store, attempt.batch(), &ended, attempt.left_out.get()).await?;
         if !matches!(ended.state, State::Done(_)) {
             // After this commit no agent resumes the job, so what it has left can go. The failure is known by then.
             batch = if is_damaged { health::record_damage(batch, job) } else { batch };
@@ -218,11 +219,13 @@ impl Worker {
                 self.missing_keys.borrow_mut().extend(job.encryption_key().map(str::to_owned));
                 (job.id.to_string(), u32::MAX)
             }
-            Error::Waiting(_) => (job.id.to_string(), u32::MAX),
+            Error::Waiting(_) | Error::NoItemKey(_) => (job.id.to_string(), u32::MAX),
             Error::Other(cairn_admin::Error::Service(error)) if error.is_unavailable() => {
                 (job.id.to_string(), u32::MAX)
             }
-            Error::Other(cairn_admin::Error::Service(_)) => (format!("{}/failures", job.id), FAILURES_MAX),
+            Error::BadItem(_) | Error::Other(cairn_admin::Error::Service(_)) => {
+                (format!("{}/failures", job.id), FAILURES_MAX)
+            }
             Error::Damaged(_) | Error::Other(_) => return false,
         };
         let mut pauses = self.pauses.borrow_mut();

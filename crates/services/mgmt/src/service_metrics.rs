@@ -244,6 +244,11 @@ fn backups(out: &mut Families, mut all: Vec<cairn_backup::health::Outcome>) {
     }
     let family = out.gauge("backup_failing", &labels, "1 if the last backup failed.");
     all.iter().for_each(|(labels, it)| family.set(labels.clone(), flag(it.failure.is_some())));
+    let family =
+        out.gauge("backup_left_out_items", &labels, "Files or versions that the newest backup could not read.");
+    for (labels, outcome) in &all {
+        family.set(labels.clone(), outcome.left_out as f64);
+    }
     let family = out.gauge("backup_damaged", &labels, "1 if a backup is damaged, and no later one was verified.");
     all.keys().for_each(|labels| family.set(labels.clone(), flag(damaged.contains(labels))));
 }

@@ -3,6 +3,7 @@
 mod archives;
 mod buckets;
 mod directories;
+mod gaps;
 mod lost_site;
 mod worst_day;
 

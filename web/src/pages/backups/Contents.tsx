@@ -51,6 +51,7 @@ function Directory({ subject, parent }: Props) {
     <Action
       needs="operator"
       label={`Restore ${entry.name}`}
+      blocked={entry.kind === "left_out" && "The backup could not read it. Try an earlier one."}
       dialog={<RestoreFiles {...subject} pathHex={hexOf(entry)} isDirectory={entry.kind === "directory"} />}
     >
       Restore

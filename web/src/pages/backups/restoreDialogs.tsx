@@ -6,6 +6,7 @@ import { cairn } from "../../lib/command";
 import { ActionDialog } from "../../ui/dialogs";
 import { Checkbox, Fields, TextField, useField } from "../../ui/fields";
 import { useDestination } from "../files/snapshotDialogs";
+import { reportRestore } from "./several";
 
 export interface Subject {
   target: string;
@@ -19,8 +20,8 @@ export const seenBackup = ({ target, backup }: Subject) =>
 
 async function restore({ target, backup }: Subject, fields: Schemas["NewRestore"], headers: Precondition) {
   const [params, body] = [{ path: { name: target } }, { ...fields, backups: [backup.id] }];
-  await call(api.POST("/backup-targets/{name}/restore", { params, body, headers }));
-  return "Started the restore. It is listed under Jobs.";
+  const begun = await call(api.POST("/backup-targets/{name}/restore", { params, body, headers }));
+  return reportRestore(begun, "Started the restore. It is listed under Jobs.");
 }
 
 interface FilesProps extends Subject {

@@ -1,6 +1,6 @@
 // Dialogs that restore or verify several backups of a target.
 
-import { api, call } from "../../api/client";
+import { type Schemas, api, call } from "../../api/client";
 import { cairn } from "../../lib/command";
 import { parseList, plural, sentence } from "../../lib/format";
 import { ActionDialog, Dialog, openDialog } from "../../ui/dialogs";
@@ -8,6 +8,22 @@ import { Notice } from "../../ui/display";
 import { Fields, TextField, useField } from "../../ui/fields";
 
 const TIME = /^\d{4}-\d\d-\d\d([T ]\d\d:\d\d(:\d\d)?)?$/;
+
+/** Returns `result` for a toast, or shows it in a dialog with what the restore leaves out. */
+export function reportRestore({ skipped, warnings }: Schemas["Restoring"], result: string) {
+  if (skipped.length + warnings.length === 0) return result;
+  openDialog(
+    <Dialog title="Not everything is restored">
+      <p>{result}</p>
+      {[...skipped, ...warnings].map((text) => (
+        <Notice key={text} tone="warn">
+          {sentence(text)}
+        </Notice>
+      ))}
+    </Dialog>,
+  );
+  return undefined;
+}
 
 export function RestoreGroup({ target }: { target: string }) {
   const tagged = useField("");
@@ -32,20 +48,8 @@ export function RestoreGroup({ target }: { target: string }) {
       command={cairn("backup restore", [], options)}
       run={async () => {
         const params = { path: { name: target } };
-        const { jobs, skipped, warnings } = await call(api.POST("/backup-targets/{name}/restore", { params, body }));
-        const result = `Started to restore ${plural(jobs.length, "volume")}.`;
-        if (skipped.length + warnings.length === 0) return result;
-        openDialog(
-          <Dialog title="Not everything is restored">
-            <p>{result}</p>
-            {[...skipped, ...warnings].map((text) => (
-              <Notice key={text} tone="warn">
-                {sentence(text)}
-              </Notice>
-            ))}
-          </Dialog>,
-        );
-        return undefined;
+        const begun = await call(api.POST("/backup-targets/{name}/restore", { params, body }));
+        return reportRestore(begun, `Started to restore ${plural(begun.jobs.length, "volume")}.`);
       }}
     >
       <p>They come from the newest moment of which all have a backup. No existing volume is changed.</p>

@@ -12,7 +12,13 @@ import { textOf } from "./snapshotDialogs";
 type Entry = Pick<Schemas["BackupEntry"], "name" | "kind" | "size" | "mode" | "uid" | "gid" | "modified_ns">;
 
 export const PAGE_SIZE = 200;
-const KINDS: Record<string, string> = { file: "File", directory: "Directory", symlink: "Link", special: "Special" };
+const KINDS: Record<string, string> = {
+  file: "File",
+  directory: "Directory",
+  symlink: "Link",
+  special: "Special",
+  left_out: "Left out",
+};
 
 export function FileTabs() {
   return <Tabs label="Files" tabs={{ "/files": "Browse", "/directory-snapshots": "Snapshots" }} />;
@@ -80,8 +86,12 @@ export function EntryTable<T extends Entry>({ page, cursor, pageUrl, directoryUr
     { title: "Type", width: 90, cell: ({ kind }) => KINDS[kind] },
     { title: "Size", width: 90, kind: "number", cell: ({ kind, size }) => (kind === "file" ? bytes(size) : <None />) },
     { title: "Mode", width: 70, cell: ({ mode }) => <code>{mode}</code> },
-    { title: "Owner", width: 110, cell: ({ uid, gid }) => `${uid}:${gid}` },
-    { title: "Modified", width: 120, cell: ({ modified_ns }) => <When seconds={modified_ns / 1e9} /> },
+    { title: "Owner", width: 110, cell: ({ kind, uid, gid }) => (kind === "left_out" ? <None /> : `${uid}:${gid}`) },
+    {
+      title: "Modified",
+      width: 120,
+      cell: ({ kind, modified_ns }) => (kind === "left_out" ? <None /> : <When seconds={modified_ns / 1e9} />),
+    },
     { title: "Actions", kind: "actions", width: 170, cell: actions },
   ];
   const rank = ({ kind }: Entry) => (kind === "directory" ? 0 : 1);

@@ -264,6 +264,7 @@ fn print(all: &[Backup], has_cluster: bool) {
             it.id.clone(),
             match (&it.error, snapshot) {
                 (Some(_), _) => "(damaged)".to_owned(),
+                (None, _) if it.partial => format!("{} (partial)", it.volume),
                 (None, Some(snapshot)) => format!("{}@{snapshot}", it.volume),
                 (None, None) => it.volume.clone(),
             },

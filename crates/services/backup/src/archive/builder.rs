@@ -4,10 +4,11 @@
 //! not grow with the number of files.
 
 use super::catalogue::{Catalogue, RowChange};
+use super::left_out::Tolerance;
 use super::{Journal, malformed};
 use crate::format::codec::{Reader, put_number, put_reference};
 use crate::format::rows::{BUNDLES, HEADER, INODES, SPARSE, VERSIONS, numbered};
-use crate::format::{Content, Manifest, Reference, RowRef, Value};
+use crate::format::{ArchiveRecord, Content, Manifest, Reference, RowRef, Value};
 use crate::tree::Uploader;
 use crate::{Error, Result};
 use serde::{Deserialize, Serialize};
@@ -61,6 +62,14 @@ pub(crate) struct State {
     pub sent: u64,
     pub partial: Option<Partial>,
     pub is_published: bool,
+    /// As in [`ArchiveRecord`].
+    #[serde(default)]
+    pub left_out: u64,
+    #[serde(default)]
+    pub vanished: u64,
+    /// When an agent first lacked the key of an item.
+    #[serde(default)]
+    pub key_missed_ns: Option<u64>,
 }
 
 impl State {
@@ -74,6 +83,10 @@ impl State {
             ..Self::default()
         }
     }
+
+    pub fn record(&self, owner: Option<String>) -> ArchiveRecord {
+        ArchiveRecord { entries: self.entries, owner, left_out: self.left_out, vanished: self.vanished }
+    }
 }
 
 /// See the module.
@@ -83,6 +96,7 @@ pub(crate) struct Builder<'a> {
     pub uploader: &'a Uploader,
     pub journal: &'a dyn Journal,
     pub state: State,
+    pub tolerance: Tolerance,
     rest_until: Instant,
 }
 
@@ -93,7 +107,7 @@ fn bundle_key(table: u8, bundle: Reference) -> Vec<u8> {
 impl<'a> Builder<'a> {
     pub fn new(uploader: &'a Uploader, journal: &'a dyn Journal, state: State) -> Self {
         let catalogue = Catalogue::new(&uploader.objects, state.root);
-        Self { catalogue, uploader, journal, state, rest_until: Instant::now() }
+        Self { catalogue, uploader, journal, state, tolerance: Tolerance::Nothing, rest_until: Instant::now() }
     }
 
     pub async fn set_header(&mut self, header: &impl Serialize) -> Result<()> {

@@ -3,7 +3,7 @@
 
 use super::catalogue::{Catalogue, Chunk, Scan};
 use super::reading::{BATCH_SIZE_MAX, Batches, ITEM_OVERHEAD, Item, Reading};
-use super::{header, malformed};
+use super::{header, left_out, malformed};
 use crate::format::rows::{DirectoryHeader, INODES, numbered};
 use crate::format::{Entry, Node, StorageAttributes, Value};
 use crate::{Error, Result};
@@ -49,7 +49,24 @@ pub(crate) async fn find(catalogue: &Catalogue<'_>, names: &[&[u8]]) -> Result<L
         let entry = Entry::decode(&key, &row.bytes).ok_or_else(|| malformed(&key))?;
         (inode, is_directory) = (entry.inode, entry.is_directory);
     }
-    locate(inode, catalogue.get(numbered(INODES, inode)).await?)
+    let key = numbered(INODES, inode);
+    let row = catalogue.get(key.clone()).await?;
+    if row.is_none()
+        && let Some(reason) = left_out::reason(catalogue, &key).await?
+    {
+        let path = String::from_utf8_lossy(&names.join(&b'/')).into_owned();
+        return Err(NotFound(format!("{path:?} was left out of this backup ({reason}); try an earlier one")).into());
+    }
+    locate(inode, row)
+}
+
+/// The limits that a directory of the backup had.
+pub(crate) fn quota_of(header: &DirectoryHeader, inode: u64) -> Option<QuotaChange> {
+    if let Some(&(bytes, files)) = header.nested_quotas.get(&inode) {
+        return Some(QuotaChange { quota_bytes: Some(bytes), quota_files: Some(files) });
+    }
+    let own = QuotaChange { quota_bytes: header.quota_bytes, quota_files: header.quota_files };
+    (inode == header.inode && own != QuotaChange::default()).then_some(own)
 }
 
 /// Reads the row of an inode that has a name.
@@ -128,13 +145,8 @@ impl<'a> Tree<'a> {
 
     /// The index of each folder that had a quota, with its limits.
     pub async fn quotas(&self) -> Result<Vec<(usize, QuotaChange)>> {
-        let DirectoryHeader { inode, quota_bytes, quota_files, nested_quotas, .. } =
-            header::<DirectoryHeader>(self.catalogue).await?;
-        let own = quota_bytes.or(quota_files).is_some().then_some(QuotaChange { quota_bytes, quota_files });
-        let limits = |folder: &Folder| match nested_quotas.get(&folder.inode) {
-            Some(&(bytes, files)) => Some(QuotaChange { quota_bytes: Some(bytes), quota_files: Some(files) }),
-            None => own.filter(|_| folder.inode == inode),
-        };
+        let header = header::<DirectoryHeader>(self.catalogue).await?;
+        let limits = |folder: &Folder| quota_of(&header, folder.inode);
         Ok(self.folders.iter().enumerate().skip(1).filter_map(|(index, it)| Some((index, limits(it)?))).collect())
     }
 
@@ -146,11 +158,22 @@ impl<'a> Tree<'a> {
         Ok(nodes.filter_map(|(found, index)| Some((index, found?.node))).collect())
     }
 
-    /// None for each that a salvage passes over.
+    /// None for each that a salvage passes over, or that the backup has left out.
     async fn nodes(&self, reading: &Reading<'_>, names: &[Name], are_folders: bool) -> Result<Vec<Option<Located>>> {
         let keys = Vec::from_iter(names.iter().map(|(_, _, inode)| numbered(INODES, *inode)));
         let mut nodes = Vec::with_capacity(names.len());
         for ((folder, name, inode), found) in names.iter().zip(self.catalogue.lookup(&keys).await?) {
+            if matches!(found, Ok(None)) {
+                match left_out::reason(self.catalogue, &numbered(INODES, *inode)).await {
+                    Ok(Some(reason)) => {
+                        reading.note_left_out(&self.path(*folder, name), &reason);
+                        nodes.push(None);
+                        continue;
+                    }
+                    Ok(None) | Err(Error::Damaged(_)) => {}
+                    Err(error) => return Err(error),
+                }
+            }
             let why = match found.map_err(Error::Damaged).and_then(|row| locate(*inode, row)) {
                 Ok(it) if (it.node.kind == InodeKind::Directory) == are_folders => {
                     nodes.push(Some(it));

@@ -6,6 +6,7 @@
 pub(crate) mod builder;
 pub(crate) mod catalogue;
 pub(crate) mod files;
+pub(crate) mod left_out;
 pub(crate) mod reading;
 pub(crate) mod sending;
 #[cfg(test)]
@@ -41,6 +42,19 @@ pub(crate) trait Journal {
     fn is_due(&self) -> bool;
     /// `progress` is the bytes that are done, and those of the whole job.
     fn record(&self, progress: (u64, u64), checkpoint: serde_json::Value) -> LocalBoxFuture<'_, Result<()>>;
+}
+
+/// For a look at a catalogue that is never resumed.
+pub(crate) struct NoJournal;
+
+impl Journal for NoJournal {
+    fn is_due(&self) -> bool {
+        false
+    }
+
+    fn record(&self, _progress: (u64, u64), _checkpoint: serde_json::Value) -> LocalBoxFuture<'_, Result<()>> {
+        Box::pin(std::future::ready(Ok(())))
+    }
 }
 
 /// The groups of one round. It ends before one that is to be moved alone.

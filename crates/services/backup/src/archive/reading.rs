@@ -3,7 +3,7 @@
 //! Rows come in large batches, and each batch is worked off in the order of its bundles, so that those are read once.
 //! A backup never changes, so a later attempt gets the same batches, and passes over what is done.
 
-use super::{ALONE_SIZE, GROUP_ITEMS_MAX, GROUPS_MAX, Journal, SHARED_WIDTH, round};
+use super::{ALONE_SIZE, GROUP_ITEMS_MAX, GROUPS_MAX, Journal, NoJournal, SHARED_WIDTH, round};
 use crate::contents::{self, Holes};
 use crate::format::{Content, Reference, Root, Value};
 use crate::objects::Objects;
@@ -108,6 +108,12 @@ pub(crate) struct Checkpoint {
     /// What objects have lost to the rules of the receiving bucket.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub adjustments: BTreeSet<String>,
+    /// What the result lacks because the backup is partial.
+    #[serde(default)]
+    left_out: Losses,
+    /// The depth and the inode of each directory above the result that the restore has made.
+    #[serde(default)]
+    pub parents: Vec<(usize, u64)>,
 }
 
 /// See the module.
@@ -120,6 +126,8 @@ pub(crate) struct Reading<'a> {
     pub checkpoint: RefCell<Checkpoint>,
     /// The damage of the catalogue, which each attempt meets again, and a checksum of each text.
     unlisted: RefCell<(Losses, BTreeSet<u64>)>,
+    /// The same for what the backup has left out. None if nobody asks for that.
+    left_out: Option<RefCell<(Losses, BTreeSet<u64>)>>,
 }
 
 fn bundle_of(item: &Item) -> Option<Reference> {
@@ -147,7 +155,36 @@ impl<'a> Reading<'a> {
         checkpoint: Checkpoint,
         (salvage, total): (bool, u64),
     ) -> Self {
-        Self { objects, journal, salvage, total, checkpoint: RefCell::new(checkpoint), unlisted: RefCell::default() }
+        Self {
+            objects,
+            journal,
+            salvage,
+            total,
+            checkpoint: RefCell::new(checkpoint),
+            unlisted: RefCell::default(),
+            left_out: Some(RefCell::default()),
+        }
+    }
+
+    /// For a look at the rows alone.
+    pub fn survey(objects: &'a Objects, salvage: bool) -> Self {
+        Self { left_out: None, ..Self::new(objects, &NoJournal, Checkpoint::default(), (salvage, 0)) }
+    }
+
+    /// Notes an item that the backup could not read. That is no damage of the backup.
+    pub fn note_left_out(&self, name: &str, reason: &str) {
+        let Some(left_out) = &self.left_out else { return };
+        let (items, seen) = &mut *left_out.borrow_mut();
+        if seen.insert(crc64(name.as_bytes())) {
+            items.add(&format!("{name} was left out ({reason})"));
+        }
+    }
+
+    pub fn left_out(&self) -> Losses {
+        match &self.left_out {
+            Some(left_out) if self.result().is_none() => left_out.borrow().0.clone(),
+            _ => self.checkpoint.borrow().left_out.clone(),
+        }
     }
 
     fn check_salvage(&self, why: &str) -> Result<()> {
@@ -184,7 +221,8 @@ impl<'a> Reading<'a> {
     /// Records that all is written.
     pub async fn complete(&self, result: u64) -> Result<()> {
         let losses = self.losses().unwrap_or_default();
-        self.checkpoint.replace_with(|old| Checkpoint { losses, result: Some(result), ..old.clone() });
+        let left_out = self.left_out();
+        self.checkpoint.replace_with(|old| Checkpoint { losses, left_out, result: Some(result), ..old.clone() });
         self.save().await
     }
 

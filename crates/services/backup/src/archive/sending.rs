@@ -1,7 +1,8 @@
 //! Sends the contents that a comparison has queued: small ones in bundles, and large ones as those of a volume.
 
 use super::builder::{Builder, Partial, Stage};
-use super::catalogue::Scan;
+use super::catalogue::{RowChange, Scan};
+use super::left_out::{self, Tolerance};
 use super::{ALONE_SIZE, GROUP_ITEMS_MAX, GROUPS_MAX, SHARED_WIDTH, malformed, round};
 use crate::changes::Changes;
 use crate::format::codec::{Reader, put_bytes, put_number};
@@ -16,6 +17,7 @@ use cairn_types::{BLOCK_SIZE, BLOCK_SIZE_U64, hex};
 use futures::future::try_join_all;
 use futures::stream::LocalBoxStream;
 use futures::{StreamExt, TryFutureExt, TryStreamExt, stream};
+use std::cell::{Cell, RefCell};
 use std::ops::Range;
 
 /// Members of one bundle that are read at once.
@@ -41,6 +43,8 @@ pub(crate) struct Opened<R> {
     pub bytes: Vec<u8>,
     pub size: u64,
     pub reader: R,
+    /// What was queued is deleted, and this is what its key leads to now.
+    pub is_substitute: bool,
 }
 
 /// Where contents come from.
@@ -58,6 +62,30 @@ pub(crate) trait Source {
 
     /// The blocks that may differ from those in the base, ascending. None if that is unknown.
     async fn changed(&self, _reader: &Self::Reader) -> Result<Option<Vec<Extent>>> {
+        Ok(None)
+    }
+}
+
+/// The items of one round that are not sent.
+struct Unsent {
+    tolerance: Tolerance,
+    marks: RefCell<Vec<RowChange>>,
+    vanished: Cell<u64>,
+}
+
+impl Unsent {
+    async fn open<S: Source>(&self, source: &S, pending: &Pending) -> Result<Option<Opened<S::Reader>>> {
+        let opened = source.open(pending).await?;
+        if opened.as_ref().is_none_or(|opened| opened.is_substitute) {
+            self.vanished.set(self.vanished.get() + 1);
+        }
+        Ok(opened)
+    }
+
+    /// Fails unless the backup can go on without the item.
+    fn leave_out<T>(&self, pending: &Pending, error: Error) -> Result<Option<T>> {
+        let reason = self.tolerance.excuse(error)?;
+        self.marks.borrow_mut().extend(left_out::changes(&pending.key, reason));
         Ok(None)
     }
 }
@@ -117,6 +145,7 @@ pub(crate) async fn finish(builder: &mut Builder<'_>, source: &impl Source) -> R
             builder.checkpoint_if_due().await?;
         }
     }
+    builder.state.left_out = left_out::count(builder).await?;
     builder.state.stage = Stage::Complete;
     builder.checkpoint().await
 }
@@ -127,21 +156,23 @@ async fn send_queued(builder: &mut Builder<'_>, source: &impl Source, queued: &[
     let is_alone = |group: &&[Queued]| group[0].1.size >= ALONE_SIZE;
     while groups.peek().is_some() {
         let mut sent: Vec<(&[Queued], Vec<Row>)> = Vec::new();
+        let unsent = Unsent { tolerance: builder.tolerance, marks: RefCell::default(), vanished: Cell::new(0) };
         if let Some(group) = groups.next_if(is_alone) {
-            let row = match source.open(&group[0].1).await? {
-                Some(opened) => {
-                    Some(send_large(source, uploader, (opened, group[0].1.base), Some(&mut *builder)).await?)
-                }
-                None => None,
+            let pending = &group[0].1;
+            let send = async {
+                let Some(opened) = unsent.open(source, pending).await? else { return Ok(None) };
+                send_large(source, uploader, (opened, pending.base), Some(&mut *builder)).await.map(Some)
             };
+            let row = send.await.or_else(|error| unsent.leave_out(pending, error))?;
             builder.state.partial = None;
             sent.push((group, Vec::from_iter(row)));
         } else {
             let sends = round(&mut groups, is_alone)
-                .map(|group| send_group(source, uploader, group).map_ok(move |rows| (group, rows)));
+                .map(|group| send_group(source, uploader, group, &unsent).map_ok(move |rows| (group, rows)));
             sent = stream::iter(sends).buffer_unordered(GROUPS_MAX).try_collect().await?;
         }
-        let mut changes = Vec::new();
+        builder.state.vanished += unsent.vanished.get();
+        let mut changes = unsent.marks.take();
         for (group, rows) in sent {
             for (position, pending) in group {
                 builder.catalogue.set(position.clone(), None);
@@ -155,15 +186,22 @@ async fn send_queued(builder: &mut Builder<'_>, source: &impl Source, queued: &[
     Ok(())
 }
 
-async fn send_group(source: &impl Source, uploader: &Uploader, group: &[Queued]) -> Result<Vec<Row>> {
-    let fetches = stream::iter(group).map(|(_, pending)| fetch(source, uploader, pending));
+async fn send_group(source: &impl Source, uploader: &Uploader, group: &[Queued], unsent: &Unsent) -> Result<Vec<Row>> {
+    let fetches = stream::iter(group).map(|(_, pending)| async move {
+        fetch(source, uploader, pending, unsent).await.or_else(|error| unsent.leave_out(pending, error))
+    });
     let members: Vec<Option<(Row, Vec<u8>)>> = fetches.buffered(READS_MAX).try_collect().await?;
     send_bundle(uploader, Vec::from_iter(members.into_iter().flatten())).await
 }
 
 /// Returns a row, and the bytes that its bundle is to take.
-async fn fetch(source: &impl Source, uploader: &Uploader, pending: &Pending) -> Result<Option<(Row, Vec<u8>)>> {
-    let Some(opened) = source.open(pending).await? else { return Ok(None) };
+async fn fetch(
+    source: &impl Source,
+    uploader: &Uploader,
+    pending: &Pending,
+    unsent: &Unsent,
+) -> Result<Option<(Row, Vec<u8>)>> {
+    let Some(opened) = unsent.open(source, pending).await? else { return Ok(None) };
     if opened.size >= Bundle::SIZE || opened.size > pending.size.saturating_add(GROWTH_MAX) {
         let row = Box::pin(send_large(source, uploader, (opened, pending.base), None)).await?;
         return Ok(Some((row, Vec::new())));
@@ -205,7 +243,7 @@ async fn send_large<S: Source>(
     (opened, base): (Opened<S::Reader>, Content),
     mut builder: Option<&mut Builder<'_>>,
 ) -> Result<Row> {
-    let Opened { key, bytes, size, reader } = opened;
+    let Opened { key, bytes, size, reader, .. } = opened;
     let (base_root, changed) = match base {
         Content::Indexed { root, .. } => source.changed(&reader).await?.map(|extents| (root, extents)).unzip(),
         _ => (None, None),

@@ -2,6 +2,7 @@
 
 mod fixture;
 mod model;
+mod partial;
 
 use super::catalogue::{Catalogue, Scan};
 use super::verify;
@@ -9,7 +10,7 @@ use crate::format::rows::{BUNDLES, DirectoryHeader, INODES, Permissions, numbere
 use crate::format::{CataloguePage, Content, Entry, Manifest, RowRef, SourceKind, Value};
 use crate::objects::Class;
 use crate::presence::{self, Marks};
-use crate::tasks::archive::restore_directory::former_parents;
+use crate::tasks::archive::parents::former_parents;
 use crate::tasks::prune;
 use crate::tree::Uploader;
 use crate::{Error, Result};
@@ -60,8 +61,10 @@ fn the_parents_of_a_result_get_their_former_permissions_as_far_as_it_keeps_its_p
             ("sub/file", "claims/other/sub", vec![outer]),
             ("", "elsewhere", Vec::new()),
         ] {
-            let found = former_parents((&catalogue, "/claims/one"), &names(within), &names(above)).await;
-            assert_eq!(found.unwrap(), expected, "{within} in {above}");
+            let found = former_parents(&catalogue, "/claims/one", &names(within), &names(above)).await.unwrap();
+            let nodes = found.iter().map(|parent| &parent.node);
+            let found = Vec::from_iter(nodes.map(|node| Permissions { mode: node.mode, uid: node.uid, gid: node.gid }));
+            assert_eq!(found, expected, "{within} in {above}");
         }
     });
 }

@@ -1,6 +1,7 @@
 //! The versions of a bucket's backup.
 
 use super::catalogue::{Catalogue, Scan};
+use super::left_out::mark_of;
 use super::malformed;
 use super::reading::{BATCH_SIZE_MAX, Batches, ITEM_OVERHEAD, Item, Reading};
 use crate::Result;
@@ -22,7 +23,23 @@ pub(crate) struct Selection {
 
 impl Selection {
     pub fn scan(&self) -> Scan {
-        Scan::prefix(self.object.as_deref().map_or_else(|| object_prefix(self.prefix.as_bytes()), object_name))
+        Scan::prefix(self.row_prefix())
+    }
+
+    fn row_prefix(&self) -> Vec<u8> {
+        self.object.as_deref().map_or_else(|| object_prefix(self.prefix.as_bytes()), object_name)
+    }
+
+    /// True if the current version is wanted, and the backup has left out a newer one than that of this row.
+    pub async fn is_outdated(&self, catalogue: &Catalogue<'_>, row: &[u8]) -> Result<bool> {
+        let Some((key, _)) = object_of(row).filter(|_| self.version.is_none()) else { return Ok(false) };
+        let mut newer = Scan::range(mark_of(&object_name(&key)), mark_of(row));
+        while let Some(chunk) = newer.next(catalogue).await? {
+            if !chunk.rows.is_empty() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     pub fn admits(&self, version: &Version) -> bool {
@@ -51,16 +68,51 @@ pub(crate) struct Versions<'a> {
     catalogue: &'a Catalogue<'a>,
     selection: &'a Selection,
     scan: Scan,
+    marks: Scan,
+    is_partial: bool,
     /// It takes only the newest of each key, and not if that is a delete marker.
     is_current_only: bool,
     last_key: String,
-    /// The number of items so far.
+    /// The number of items so far, with those that the backup has left out.
     pub count: u64,
 }
 
 impl<'a> Versions<'a> {
     pub fn new(catalogue: &'a Catalogue<'a>, selection: &'a Selection, is_current_only: bool) -> Self {
-        Self { catalogue, selection, scan: selection.scan(), is_current_only, last_key: String::new(), count: 0 }
+        let marks = Scan::prefix(mark_of(&selection.row_prefix()));
+        Self {
+            catalogue,
+            selection,
+            scan: selection.scan(),
+            marks,
+            is_partial: false,
+            is_current_only,
+            last_key: String::new(),
+            count: 0,
+        }
+    }
+
+    /// Tells `reading` which of the selected versions the backup has left out.
+    pub async fn note_left_out(&mut self, reading: &Reading<'_>) -> Result<()> {
+        while let Some(chunk) = self.marks.next(self.catalogue).await? {
+            // The last page is read even if there are no marks, and a part may not need it.
+            if *self.selection == Selection::default() {
+                chunk
+                    .damage
+                    .iter()
+                    .try_for_each(|why| reading.pass_over(&format!("the keys of some objects: {why}")))?;
+            }
+            for (mark, reason) in chunk.rows {
+                let (key, sequence) = object_of(&mark[1..]).ok_or_else(|| malformed(&mark))?;
+                let id = format!("{sequence:016x}");
+                if self.selection.version.as_ref().is_none_or(|wanted| *wanted == id) {
+                    reading.note_left_out(&format!("{key:?} (version {id})"), &String::from_utf8_lossy(&reason.bytes));
+                    self.is_partial = true;
+                    self.count += 1;
+                }
+            }
+        }
+        Ok(())
     }
 
     fn takes(&mut self, key: String, version: &Version) -> bool {
@@ -74,6 +126,8 @@ impl<'a> Versions<'a> {
 
 impl Batches for Versions<'_> {
     async fn next(&mut self, reading: &Reading<'_>) -> Result<Option<Vec<Item>>> {
+        self.note_left_out(reading).await?;
+        let may_be_outdated = self.is_partial && self.is_current_only;
         let (mut items, mut size) = (Vec::new(), 0);
         while size < BATCH_SIZE_MAX
             && let Some(chunk) = self.scan.next(self.catalogue).await?
@@ -81,6 +135,7 @@ impl Batches for Versions<'_> {
             chunk.damage.iter().try_for_each(|why| reading.pass_over(&format!("the keys of some objects: {why}")))?;
             for (key, value) in chunk.rows {
                 match decode(&key, &value).map(|(name, version)| self.takes(name, &version)) {
+                    Ok(true) if may_be_outdated && self.selection.is_outdated(self.catalogue, &key).await? => {}
                     Ok(true) => {
                         size += ITEM_OVERHEAD + key.len() + value.bytes.len();
                         items.push(Item { key, value, names: Vec::new() });

@@ -12,6 +12,8 @@ use std::fmt;
 pub(crate) const VERSION: u32 = 1;
 /// The version of the backups of directories and buckets.
 const ARCHIVE_VERSION: u32 = 2;
+/// The version of those that have left something out. An earlier release must not take them for whole ones.
+const PARTIAL_VERSION: u32 = 3;
 const SUFFIX: &str = ".manifest";
 const PROTECTION_SUFFIX: &str = ".protected";
 const CLUSTER_DIGITS: usize = 32;
@@ -167,12 +169,29 @@ pub(crate) struct VolumeSettings {
 }
 
 /// What only the backup of a directory or a bucket has.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ArchiveRecord {
     /// The number of inodes, or of versions and delete markers.
     pub entries: u64,
     /// The name of the user who owned the bucket.
     pub owner: Option<String>,
+    /// The files or versions that could not be read.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub left_out: u64,
+    /// The versions that were listed, and deleted before they could be read.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub vanished: u64,
+}
+
+fn is_zero(count: &u64) -> bool {
+    *count == 0
+}
+
+impl ArchiveRecord {
+    /// The version of its manifest.
+    pub fn version(&self) -> u32 {
+        if self.left_out > 0 { PARTIAL_VERSION } else { ARCHIVE_VERSION }
+    }
 }
 
 /// Describes a complete backup.
@@ -207,6 +226,16 @@ pub struct Manifest {
 
 impl Manifest {
     pub(crate) const SIZE_MAX: u64 = 1 << 20;
+
+    /// The number of items that it could not read. A backup with any is partial.
+    pub(crate) fn left_out(&self) -> u64 {
+        self.archive.as_ref().map_or(0, |archive| archive.left_out)
+    }
+
+    /// The number of versions that were deleted before it could read them.
+    pub(crate) fn vanished(&self) -> u64 {
+        self.archive.as_ref().map_or(0, |archive| archive.vanished)
+    }
 
     /// The moment whose data it holds.
     pub(crate) fn point_ns(&self) -> u64 {
@@ -243,11 +272,12 @@ impl Manifest {
         };
         let damaged = |error| format!("is damaged: {error}");
         let manifest: Self = match serde_json::from_str::<Versioned>(line).map_err(damaged)?.version {
-            VERSION | ARCHIVE_VERSION => serde_json::from_str(line).map_err(damaged)?,
+            VERSION | ARCHIVE_VERSION | PARTIAL_VERSION => serde_json::from_str(line).map_err(damaged)?,
             other => return Err(format!("has format version {other}; upgrade Cairn to read it")),
         };
         let kind = manifest.id.series.kind;
-        if manifest.version != kind.version() || manifest.archive.is_none() != kind.is_volume() {
+        let version = manifest.archive.as_ref().map_or(kind.version(), ArchiveRecord::version);
+        if manifest.version != version || manifest.archive.is_none() != kind.is_volume() {
             return Err(format!("is damaged: it is not that of a {}", kind.name()));
         }
         Ok(manifest)

@@ -14,6 +14,8 @@ pub(crate) const BUNDLES: u8 = b'b';
 pub(crate) const ENTRIES: u8 = b'e';
 pub(crate) const INODES: u8 = b'i';
 pub(crate) const VERSIONS: u8 = b'o';
+/// Only a partial backup has rows in this.
+pub(crate) const LEFT_OUT: u8 = b'x';
 // Only an unfinished backup has rows in these.
 pub(crate) const UNLISTED: u8 = b'q';
 pub(crate) const SPARSE: u8 = b'r';
@@ -55,6 +57,21 @@ pub(crate) struct DirectoryHeader {
     /// The limits of bytes and of files of the directories below it, by inode. Zero means no limit.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub nested_quotas: BTreeMap<u64, (u64, u64)>,
+    /// What else protects each of the `parents`. Release 0.4.0 wrote none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub parent_details: Vec<ParentDetails>,
+    /// The snapshot of this backup shows each later change of the key of a directory.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub tracks_keys: bool,
+}
+
+/// A directory above that of a backup.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ParentDetails {
+    /// Its [`Node`] in hexadecimal. Of the extended attributes, that has only the ACLs and the flags.
+    pub node: String,
+    pub quota_bytes: Option<u64>,
+    pub quota_files: Option<u64>,
 }
 
 /// The mode, the owner and the group of a directory.

@@ -15,7 +15,7 @@ use cairn_types::{InodeId, hex};
 use std::path::Path;
 
 /// A bucket is named by this and its own name. No volume has a slash, and the path of a directory begins with one.
-const BUCKET_PREFIX: &str = "bucket/";
+pub(crate) const BUCKET_PREFIX: &str = "bucket/";
 pub(crate) const FEATURE: &str = "a backup of a directory or a bucket";
 
 /// True if both name directories, and `inner` is below `outer`.

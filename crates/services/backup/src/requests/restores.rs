@@ -1,21 +1,17 @@
 //! Chooses the backups of a restore, and queues its jobs.
 
-use super::archives::is_below;
 use super::check_counts;
+use super::restore_plan::RestorePlan;
 use crate::catalog::{self, Everything, Filter, Several, moment};
-use crate::format::{Manifest, Series, VolumeSettings};
-use crate::omissions::{self, Omission};
-use crate::targets;
-use crate::tasks::archive::{buckets, restore_bucket};
-use crate::tasks::{self, Task, restore};
-use cairn_admin::backup_jobs::{self, BackupJob, Kind, State};
+use crate::format::{Manifest, VolumeSettings};
+use crate::receipts::{self, Standing};
+use crate::repository::Listed;
+use crate::tasks::restore;
+use crate::{omissions, targets};
 use cairn_admin::jobs::Job;
-use cairn_admin::placement::{Layout, Placement};
 use cairn_admin::settings::{has_tags, split_tag};
 use cairn_admin::{Error, Local, Result};
-use cairn_types::InodeId;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
 use utoipa::ToSchema;
 
 /// Volumes, directories and buckets to create from backups.
@@ -71,7 +67,7 @@ pub struct Restoring {
     pub jobs: Vec<Job>,
     /// What is not restored, and needs a decision: volumes without a job, and newer backups that were passed over.
     pub skipped: Vec<String>,
-    /// What else to know, such as volumes that exist already.
+    /// What else to know, such as volumes that are restored already.
     pub warnings: Vec<String>,
 }
 
@@ -115,6 +111,9 @@ impl NewRestore {
                 "target {target} has no backup of a volume, directory or bucket{when}"
             )));
         }
+        if self.all {
+            self.prefer_restored(local, &all, &mut found.backups).await?;
+        }
         let is_exact = |it: &Manifest| {
             let words = [it.id.to_string(), format!("{}@{}", it.name, moment(it).unwrap_or_default())];
             words.iter().any(|word| self.backups.contains(word))
@@ -126,15 +125,26 @@ impl NewRestore {
         let mut omitted = omissions::newer_backups(&all, &implied);
         implied.retain(|it| is_selected(it));
         omitted.extend(omissions::missing_volumes(&all, &implied, &found.backups));
-        for Omission { volume, text } in omitted {
-            // A repeated restore of everything says no more of what has been settled since.
-            let name = volume.filter(|_| self.all).map(|name| self.name_of(&name));
-            if name.is_none() || local.cluster.volume(&name.unwrap_or_default()).await.is_err() {
-                found.skipped.push(text);
-            }
+        found.skipped.extend(omitted);
+        if self.path.is_none() && self.path_hex.is_none() && self.key.is_none() && self.prefix.is_none() {
+            found.skipped.extend(found.backups.iter().filter_map(|backup| omissions::left_out(&all, backup)));
         }
+        found.warnings.extend(found.backups.iter().filter_map(omissions::vanished));
         found.warnings.extend(omissions::too_late(&all, &later, is_selected));
         Ok(found)
+    }
+
+    /// A newer backup than that of its group is no longer passed over once the user has restored it.
+    async fn prefer_restored(&self, local: &Local, all: &[Listed], chosen: &mut [Manifest]) -> Result<()> {
+        let newest = omissions::newest_by_series(all);
+        for backup in chosen {
+            if let Some(&newer) = newest.get(&backup.id.series).filter(|newest| newest.id != backup.id)
+                && receipts::standing(local, newer, &self.destination(newer)?).await? == Standing::Restored
+            {
+                backup.clone_from(newer);
+            }
+        }
+        Ok(())
     }
 
     /// These settings with the replicas, the failure domain and the tier of the request, where it has them.
@@ -147,7 +157,7 @@ impl NewRestore {
         settings
     }
 
-    fn task(&self, manifest: &Manifest) -> restore::Restore {
+    pub(super) fn task(&self, manifest: &Manifest) -> restore::Restore {
         let (backup, settings) = (manifest.id.clone(), self.overriding(manifest.settings.clone()));
         restore::Restore { backup, settings, salvage: self.salvage, suffix: self.suffix.clone() }
     }
@@ -156,7 +166,7 @@ impl NewRestore {
 /// Queues a job for each backup. Nothing that exists is changed, except with `overwrite`.
 pub async fn restore(local: &Local, target: &str, new: &NewRestore) -> Result<Restoring> {
     new.check()?;
-    let Everything { backups: chosen, mut skipped, mut warnings } = new.choose(local, target).await?;
+    let Everything { backups: chosen, skipped, warnings } = new.choose(local, target).await?;
     new.check_parts(&chosen)?;
     if new.name.is_some() && chosen.len() > 1 {
         return Err(Error::Invalid(format!(
@@ -164,70 +174,6 @@ pub async fn restore(local: &Local, target: &str, new: &NewRestore) -> Result<Re
             chosen.len()
         )));
     }
-    let (store, mut jobs, mut earlier) = (crate::store(local), Vec::new(), Vec::new());
-    let (layout, root) =
-        (Layout::fetch(&local.client).await?, Placement::of_inode(&local.client, InodeId::ROOT).await?);
-    let (queued, mut names) = (backup_jobs::queued(&store).await?, BTreeSet::new());
-    for manifest in chosen {
-        let (id, name, kind) = (manifest.id.clone(), new.destination(&manifest)?, manifest.id.series.kind);
-        if id.series.volume == Series::METADATA {
-            return Err(Error::Invalid(format!("{id} holds metadata; get it with `cairn backup fetch-metadata`")));
-        }
-        let running = queued.iter().map(|it| &it.value).find(|it| it.kind == Kind::Restore && it.volume == name);
-        if let Some(job) = running.filter(|_| new.all) {
-            if job.state == State::Queued && Task::of(job).ok().and_then(Task::into_read).as_ref() == Some(&id) {
-                warnings.push(format!("{name} ({id}) is not restored yet; job {} is unfinished", job.id));
-                earlier.push(cairn_admin::jobs::get(&local.cluster, job.id).await?);
-            } else {
-                skipped.push(format!("{name} ({id}): job {} has taken that name", job.id));
-            }
-            continue;
-        }
-        let task = match running.is_none() && names.insert(name.clone()) {
-            true if kind.is_volume() => {
-                restore::check_name(local, &name).await.map(|()| Task::Restore(new.task(&manifest)))
-            }
-            true => new.archive_task(local, &manifest).await,
-            false => {
-                let what = kind.name();
-                Err(Error::Exists(format!("a {what} named {name} is being restored already; give another name")))
-            }
-        };
-        let task = match task {
-            Err(Error::Exists(_)) if new.all => {
-                warnings.push(format!("{name} ({id}) is left out, because a {} has that name", kind.name()));
-                continue;
-            }
-            Err(Error::NotFound(why) | Error::Invalid(why)) if new.all && !kind.is_volume() => {
-                skipped.push(format!("{name} ({id}): {why}"));
-                continue;
-            }
-            task => task?,
-        };
-        if let Task::Restore(task) = &task {
-            layout.require_writable(root, &restore::placement(&task.settings)?).map_err(|error| {
-                Error::Refused(format!("{name}: {error}; restore it with fewer replicas or a smaller failure domain"))
-            })?;
-        }
-        if let Task::RestoreBucket(_) = &task {
-            let present = buckets(local).protection(local).await?;
-            warnings.extend(restore_bucket::weaker_store(present, &manifest.settings, &name)?);
-        }
-        let job = tasks::job(local, target, (&id.series, &name), &task);
-        jobs.push(BackupJob { subject: format!("{name} from {id}"), bandwidth_limit: new.bandwidth_limit, ..job });
-    }
-    // The restore of the inner one would make its parents, and so take the name of the outer one.
-    let unfinished = queued.iter().map(|it| &it.value).filter(|job| job.kind == Kind::Restore);
-    let places = Vec::from_iter(unfinished.chain(&jobs).map(|job| job.volume.clone()));
-    let outer_of = |job: &BackupJob| places.iter().find(|outer| is_below(&job.volume, outer));
-    for (job, outer) in jobs.iter().filter_map(|job| Some((job, outer_of(job)?))) {
-        let why = format!("{}: it is below {outer}, whose restore must finish first", job.subject);
-        if !new.all {
-            return Err(Error::Refused(why));
-        }
-        skipped.push(why);
-    }
-    jobs.retain(|job| outer_of(job).is_none());
-    earlier.extend(backup_jobs::submit(&store, jobs).await?);
-    Ok(Restoring { jobs: earlier, skipped, warnings })
+    let plan = RestorePlan::new(local, target, new, Restoring { jobs: Vec::new(), skipped, warnings }).await?;
+    Box::pin(plan.submit(chosen)).await
 }

@@ -9,9 +9,10 @@ pub(crate) mod verify;
 
 use crate::access::Access;
 use crate::archive::Journal;
+use crate::archive::versions::Selection;
 use crate::format::{BackupId, Series};
 use crate::repository::Repository;
-use crate::{Error, Result, metadata, targets};
+use crate::{Error, Result, metadata, receipts, space, targets};
 use cairn_admin::Local;
 use cairn_admin::backup_jobs::{self, BackupJob, Kind, PROGRESS, Progress, State};
 use cairn_service::{Batch, Store};
@@ -66,6 +67,19 @@ impl Task {
         }
     }
 
+    /// True if it makes a new volume, directory or bucket from all of a backup.
+    pub fn restores_whole_backup(&self) -> bool {
+        match self {
+            Self::Restore(_) => true,
+            Self::RestoreDirectory(task) => task.within.is_empty(),
+            Self::RestoreBucket(task) => {
+                task.selection == Selection::default()
+                    && matches!(task.place, archive::restore_bucket::Place::New { .. })
+            }
+            _ => false,
+        }
+    }
+
     /// The policy for which it makes a backup.
     pub fn into_policy(self) -> Option<String> {
         match self {
@@ -115,6 +129,8 @@ pub(crate) struct Attempt {
     pub progress: RefCell<Progress>,
     /// What a job that succeeds has not done. Its subject gains these.
     pub remarks: RefCell<Vec<String>>,
+    /// The items that its result lacks, because a backup could not read them.
+    pub left_out: Cell<u64>,
     saved: Cell<Instant>,
     repository: RefCell<Option<Repository>>,
 }
@@ -123,7 +139,26 @@ impl Attempt {
     pub fn new(local: &Local, store: &Store, access: Rc<Access>, job: BackupJob, claim: (String, u64)) -> Self {
         let (progress, saved) = (RefCell::default(), Cell::new(Instant::now()));
         let (remarks, repository) = Default::default();
-        Self { local: local.clone(), store: store.clone(), access, job, claim, progress, remarks, saved, repository }
+        Self {
+            local: local.clone(),
+            store: store.clone(),
+            access,
+            job,
+            claim,
+            progress,
+            remarks,
+            left_out: Cell::new(0),
+            saved,
+            repository,
+        }
+    }
+
+    /// Adds a remark, unless it has been made.
+    pub fn remark(&self, text: String) {
+        let mut remarks = self.remarks.borrow_mut();
+        if !remarks.contains(&text) {
+            remarks.push(text);
+        }
     }
 
     /// A batch that commits only while this attempt has the claim.
@@ -195,11 +230,25 @@ impl Attempt {
             Some((time_ns, series)) => format!("{} ({})", self.job.subject, series.backup(time_ns)),
             None => self.job.subject.clone(),
         };
-        self.remarks.borrow().iter().take(REMARKS_MAX).fold(subject, |subject, remark| format!("{subject}; {remark}"))
+        let mut remarks = self.remarks.borrow().clone();
+        if remarks.len() > REMARKS_MAX {
+            let rest = remarks.split_off(REMARKS_MAX);
+            tracing::warn!("job {}: {}", self.job.id, rest.join("; "));
+            remarks.push(format!("and {} more, which are in the log of the agent", rest.len()));
+        }
+        remarks.iter().fold(subject, |subject, remark| format!("{subject}; {remark}"))
     }
 
     /// Does the job from its last checkpoint on.
     pub async fn run(&self) -> Result<()> {
+        if self.job.kind != Kind::Restore {
+            return self.run_task().await;
+        }
+        Box::pin(space::guard(self, Box::pin(self.run_task()))).await?;
+        Box::pin(receipts::record(self)).await
+    }
+
+    async fn run_task(&self) -> Result<()> {
         match Task::of(&self.job)? {
             Task::Save(task) => Box::pin(save::run(self, &task)).await,
             Task::Metadata { key } => Box::pin(metadata::save(self, key)).await,

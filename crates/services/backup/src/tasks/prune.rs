@@ -38,8 +38,25 @@ pub(crate) async fn expired(repository: &Repository, series: &Series, rules: Rul
     let mut own = Vec::from_iter(all.filter(|it| it.policy.as_ref() == policy));
     // A policy saves what is there when it runs, so the ids give the order even after the clocks were wrong.
     own.sort_by_key(|backup| backup.id.time_ns);
-    let expired = keep.expired(time_zone, own, Manifest::point_ns).into_iter().map(|it| it.id);
+    let expired = outside_retention(&own, keep, time_zone).into_iter();
     Ok(expired.filter(|id| !protected.contains(id)).collect())
+}
+
+/// `all` is oldest first. A partial backup that stays also keeps the last whole one before it.
+fn outside_retention(all: &[Manifest], keep: Retention, time_zone: Option<&str>) -> BTreeSet<BackupId> {
+    let expired = keep.expired(time_zone, all.iter().collect(), |backup| backup.point_ns());
+    let mut expired = BTreeSet::from_iter(expired.into_iter().map(|backup| backup.id.clone()));
+    let mut last_whole = None;
+    for backup in all {
+        if backup.left_out() == 0 {
+            last_whole = Some(&backup.id);
+        } else if !expired.contains(&backup.id)
+            && let Some(whole) = last_whole
+        {
+            expired.remove(whole);
+        }
+    }
+    expired
 }
 
 /// Queues the deletion of those.
@@ -225,4 +242,28 @@ pub(crate) async fn abandon(attempt: &Attempt, id: &BackupId) -> Result<()> {
     let job = super::job(&attempt.local, target, (&id.series, volume), &task);
     let subject = format!("an unfinished backup of {volume} on {target}");
     Ok(backup_jobs::submit(&attempt.store, vec![BackupJob { subject, ..job }]).await.map(drop)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::catalog::tests::backup;
+    use crate::format::ArchiveRecord;
+
+    #[test]
+    fn retention_keeps_the_last_whole_backup_before_each_partial_one_that_it_keeps() {
+        let expired = |left_out: &[u64]| {
+            let mut all = Vec::new();
+            for (second, &left_out) in (1..).zip(left_out) {
+                let archive = Some(ArchiveRecord { left_out, ..ArchiveRecord::default() });
+                all.push(Manifest { archive, ..backup('a', (1, "/a"), second, &[]).1.unwrap() });
+            }
+            let expired = outside_retention(&all, Retention { last: 2, ..Retention::default() }, None);
+            Vec::from_iter(expired.iter().map(|id| id.time_ns / 1_000_000_000))
+        };
+        assert_eq!(expired(&[0, 0, 1, 1, 1]), [1, 3]);
+        assert_eq!(expired(&[0, 0, 1, 1, 0]), [1, 3]);
+        assert_eq!(expired(&[0, 1, 0, 0]), [1, 2]);
+        assert_eq!(expired(&[1, 1, 1]), [1]);
+    }
 }

@@ -11,7 +11,7 @@ use cairn_admin::dependents::VM_TAG;
 use cairn_admin::{Local, inheritance, sectors, settings, templates, trash, volumes};
 use cairn_env::Buf;
 use cairn_env::block::BlockOp;
-use cairn_types::VolumeId;
+use cairn_types::{InodeId, VolumeId};
 use cairn_wire::mds::VolumeInfo;
 use cairn_wire::mds::catalog::{Settings, VolumeChange};
 use cairn_wire::mds::layers::ChainOf;
@@ -48,6 +48,11 @@ impl Checkpoint {
             _ => Err(Error::Damaged(format!("volume {name} was salvaged; {}", self.holes))),
         }
     }
+}
+
+/// The id of the volume that a restore has made.
+pub(crate) fn result(attempt: &Attempt) -> Option<u64> {
+    attempt.checkpoint::<Checkpoint>().map(|checkpoint| checkpoint.volume)
 }
 
 /// Refuses a name that is taken, or that no volume can have.
@@ -116,8 +121,23 @@ pub(super) async fn run(attempt: &Attempt, task: &Restore) -> Result<()> {
     };
     attempt.save((attempt.done(), manifest.data_size), &checkpoint).await?;
     fill(attempt, (&objects, &manifest), task.salvage, &mut checkpoint).await?;
+    report_protection(attempt, &task.settings, VolumeId(checkpoint.volume)).await?;
     reveal(attempt, task, &manifest.name, VolumeId(checkpoint.volume)).await?;
     checkpoint.outcome(&attempt.job.volume)
+}
+
+/// Gives the warnings that a new volume would get, and names what the original had and the copy lacks.
+async fn report_protection(attempt: &Attempt, stored: &VolumeSettings, volume: VolumeId) -> Result<()> {
+    let local = &attempt.local;
+    if let Some(why) = cairn_admin::placement::unmet(&local.client, InodeId(volume.0)).await {
+        attempt.remark(format!("it has less redundancy than it should: {why}"));
+    }
+    if let Some(template) = &stored.template
+        && local.cluster.details(&[volume]).await?.remove(0).template.is_none()
+    {
+        attempt.remark(format!("the cluster lacks its template {template}, so no policy selects it by that"));
+    }
+    Ok(())
 }
 
 async fn create(local: &Local, name: &str, size: u64, stored: &VolumeSettings) -> Result<VolumeId> {

@@ -110,6 +110,7 @@ fn restore_parts(cluster: &Cluster, root: &Path) {
 
     fs::write(root.join("note"), "newer").expect("write");
     refused(cluster, "backup restore /data", 1, "exists already");
+    refused(cluster, "backup restore --all", 1, "is the original");
     refused(cluster, "backup restore /data --path note", 1, "give --overwrite");
     refused(cluster, "backup restore /data --path sub --overwrite", 1, "only a file can overwrite a file");
     assert_eq!(fs::read(root.join("note")).expect("read"), b"newer");

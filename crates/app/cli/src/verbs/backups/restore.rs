@@ -122,7 +122,9 @@ pub(super) fn run(context: &Context, args: &RestoreArgs) -> Result<Report> {
         let report = job::follow(local, begun.jobs, !args.run.no_wait).await?;
         Ok(report.checked(match begun.skipped.len() {
             0 => Ok(()),
-            count => Err(anyhow!("{count} volume(s) or newer backup(s) were skipped; an id restores any backup")),
+            count => {
+                Err(anyhow!("not everything is restored: {count} thing(s) were skipped; an id restores any backup"))
+            }
         }))
     });
     if let Some(name) = context.typed_name().filter(|_| !is_connected && new.cluster.is_none()).map(escape) {

@@ -19,7 +19,7 @@ use std::path::{Path, PathBuf};
 const KEY: &str = "b745460174effb7c";
 const ODD_NAME: &[u8] = b"odd \xff\n";
 
-fn fixture(name: &str) -> PathBuf {
+pub(super) fn fixture(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../tests/fixtures").canonicalize().unwrap().join(name)
 }
 
@@ -77,7 +77,7 @@ fn the_fixture_of_version_2_is_written() {
     cairn_env_real::block_on_local(write).unwrap();
 }
 
-async fn extract(archive: &OpenArchive, member: Member<'_>) -> Option<Vec<u8>> {
+pub(super) async fn extract(archive: &OpenArchive, member: Member<'_>) -> Option<Vec<u8>> {
     let (scratch, member) = (tempfile::tempdir().unwrap(), archive.member(member).await.ok()?);
     let path = scratch.path().join("out");
     member.extract(Output::open(&path, false).unwrap(), false, &|_| ()).await.unwrap();
@@ -85,7 +85,7 @@ async fn extract(archive: &OpenArchive, member: Member<'_>) -> Option<Vec<u8>> {
 }
 
 /// The names and the kinds, in pages of two.
-async fn list(archive: &OpenArchive, within: &[u8]) -> Vec<String> {
+pub(super) async fn list(archive: &OpenArchive, within: &[u8]) -> Vec<String> {
     let (mut all, mut next) = (Vec::new(), Some(String::new()));
     while let Some(after) = next {
         let (entries, more) = archive.list(within, &after, 2).await.unwrap();
@@ -95,7 +95,7 @@ async fn list(archive: &OpenArchive, within: &[u8]) -> Vec<String> {
     all
 }
 
-async fn open(target: &Target, word: &str, key: &KeyMaterial) -> cairn_admin::Result<OpenArchive> {
+pub(super) async fn open(target: &Target, word: &str, key: &KeyMaterial) -> cairn_admin::Result<OpenArchive> {
     OpenArchive::open_offline(&target.place, word, &Filter::default(), key).await
 }
 

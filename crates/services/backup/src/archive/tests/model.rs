@@ -4,11 +4,12 @@ use crate::archive::Journal;
 use crate::archive::builder::{Builder, Stage, State};
 use crate::archive::catalogue::{Catalogue, RowChange};
 use crate::archive::files::{self, Files, Tree};
+use crate::archive::left_out::{self, Tolerance};
 use crate::archive::reading::{Batches, Destination, Feed, Item, Losses, Reading};
 use crate::archive::sending::{self, Opened, Pending, Source};
 use crate::catalog::tests::backup;
 use crate::format::rows::{DirectoryHeader, HEADER, INODES, number_of, numbered, tests::node};
-use crate::format::{ArchiveRecord, Entry, Manifest, Node, SourceKind, Value, VolumeSettings};
+use crate::format::{Entry, Manifest, Node, SourceKind, Value, VolumeSettings};
 use crate::keys::KeyMaterial;
 use crate::objects::Objects;
 use crate::repository::Repository;
@@ -61,6 +62,13 @@ impl File {
     }
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Fault {
+    BadLastByte,
+    NoKey,
+    Deleted,
+}
+
 /// What has changed since the base.
 #[derive(Default)]
 pub struct Input {
@@ -70,6 +78,8 @@ pub struct Input {
     pub changed: Option<Vec<Extent>>,
     /// Bytes that were read.
     pub read: Cell<u64>,
+    /// What goes wrong with some of the files.
+    pub faults: BTreeMap<Vec<u8>, Fault>,
 }
 
 impl Input {
@@ -103,10 +113,23 @@ impl Source for Input {
     type Reader = Vec<u8>;
 
     async fn open(&self, Pending { key, bytes, size, .. }: &Pending) -> Result<Option<Opened<Vec<u8>>>> {
-        Ok(Some(Opened { key: key.clone(), bytes: bytes.clone(), size: *size, reader: key.clone() }))
+        match self.faults.get(key) {
+            Some(Fault::Deleted) => Ok(None),
+            Some(Fault::NoKey) => Err(Error::NoItemKey("no key".to_owned())),
+            _ => Ok(Some(Opened {
+                key: key.clone(),
+                bytes: bytes.clone(),
+                size: *size,
+                reader: key.clone(),
+                is_substitute: false,
+            })),
+        }
     }
 
     async fn read(&self, key: &Vec<u8>, range: Range<u64>) -> Result<Vec<u8>> {
+        if self.faults.get(key) == Some(&Fault::BadLastByte) && range.end == self.files[key].size {
+            return Err(Error::BadItem("bad block".to_owned()));
+        }
         self.read.set(self.read.get() + range.end - range.start);
         Ok(self.files[key].bytes(range))
     }
@@ -261,7 +284,10 @@ impl Target {
         let uploader = Uploader::new(self.objects(&draft).await, state.time_ns, state.sent);
         let mut builder = Builder::new(&uploader, notes, state);
         builder.catalogue.page_size = 1024;
+        builder.tolerance = Tolerance::Damage;
         if builder.state.stage == Stage::New {
+            let mut marks = left_out::scan();
+            while left_out::take(&mut builder, &mut marks).await?.is_some() {}
             builder.apply(input.rows.clone()).await?;
             for (key, file) in &input.files {
                 let base = builder.catalogue.get(key.clone()).await?.unwrap_or_default().content;
@@ -273,10 +299,19 @@ impl Target {
             builder.checkpoint().await?;
         }
         sending::finish(&mut builder, input).await?;
-        let State { base_ns, root, entries, size, sent, .. } = builder.state;
+        let State { base_ns, root, size, sent, .. } = builder.state;
         let owner = (draft.id.series.kind == SourceKind::Bucket).then(|| "ann".to_owned());
-        let (root, archive) = (root.unwrap(), Some(ArchiveRecord { entries, owner }));
-        let manifest = Manifest { base_ns, root, archive, size, data_size: size, sent_size: sent, ..draft };
+        let archive = builder.state.record(owner);
+        let manifest = Manifest {
+            version: archive.version(),
+            base_ns,
+            root: root.unwrap(),
+            archive: Some(archive),
+            size,
+            data_size: size,
+            sent_size: sent,
+            ..draft
+        };
         self.repository.publish(&manifest).await.map(|()| manifest)
     }
 

@@ -5,15 +5,17 @@ use crate::access::of_store;
 use crate::archive::builder::{Builder, Stage};
 use crate::archive::catalogue::{RowChange, Scan};
 use crate::archive::sending::{Opened, Pending, Source};
-use crate::archive::{malformed, versions};
+use crate::archive::{left_out, malformed, versions};
 use crate::format::rows::{VERSIONS, object_of};
 use crate::format::{Content, Row, Value, version_key};
 use crate::{Error, Result};
-use cairn_objects::Error::{NoSuchKey, NoSuchVersion};
+use cairn_objects::Error::{Damaged, NoSuchKey, NoSuchVersion, Unavailable};
 use cairn_objects::catalog::Bucket;
+use cairn_objects::encryption::KeySource;
 use cairn_objects::model::{Object, Which};
 use cairn_objects::{After, Export, Kind, Listing, Objects, Version};
 use cairn_types::hex;
+use cairn_wire::mds::MdsError;
 use futures::{StreamExt, TryStreamExt, stream};
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -42,9 +44,35 @@ impl BucketSource {
         of_store(error, &format!("object {key:?} of bucket {}", self.bucket.name))
     }
 
+    /// Tells what concerns only this version from a failure of the store.
+    async fn open_failed(&self, key: &str, wanted: Which, error: cairn_objects::Error) -> Error {
+        if matches!(error, Unavailable(_))
+            && let Ok(found) = self.objects.get(&self.bucket, key, wanted, false).await
+            && let Ok(Some(KeySource::Named(id, _))) =
+                (Version { object: found.object, parts: Vec::new() }).key_source()
+            && let Err(missing) = self.objects.catalog().handle().master_key(id).await
+            && matches!(missing.mds(), Some(MdsError::Refused(_)))
+        {
+            return Error::NoItemKey(missing.to_string());
+        }
+        self.read_failed(key, error)
+    }
+
+    fn read_failed(&self, key: &str, error: cairn_objects::Error) -> Error {
+        match error {
+            Damaged(_) => Error::BadItem(format!("object {key:?}: {error}")),
+            other => self.failed(key, other),
+        }
+    }
+
     /// Removes and updates rows, and queues the versions that have none.
     pub async fn compare(&self, builder: &mut Builder<'_>) -> Result<()> {
         if builder.state.stage == Stage::New {
+            // The listing queues these versions again, since they have no rows.
+            let mut marks = left_out::scan();
+            while left_out::take(builder, &mut marks).await?.is_some() {
+                builder.checkpoint_if_due().await?;
+            }
             builder.set_header(&self.bucket).await?;
             builder.state.stage = Stage::Comparing(String::new());
         }
@@ -116,7 +144,8 @@ impl Source for BucketSource {
         for wanted in [which(pending.hint == [1], sequence), Which::Latest] {
             let export = match self.objects.export(&self.bucket, &key, wanted).await {
                 Err(NoSuchKey | NoSuchVersion) => continue,
-                export => export.map_err(|error| self.failed(&key, error))?,
+                Err(error) => return Err(Box::pin(self.open_failed(&key, wanted, error)).await),
+                Ok(export) => export,
             };
             let version = &export.version;
             if !self.has_key && !version.has_customer_key() && version.key_source() != Ok(None) {
@@ -124,13 +153,15 @@ impl Source for BucketSource {
             }
             let position = version_key(&key, version.object.sequence);
             let (bytes, size) = (version.encode(), version.portable_size());
-            return Ok(Some(Opened { key: position, bytes, size, reader: (key, export) }));
+            let is_overwritten = version.object.sequence > sequence && !version.object.is_delete_marker;
+            let is_substitute = version.object.sequence != sequence && !is_overwritten;
+            return Ok(Some(Opened { key: position, bytes, size, is_substitute, reader: (key, export) }));
         }
         Ok(None)
     }
 
     async fn read(&self, (key, export): &Self::Reader, range: Range<u64>) -> Result<Vec<u8>> {
-        export.read(range).await.map_err(|error| self.failed(key, error))
+        export.read(range).await.map_err(|error| self.read_failed(key, error))
     }
 
     async fn data_from(&self, (_, export): &Self::Reader, offset: u64) -> Result<Option<Range<u64>>> {

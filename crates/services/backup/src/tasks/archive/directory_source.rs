@@ -1,22 +1,22 @@
 //! Finds what differs between two snapshots of a directory, and reads the files of the later one. Times play no part.
 
 use super::namespace::Namespace;
-use super::needs_key;
+use super::{needs_key, parents};
 use crate::access::{FileSession, OpenFile};
 use crate::archive::builder::{Builder, Stage};
 use crate::archive::catalogue::{RowChange, Scan};
-use crate::archive::malformed;
 use crate::archive::sending::{self, Opened, Pending, Source as _};
+use crate::archive::{header, left_out, malformed};
 use crate::changes::extents_of;
-use crate::format::rows::{DirectoryHeader, INODES, UNLISTED, number_of, numbered};
+use crate::format::rows::{DirectoryHeader, ENTRIES, INODES, UNLISTED, number_of, numbered};
 use crate::format::{Bundle, Content, Entry, Node, Row, StorageAttributes, Value};
 use crate::{Error, Result};
-use cairn_env::block::Extent;
+use cairn_env::block::{BlockError, Extent};
 use cairn_export::Cluster;
-use cairn_export::Error::{Mds, Stale};
+use cairn_export::Error::{Block, Mds, Stale};
 use cairn_export::packs::PackReader;
 use cairn_layers::admin::Diff;
-use cairn_types::{InodeId, VolumeId, hex};
+use cairn_types::{ClientId, InodeId, VolumeId, hex};
 use cairn_vfs::snapshots::Place;
 use cairn_wire::mds::directory_snapshots::{
     Changed, DirectorySnapshot, DirectorySnapshotReply as Reply, DirectorySnapshotRequest as Request, SnapshotId,
@@ -49,6 +49,8 @@ const COMPARISON_TIME_MAX: Duration = Duration::from_secs(30);
 
 pub(super) struct DirectorySource {
     session: FileSession,
+    /// The id that the session had at first.
+    session_id: Option<ClientId>,
     packs: PackReader,
     root: InodeId,
     snapshot: SnapshotId,
@@ -98,7 +100,8 @@ fn listed_up_to(cookie: u64) -> Value {
 impl DirectorySource {
     pub fn new(session: FileSession, snapshot: &DirectorySnapshot, base: Option<SnapshotId>, has_key: bool) -> Self {
         let packs = PackReader::with_cache(&session.local.cluster, PACK_CACHE_SIZE_MAX);
-        Self { session, packs, root: snapshot.directory, snapshot: snapshot.id, base, has_key }
+        let session_id = session.local.client.session();
+        Self { session, packs, session_id, root: snapshot.directory, snapshot: snapshot.id, base, has_key }
     }
 
     fn cluster(&self) -> &Cluster {
@@ -108,12 +111,8 @@ impl DirectorySource {
     /// Changes the rows that need no content, and queues the others.
     pub async fn compare(&self, builder: &mut Builder<'_>) -> Result<()> {
         if builder.state.stage == Stage::New {
-            let covering = cairn_admin::quotas::covering(&self.session.local, self.root).await?;
-            let own = covering.into_iter().find(|(directory, _)| *directory == self.root);
-            let (quota_bytes, quota_files) = own.map(|(_, it)| (it.quota_bytes, it.quota_files)).unwrap_or_default();
-            let parents = Namespace(&self.session.local).parents(self.root).await?;
-            let (inode, nested_quotas) = (self.root.0, self.nested_quotas().await?);
-            builder.set_header(&DirectoryHeader { inode, quota_bytes, quota_files, parents, nested_quotas }).await?;
+            Box::pin(self.revisit_base(builder)).await?;
+            builder.set_header(&self.header().await?).await?;
             self.note_changes(builder, &[Changed::Inode(self.root)]).await?;
             builder.state.stage = Stage::Comparing(String::new());
         }
@@ -138,6 +137,60 @@ impl DirectorySource {
             builder.state.stage = stage;
         }
         Ok(())
+    }
+
+    async fn header(&self) -> Result<DirectoryHeader> {
+        let local = &self.session.local;
+        let covering = cairn_admin::quotas::covering(local, self.root).await?;
+        let own = parents::quota_of(&covering, self.root);
+        let (parents, parent_details) = parents::describe(local, self.root, &covering).await?.into_iter().unzip();
+        Ok(DirectoryHeader {
+            inode: self.root.0,
+            quota_bytes: own.quota_bytes,
+            quota_files: own.quota_files,
+            parents,
+            parent_details,
+            nested_quotas: self.nested_quotas().await?,
+            tracks_keys: crate::has_level_6(local).await?,
+        })
+    }
+
+    /// Examines what may differ from the base although the snapshots show no change: the files that it has left out,
+    /// and the keys of directories.
+    async fn revisit_base(&self, builder: &mut Builder<'_>) -> Result<()> {
+        let changed = |inode: u64| Changed::Inode(InodeId(inode));
+        let mut marks = left_out::scan();
+        while let Some(keys) = left_out::take(builder, &mut marks).await? {
+            let files = Vec::from_iter(keys.iter().filter_map(|key| number_of(key)).map(changed));
+            self.note_changes(builder, &files).await?;
+            builder.checkpoint_if_due().await?;
+        }
+        if self.base.is_none() || header::<DirectoryHeader>(&builder.catalogue).await?.tracks_keys {
+            return Ok(());
+        }
+        let mut names = Scan::prefix(vec![ENTRIES]);
+        while let Some(rows) = names.rows(&builder.catalogue).await? {
+            let entries = rows.iter().filter_map(|(key, value)| Entry::decode(key, &value.bytes));
+            let directories = entries.filter(|entry| entry.is_directory).map(|entry| changed(entry.inode));
+            self.note_changes(builder, &Vec::from_iter(directories)).await?;
+            builder.checkpoint_if_due().await?;
+        }
+        Ok(())
+    }
+
+    /// A lost lease or session gives the same error as lost data. So a file is bad only if it fails twice while the
+    /// session holds.
+    async fn confirmed<T>(&self, read: impl AsyncFn() -> Result<T>) -> Result<T> {
+        match read().await {
+            Err(Error::BadItem(_)) => {}
+            outcome => return outcome,
+        }
+        let outcome = read().await;
+        self.cluster().snapshot_node(self.snapshot, self.root).await?;
+        if self.session.local.client.session() != self.session_id {
+            return Err(Error::Waiting("the session with the cluster was lost".to_owned()));
+        }
+        outcome
     }
 
     /// The present limits of the directories below the root, since a snapshot keeps none.
@@ -395,7 +448,13 @@ impl sending::Source for DirectorySource {
         let source = cairn_wire::decode::<Source>("the source of a file", &pending.hint).ok();
         let (inode, source) = number_of(&pending.key).zip(source).ok_or_else(|| malformed(&pending.key))?;
         let reader = FileReader::new(self.snapshot, InodeId(inode), source);
-        Ok(Some(Opened { key: pending.key.clone(), bytes: pending.bytes.clone(), size: pending.size, reader }))
+        Ok(Some(Opened {
+            key: pending.key.clone(),
+            bytes: pending.bytes.clone(),
+            size: pending.size,
+            reader,
+            is_substitute: false,
+        }))
     }
 
     async fn read(&self, reader: &FileReader, range: Range<u64>) -> Result<Vec<u8>> {
@@ -406,14 +465,17 @@ impl sending::Source for DirectorySource {
                 }
                 // The file logic finds a record that has moved, and tells a missing key from other refusals.
                 Err(Stale | Mds(MdsError::Refused(_))) => {}
+                Err(Block(error @ BlockError::Damaged { .. })) => {
+                    return Err(Error::BadItem(format!("the file with inode {}: {error}", reader.inode.0)));
+                }
                 Err(error) => return Err(error.into()),
             }
         }
-        self.file(reader).await?.read(range).await
+        self.confirmed(async || self.file(reader).await?.read(range.clone()).await).await
     }
 
     async fn data_from(&self, reader: &FileReader, offset: u64) -> Result<Option<Range<u64>>> {
-        self.file(reader).await?.data_from(offset).await
+        self.confirmed(async || self.file(reader).await?.data_from(offset).await).await
     }
 
     async fn changed(&self, reader: &FileReader) -> Result<Option<Vec<Extent>>> {

@@ -13,9 +13,8 @@ use crate::archive::reading::{Batches, Destination, Feed, Item, Losses, Reading}
 use crate::format::rows::number_of;
 use crate::format::{Blocks, Node, StorageAttributes};
 use crate::{Error, Result};
-use cairn_admin::attributes::{self, AttributeChange};
 use cairn_admin::quotas::{self, Quota};
-use cairn_admin::{directories, keys};
+use cairn_admin::{attributes, directories};
 use cairn_env::Buf;
 use cairn_export::packs::{NewRecord, PackWriter, Placed};
 use cairn_types::{BLOCK_SIZE, BLOCK_SIZE_U64, InodeId};
@@ -189,15 +188,9 @@ impl<'a> FileWriter<'a> {
 
     /// Gives a new directory the key that its original had, or else that of the backup.
     async fn encrypt(&self, directory: &Attr, original: Option<KeyId>) -> Result<()> {
-        let local = &self.session.local;
         // One with entries got its key in an earlier attempt.
         let Some(original) = original.filter(|_| directory.size == 0) else { return Ok(()) };
-        let name = match keys::find(local, &original.to_string()).await {
-            Err(error) if error.is_not_found() => self.spare_key.clone().ok_or(error)?,
-            found => found?.name,
-        };
-        let (pairs, mut change) = (vec![("encryption".to_owned(), name)], AttributeChange::default());
-        Ok(attributes::set(local, (directory.inode, "a restored directory"), pairs, false, &mut change).await?)
+        self.namespace().encrypt(directory.inode, original, self.spare_key.as_deref()).await
     }
 
     async fn links_directory(&self, key: Option<KeyId>) -> Result<InodeId> {

@@ -5,6 +5,7 @@ mod bucket_source;
 mod directory_source;
 mod file_writer;
 mod namespace;
+pub(crate) mod parents;
 mod placement;
 pub(crate) mod restore_bucket;
 pub(crate) mod restore_directory;
@@ -25,7 +26,7 @@ pub(crate) fn buckets(local: &Local) -> Catalog {
 }
 
 /// Opens the backup of a restore.
-async fn open(attempt: &Attempt, backup: &BackupId) -> Result<(Manifest, Objects)> {
+pub(crate) async fn open(attempt: &Attempt, backup: &BackupId) -> Result<(Manifest, Objects)> {
     let repository = attempt.repository().await?;
     let manifest = repository.manifest(backup).await?;
     let objects = keys::objects_of(&attempt.local, &repository.storage, &manifest, attempt.job.bandwidth_limit).await?;
@@ -40,6 +41,21 @@ async fn key_name(local: &Local, manifest: &Manifest) -> Result<Option<String>> 
 
 /// The outcome of a restore whose result has its name.
 fn outcome(attempt: &Attempt, reading: &Reading<'_>) -> Result<()> {
+    let written = write_outcome(attempt, reading);
+    let left_out = reading.left_out();
+    if left_out.count == 0 {
+        return written;
+    }
+    attempt.left_out.set(left_out.count);
+    let gaps = format!("the backup is partial, so restore these from an earlier one: {left_out}");
+    Err(match written {
+        Ok(()) => Error::refused(format!("{} was restored in part; {gaps}", attempt.job.volume)),
+        Err(Error::Damaged(why)) => Error::Damaged(format!("{why}; and {gaps}")),
+        Err(error) => Error::refused(format!("{error}; and {gaps}")),
+    })
+}
+
+fn write_outcome(attempt: &Attempt, reading: &Reading<'_>) -> Result<()> {
     let (name, spared) = (&attempt.job.volume, reading.checkpoint.borrow().spared.clone());
     let kept = format!("{} object(s) exist with other content, and stay without --overwrite: {spared}", spared.count);
     match (reading.losses(), spared.count) {

@@ -2,11 +2,12 @@
 //! symbolic link can redirect it.
 
 use crate::archive::files::{FLAGS, flags_of};
-use crate::format::rows::Permissions;
 use crate::format::{Node, StorageAttributes};
 use crate::{Error, Result};
-use cairn_admin::Local;
+use cairn_admin::attributes::{self, AttributeChange};
+use cairn_admin::{Local, keys};
 use cairn_types::InodeId;
+use cairn_wire::mds::encryption::KeyId;
 use cairn_wire::mds::{Attr, InodeKind, MdsError, MdsReply, MdsRequest, RenameMode, SetAttr};
 
 /// A directory, and a name in it.
@@ -62,30 +63,66 @@ impl Namespace<'_> {
     }
 
     /// The directories above one, from the outermost, without the root of the cluster.
-    pub async fn parents(self, mut inode: InodeId) -> Result<Vec<Permissions>> {
+    pub async fn parents(self, mut inode: InodeId) -> Result<Vec<Attr>> {
         let mut all = Vec::new();
         while inode != InodeId::ROOT {
             let parent = self.call(MdsRequest::Parent { inode }).await?.ok_or(MdsError::Unknown)?;
             inode = parent.inode;
-            let permissions = Permissions { mode: parent.mode & 0o7777, uid: parent.uid, gid: parent.gid };
-            all.extend((inode != InodeId::ROOT).then_some(permissions));
+            all.extend((inode != InodeId::ROOT).then_some(parent));
         }
         all.reverse();
         Ok(all)
     }
 
-    /// Creates a directory with its final permissions, unless the name is taken.
-    pub async fn make_parent(
-        self,
-        (parent, name): Spot<'_>,
-        Permissions { mode, uid, gid }: Permissions,
-    ) -> Result<()> {
-        let kind = InodeKind::Directory;
-        let request = MdsRequest::Create { parent, name: name.to_vec(), kind, mode, uid, gid, rdev: 0, lease: false };
-        match self.call(request).await {
-            Ok(_) | Err(MdsError::Posix(libc::EEXIST)) => Ok(()),
+    /// As [`Namespace::directory`], for an empty one with a name that whoever may write to its parent can guess.
+    pub async fn private_directory(self, parent: InodeId, name: &str) -> Result<InodeId> {
+        let made = self.directory((parent, name.as_bytes())).await?;
+        if made.uid != 0 || made.mode & 0o777 != PRIVATE_MODE || made.size > 0 {
+            return Err(Error::refused(format!("somebody else has made the temporary directory {name}")));
+        }
+        Ok(made.inode)
+    }
+
+    /// Removes an empty directory, if it exists.
+    pub async fn rmdir(self, (parent, name): Spot<'_>) -> Result<()> {
+        match self.call(MdsRequest::Rmdir { parent, name: name.to_vec() }).await {
+            Ok(_) | Err(MdsError::Posix(libc::ENOENT)) => Ok(()),
             Err(error) => Err(failed(name, error)),
         }
+    }
+
+    pub async fn xattr(self, inode: InodeId, name: &[u8]) -> Result<Option<Vec<u8>>> {
+        match self.0.client.call(MdsRequest::GetXattr { inode, name: name.to_vec() }).await {
+            Ok(MdsReply::Bytes(value)) => Ok(Some(value)),
+            Ok(other) => Err(cairn_admin::Error::unexpected(&other).into()),
+            Err(MdsError::Posix(libc::ENODATA)) => Ok(None),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// True if it is append-only or immutable.
+    pub async fn has_flags(self, inode: InodeId) -> Result<bool> {
+        Ok(self.xattr(inode, FLAGS).await?.is_some_and(|flags| flags.iter().any(|byte| *byte != 0)))
+    }
+
+    pub async fn key(self, inode: InodeId) -> Result<Option<KeyId>> {
+        match self.0.client.call(MdsRequest::AttributesGet { inode }).await? {
+            MdsReply::Pairs(pairs) => {
+                Ok(pairs.iter().find(|(name, _)| name == "encryption").and_then(|(_, id)| KeyId::parse(id)))
+            }
+            other => Err(cairn_admin::Error::unexpected(&other).into()),
+        }
+    }
+
+    /// Gives an empty directory a key, or the one named `spare` if the cluster lacks that.
+    pub async fn encrypt(self, directory: InodeId, key: KeyId, spare: Option<&str>) -> Result<()> {
+        let name = match keys::find(self.0, &key.to_string()).await {
+            Err(error) if error.is_not_found() => spare.ok_or(error)?.to_owned(),
+            found => found?.name,
+        };
+        let pairs = vec![("encryption".to_owned(), name)];
+        let subject = (directory, "a restored directory");
+        Ok(attributes::set(self.0, subject, pairs, false, &mut AttributeChange::default()).await?)
     }
 
     pub async fn unlink(self, (parent, name): Spot<'_>) -> Result<()> {

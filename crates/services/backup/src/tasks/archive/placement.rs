@@ -1,5 +1,6 @@
 //! Gives restored files and directories their former replicas or encoding, failure domain, tier and chunk size.
 
+use super::namespace::Namespace;
 use crate::archive::files::{Files, Tree};
 use crate::archive::reading::{Batches, Reading};
 use crate::format::{Node, StorageAttributes};
@@ -8,6 +9,7 @@ use crate::{Error, Result};
 use cairn_admin::placement::{Layout, Placement};
 use cairn_types::InodeId;
 use cairn_wire::mds::catalog::Settings;
+use cairn_wire::mds::encryption::KeyId;
 use cairn_wire::mds::{MdsError, MdsRequest};
 use std::collections::BTreeSet;
 
@@ -23,7 +25,7 @@ pub(super) struct Placer<'a> {
 
 impl Placer<'_> {
     /// Fails if the cluster cannot store some part of the tree as it should, before any of it is written.
-    pub async fn check(&self, reading: &Reading<'_>, tree: &Tree<'_>) -> Result<()> {
+    pub async fn check(&self, reading: &Reading<'_>, tree: &Tree<'_>, staging: InodeId) -> Result<()> {
         let client = &self.attempt.local.client;
         let (layout, root) = (Layout::fetch(client).await?, Placement::of_inode(client, InodeId::ROOT).await?);
         let mut seen = BTreeSet::new();
@@ -33,12 +35,31 @@ impl Placer<'_> {
             checked.map_err(|why| Error::refused(format!("{}: {why}; {ADVICE}", tree.path(folder, name))))
         };
         tree.folders.iter().try_for_each(|it| check(it.storage, it.parent, &it.name))?;
+        let mut keys = BTreeSet::from_iter(tree.folders.iter().filter_map(|folder| folder.key));
         let mut files = Files::new(tree);
         while let Some(items) = files.next(reading).await? {
             for item in items {
                 let (folder, name) = &item.names[0];
-                check(Node::decode(&item.value.bytes).and_then(|node| node.storage), *folder, name)?;
+                let Some(node) = Node::decode(&item.value.bytes) else { continue };
+                keys.extend(node.key);
+                check(node.storage, *folder, name)?;
             }
+        }
+        self.report_other_keys(keys, staging).await
+    }
+
+    /// Names the keys that will not protect what they had, since deleting one is meant to destroy its data.
+    async fn report_other_keys(&self, former: BTreeSet<KeyId>, staging: InodeId) -> Result<()> {
+        let local = &self.attempt.local;
+        let inherited = Namespace(local).key(staging).await?;
+        for key in former.into_iter().filter(|key| Some(*key) != inherited) {
+            let replacement = match cairn_admin::keys::find(local, &key.to_string()).await {
+                _ if inherited.is_some() => "the directory above",
+                Err(error) if error.is_not_found() => "the backup",
+                Err(error) => return Err(error.into()),
+                Ok(_) => continue,
+            };
+            self.attempt.remark(format!("what had key {key} is encrypted with the key of {replacement}"));
         }
         Ok(())
     }
@@ -53,16 +74,9 @@ impl Placer<'_> {
         }
         layout.require_writable(root, &settings)?;
         if let Err(MdsError::Refused(why)) = require(wanted.redundancy.replicas().into()) {
-            self.remark(format!("it has less redundancy than it should: {why}"));
+            self.attempt.remark(format!("it has less redundancy than it should: {why}"));
         }
         Ok(())
-    }
-
-    fn remark(&self, text: String) {
-        let mut remarks = self.attempt.remarks.borrow_mut();
-        if !remarks.contains(&text) {
-            remarks.push(text);
-        }
     }
 
     /// What a new inode is to have.
@@ -81,7 +95,7 @@ impl Placer<'_> {
             // Where small files are not packed, an encrypted file has layers from its creation on.
             Err(MdsError::Refused(_)) if wanted.chunk_shift != inherited.chunk_shift => {
                 client.call(request(StorageAttributes { chunk_shift: inherited.chunk_shift, ..wanted })).await?;
-                self.remark("some files have the chunk size of their directory".to_owned());
+                self.attempt.remark("some files have the chunk size of their directory".to_owned());
                 Ok(())
             }
             set => Ok(set.map(drop)?),

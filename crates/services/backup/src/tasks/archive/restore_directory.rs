@@ -2,21 +2,21 @@
 //! which only root can enter, and gets its name when it is complete.
 
 use super::file_writer::FileWriter;
-use super::namespace::{Namespace, PRIVATE_MODE};
+use super::namespace::Namespace;
+use super::parents::{self, Parents, former_parents};
 use super::placement::Placer;
 use super::{key_name, open, outcome};
 use crate::archive::catalogue::Catalogue;
 use crate::archive::files::{self, Files, Located, TOP, Tree};
-use crate::archive::header;
 use crate::archive::reading::{Checkpoint, Reading};
-use crate::format::rows::{DirectoryHeader, Permissions};
-use crate::format::{BackupId, Node, VolumeSettings};
+use crate::format::{BackupId, VolumeSettings};
 use crate::tasks::{Attempt, restore};
 use crate::{Error, Result};
 use cairn_admin::Error::{Exists, Invalid};
 use cairn_admin::directory_snapshots::names_within;
 use cairn_admin::{Local, directories};
 use cairn_types::InodeId;
+use cairn_wire::mds::directory_snapshots::SNAPSHOTS_DIRECTORY;
 use cairn_wire::mds::{InodeKind, RenameMode};
 use serde::{Deserialize, Serialize};
 
@@ -59,9 +59,37 @@ impl Restore {
                 "only a file can overwrite a file, so give another path with --to"
             }
             Some(_) if !self.overwrite => "give --overwrite, or another path with --to",
-            _ => return Ok(()),
+            _ => return self.check_writable(local).await,
         };
         Err(Exists(format!("{:?} exists already; {advice}", String::from_utf8_lossy(&self.to))).into())
+    }
+
+    /// Refuses a place that could not take the result, or could not lose a temporary directory again.
+    async fn check_writable(&self, local: &Local) -> Result<()> {
+        let namespace = Namespace(local);
+        let refusal = |why: &str| {
+            let path = String::from_utf8_lossy(&self.to);
+            Err(Error::refused(format!("cannot restore to {path:?}: {why}, or give another path with --to")))
+        };
+        let mut directory = InodeId::ROOT;
+        for name in names_within(&self.to)? {
+            match namespace.lookup((directory, name)).await? {
+                Some(found) if found.kind == InodeKind::Directory => directory = found.inode,
+                Some(file) if namespace.has_flags(file.inode).await? => {
+                    return refusal("it is append-only or immutable; clear that with chattr(1)");
+                }
+                None if name == SNAPSHOTS_DIRECTORY
+                    && !local.cluster.directory_snapshots(directory).await?.is_empty() =>
+                {
+                    return refusal("that name shows the snapshots of its directory; delete those");
+                }
+                _ => break,
+            }
+        }
+        if namespace.has_flags(directory).await? {
+            return refusal("its directory is append-only or immutable; clear that with chattr(1)");
+        }
+        Ok(())
     }
 }
 
@@ -72,12 +100,21 @@ pub(crate) async fn run(attempt: &Attempt, task: &Restore) -> Result<()> {
     let top = files::find(&catalogue, &within).await?;
     let total = if within.is_empty() { manifest.size } else { top.value.content.size() };
     let reading = Reading::new(&objects, attempt, attempt.checkpoint().unwrap_or_default(), (task.salvage, total));
-    let (parent, staging) = stage(attempt, task, &reading, &top, (&catalogue, manifest.name.as_str())).await?;
+    let spare_key = key_name(local, &manifest).await?;
+    let above = task.destination()?.0;
+    let parents = Parents {
+        placer: Placer { attempt, overrides: restore::placement(&task.overrides)? },
+        reading: &reading,
+        former: former_parents(&catalogue, &manifest.name, &within, &above).await?,
+        names: above,
+        spare_key: spare_key.as_deref(),
+    };
+    let (parent, staging) = stage(attempt, task, &reading, &top, &parents).await?;
     if reading.result().is_none() || namespace.lookup((staging, TOP)).await?.is_some() {
         let former =
             String::from_utf8_lossy(&[&[manifest.name.as_bytes()][..], &within[..]].concat().join(&b'/')).into_owned();
         let tree = Tree::read(&reading, &catalogue, &top, &former).await?;
-        Box::pin(build(attempt, task, &reading, (&tree, staging), key_name(local, &manifest).await?)).await?;
+        Box::pin(build(attempt, task, &reading, (&tree, staging), spare_key.clone())).await?;
         let replaces = task.overwrite && top.node.kind != InodeKind::Directory;
         let mode = if replaces { RenameMode::Replace } else { RenameMode::NoReplace };
         if !namespace.rename((staging, TOP), (parent, task.destination()?.1), mode).await? {
@@ -88,6 +125,7 @@ pub(crate) async fn run(attempt: &Attempt, task: &Restore) -> Result<()> {
     let result = InodeId(reading.result().expect("only a complete result has left its temporary directory"));
     namespace.set_flags(result, &top.node).await?;
     directories::remove_by_inode(local, (parent, attempt.unique_name(STAGING_PREFIX).as_str()), staging).await?;
+    Box::pin(parents.finish()).await?;
     outcome(attempt, &reading)
 }
 
@@ -96,39 +134,13 @@ fn spare_name(attempt: &Attempt) -> String {
     format!("restored-{}", attempt.job.id)
 }
 
-/// The permissions that the directories `above` a result had, as far as it keeps its former path. `root` is the path of
-/// the directory of the backup.
-pub(crate) async fn former_parents(
-    (catalogue, root): (&Catalogue<'_>, &str),
-    within: &[&[u8]],
-    above: &[&[u8]],
-) -> Result<Vec<Permissions>> {
-    let root = names_within(root.as_bytes()).unwrap_or_default();
-    let shared = root.iter().chain(within).zip(above).take_while(|(one, other)| one == other).count();
-    let mut all = header::<DirectoryHeader>(catalogue).await?.parents;
-    // It may have been moved between its snapshot and its header.
-    if all.len() != root.len().saturating_sub(1) {
-        return Ok(Vec::new());
-    }
-    for depth in root.len().max(1)..=shared {
-        match files::find(catalogue, &within[..depth - root.len()]).await.map(|it| it.node) {
-            Ok(Node { kind: InodeKind::Directory, mode, uid, gid, .. }) => all.push(Permissions { mode, uid, gid }),
-            Ok(_) => break,
-            Err(Error::Damaged(_)) => all.push(Permissions { mode: PRIVATE_MODE, uid: 0, gid: 0 }),
-            Err(error) => return Err(error),
-        }
-    }
-    all.truncate(shared);
-    Ok(all)
-}
-
 /// Returns the parent of the result, and the temporary directory in that. Missing parents are made.
 async fn stage(
     attempt: &Attempt,
     task: &Restore,
     reading: &Reading<'_>,
     top: &Located,
-    backup: (&Catalogue<'_>, &str),
+    parents: &Parents<'_>,
 ) -> Result<(InodeId, InodeId)> {
     let known = reading.checkpoint.borrow().temporary;
     if let Some((parent, staging)) = known {
@@ -136,21 +148,10 @@ async fn stage(
     }
     let (local, name) = (&attempt.local, attempt.unique_name(STAGING_PREFIX));
     task.check(local, top.node.kind == InodeKind::Directory).await?;
-    let above = task.destination()?.0;
-    for (depth, permissions) in former_parents(backup, &names_within(&task.within)?, &above).await?.iter().enumerate() {
-        let spot = (directories::walk(local, &above[..depth], false).await?.inode, above[depth]);
-        if Namespace(local).lookup(spot).await?.is_none() {
-            Namespace(local).make_parent(spot, *permissions).await?;
-        }
-    }
-    let parent = directories::walk(local, &above, true).await?.inode;
-    let staging = Namespace(local).directory((parent, name.as_bytes())).await?;
-    // Whoever may write to the parent can guess the name.
-    if staging.uid != 0 || staging.mode & 0o777 != PRIVATE_MODE || staging.size > 0 {
-        return Err(Error::refused(format!("somebody else has made the temporary directory {name}")));
-    }
-    reading.checkpoint.borrow_mut().temporary = Some((parent.0, staging.inode.0));
-    reading.save().await.map(|()| (parent, staging.inode))
+    let parent = Box::pin(parents.make()).await?;
+    let staging = Namespace(local).private_directory(parent, &name).await?;
+    reading.checkpoint.borrow_mut().temporary = Some((parent.0, staging.0));
+    reading.save().await.map(|()| (parent, staging))
 }
 
 async fn build(
@@ -163,7 +164,7 @@ async fn build(
     let overrides = restore::placement(&task.overrides)?;
     let placer = reading.result().is_none().then_some(Placer { attempt, overrides });
     if let Some(placer) = &placer {
-        placer.check(reading, tree).await?;
+        placer.check(reading, tree, staging).await?;
     }
     let session = attempt.access.files().await?;
     let (writer, mut has_flags) = (FileWriter::new(&session, tree, staging, spare_key, placer).await?, true);
@@ -194,6 +195,7 @@ pub(crate) async fn abandon(attempt: &Attempt, task: &Restore) -> Result<()> {
     let (checkpoint, name) =
         (attempt.checkpoint::<Checkpoint>().unwrap_or_default(), attempt.unique_name(STAGING_PREFIX));
     let Some((parent, staging)) = checkpoint.temporary.map(|(parent, it)| (InodeId(parent), InodeId(it))) else {
+        parents::remove_temporary(attempt, &task.destination()?.0).await?;
         // It may have been made just before a crash, and is empty then.
         let path = format!("/{}/{name}", String::from_utf8_lossy(&task.destination()?.0.join(&b'/')));
         return match directories::remove(local, &path).await {

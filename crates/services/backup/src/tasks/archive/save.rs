@@ -4,18 +4,23 @@ use super::bucket_source::BucketSource;
 use super::buckets;
 use super::directory_source::DirectorySource;
 use crate::archive::builder::{Builder, Stage, State};
+use crate::archive::left_out::{self, Tolerance};
 use crate::archive::sending;
-use crate::format::{ArchiveRecord, Manifest, Series, SnapshotRecord, SourceKind, VolumeSettings};
+use crate::format::{Manifest, Series, SnapshotRecord, SourceKind, VolumeSettings};
 use crate::tasks::lineage::{Lineage, increments_after};
 use crate::tasks::{Attempt, Task, prune};
 use crate::tree::Uploader;
 use crate::{Error, Result, keys, newest};
 use cairn_admin::{Local, backup_jobs, directory_snapshots};
+use cairn_env_real::clock::wall_ns;
 use cairn_objects::catalog::Bucket;
 use cairn_types::InodeId;
 use cairn_wire::mds::directory_snapshots::DirectorySnapshot;
 use cairn_wire::mds::{MdsError, MdsRequest};
 use serde::{Deserialize, Serialize};
+
+/// For so long, other agents can take a backup whose agent lacks the key of an item.
+const KEY_WAIT_MAX_NS: u64 = 60_000_000_000;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Save {
@@ -105,7 +110,8 @@ pub(crate) async fn run(attempt: &Attempt, task: &Save) -> Result<()> {
     }
     saving.lineage.remove_leftovers().await;
     saving.delete_earlier_snapshots().await?;
-    saving.lineage.apply_policy().await
+    saving.lineage.apply_policy().await?;
+    Box::pin(saving.report_gaps()).await
 }
 
 impl Saving<'_> {
@@ -148,11 +154,55 @@ impl Saving<'_> {
         let (state, base) = self.start(is_full, may_resume).await?;
         let (uploader, check) = (Uploader::new(objects, state.time_ns, state.sent), lineage.check_base(state.base_ns));
         let mut builder = Builder::new(&uploader, self.attempt, state);
-        futures::future::try_join(Box::pin(self.build(&mut builder, base.as_ref())), Box::pin(check)).await?;
+        builder.tolerance = self.tolerance(&builder.state).await?;
+        let built = futures::future::try_join(Box::pin(self.build(&mut builder, base.as_ref())), Box::pin(check)).await;
+        match built {
+            Err(Error::NoItemKey(why)) => return self.start_key_wait().await.and(Err(Error::NoItemKey(why))),
+            Err(Error::BadItem(why)) => {
+                let advice = "see `cairn damage list`; after `cairn upgrade --finalize`, a backup leaves it out";
+                return Err(Error::BadItem(format!("{why}; {advice}")));
+            }
+            built => built?,
+        };
         let state = builder.state;
         lineage.publish(&self.manifest(&state).await?).await?;
         attempt.save((state.total, state.total), &State { is_published: true, ..state.clone() }).await?;
         newest::record(attempt, state.time_ns).await
+    }
+
+    async fn tolerance(&self, state: &State) -> Result<Tolerance> {
+        if !crate::has_level_6(&self.attempt.local).await? {
+            return Ok(Tolerance::Nothing);
+        }
+        let has_waited = state.key_missed_ns.is_some_and(|since_ns| wall_ns().abs_diff(since_ns) >= KEY_WAIT_MAX_NS);
+        Ok(if has_waited { Tolerance::DamageAndMissingKeys } else { Tolerance::Damage })
+    }
+
+    async fn start_key_wait(&self) -> Result<()> {
+        let Some(mut state) = self.attempt.checkpoint::<State>() else { return Ok(()) };
+        state.key_missed_ns.get_or_insert_with(wall_ns);
+        self.attempt.save((self.attempt.done(), state.total), &state).await
+    }
+
+    /// Says what the published backup lacks. The job of a partial one fails, and the backup stays.
+    async fn report_gaps(&self) -> Result<()> {
+        let Self { attempt, lineage, .. } = self;
+        let State { time_ns, left_out, vanished, .. } = attempt.checkpoint().unwrap_or_default();
+        if vanished > 0 {
+            attempt.remark(format!("it lacks {vanished} version(s) that were deleted or moved while it ran"));
+        }
+        if left_out == 0 {
+            return Ok(());
+        }
+        let backup = lineage.repository.manifest(&lineage.series.backup(time_ns)).await?;
+        let objects = keys::objects_of(&attempt.local, &lineage.repository.storage, &backup, 0).await?;
+        // Most of a large file may have been sent before its bad block was met.
+        if let Err(error) = prune::sweep_own(&lineage.repository, &objects, &backup).await {
+            attempt.remark(format!("unused objects stay until a backup is deleted: {error}"));
+        }
+        let names = left_out::names(&objects, &backup).await?;
+        attempt.left_out.set(left_out);
+        Err(Error::refused(format!("backup {} is partial, and holds all but {left_out} item(s): {names}", backup.id)))
     }
 
     async fn build(&self, builder: &mut Builder<'_>, base: Option<&Manifest>) -> Result<()> {
@@ -190,8 +240,9 @@ impl Saving<'_> {
             settings.failure_domain = Some(store.domain.to_string());
             settings.encryption_key = buckets(local).store_key().await?;
         }
+        let archive = state.record(owner);
         Ok(Manifest {
-            version: series.kind.version(),
+            version: archive.version(),
             id: series.backup(state.time_ns),
             cluster_name: cairn_admin::cluster::stat(&local.client).await?.name,
             name: job.volume.clone(),
@@ -207,7 +258,7 @@ impl Saving<'_> {
             key: self.task.key.clone(),
             root: state.root.expect("a complete catalogue has a header"),
             settings,
-            archive: Some(ArchiveRecord { entries: state.entries, owner }),
+            archive: Some(archive),
         })
     }
 
