@@ -3,12 +3,13 @@
 use crate::alloc::measured;
 use crate::{Bound, Seeds, Shape, Target, seed};
 use cairn_backup::BucketPage;
+use cairn_backup::configuration::Header;
 use cairn_backup::format::{Manifest, Page, Root};
 
 pub const TARGET: Target = Target {
     name: "backup_index",
-    covers: "the manifest of a backup, with its checksum corrected, the root and the pages of its index, and \
-             the listing of a bucket",
+    covers: "the manifest of a backup, with its checksum corrected, the root and the pages of its index, \
+             the header of a configuration, and the listing of a bucket",
     entry: "cairn_backup::format::Manifest::decode",
     shape: Shape::Bytes,
     bound: Bound { base: 64 << 10, factor: 16, why: "each short tag of a manifest becomes two strings in a map" },
@@ -23,6 +24,9 @@ const TRAILER_SIZE: usize = 18;
 fn run(bytes: &[u8]) {
     if let Ok(manifest) = measured(bytes.len(), || Manifest::decode(bytes)) {
         assert_eq!(Manifest::decode(&manifest.encode()), Ok(manifest));
+    }
+    if let Ok((_, size)) = measured(bytes.len(), || Header::decode(bytes)) {
+        assert_eq!(bytes[size - 1], b'\n');
     }
     if let Some(root) = measured(bytes.len(), || Root::decode(bytes)) {
         assert_eq!(Root::decode(&root.encode()), Some(root));
@@ -53,6 +57,7 @@ fn seeds() -> Seeds {
     vec![
         seed("manifest", manifest),
         seed("root", words(&[0, 1, 2, 3, 2])),
+        seed("configuration", b"{\"version\":1,\"cluster_name\":\"c\",\"key\":\"01\"}\n".to_vec()),
         seed("page", page),
         seed("listing", listing.to_vec()),
     ]

@@ -113,7 +113,7 @@ impl S3 {
         other
     }
 
-    fn with_key(&self, created: &Value) -> Self {
+    pub(crate) fn with_key(&self, created: &Value) -> Self {
         let text = |name: &str| created[name].as_str().expect(name).to_owned();
         Self { signer: Some(Signer { access_key: text("access_key"), secret_key: text("secret_key") }), ..self.clone() }
     }

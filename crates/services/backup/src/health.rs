@@ -199,6 +199,7 @@ pub async fn read(store: &Store) -> Result<Health> {
         health.deadlines.push((late_ns, format!("{name} has not run; is an agent running?")));
         health.failures.extend(status.value.error.map(|why| (u64::MAX, format!("{name}: {why}"))));
     }
+    health.deadlines.extend(crate::configuration::deadlines(store).await?);
     let queue = backup_jobs::queued(store).await?;
     let progress = if queue.is_empty() { Vec::new() } else { store.list::<Progress>(PROGRESS).await? };
     for job in queue.into_iter().map(|it| it.value).filter(|job| job.kind == Kind::Backup) {

@@ -28,7 +28,18 @@ fn encode(key: &WrappedKey) -> Vec<u8> {
 /// Stores a key of this cluster as it is wrapped now. A later wrapping stays, since either secret may be the one that
 /// the user has kept.
 pub(crate) async fn publish(attempt: &Attempt, storage: &Storage, series: &Series, id: &str) -> Result<()> {
-    let key = keys::export(&attempt.local, id).await?;
+    publish_to(&attempt.local, &attempt.job.target, storage, series, id).await
+}
+
+/// The same without a job.
+pub(crate) async fn publish_to(
+    local: &Local,
+    target: &str,
+    storage: &Storage,
+    series: &Series,
+    id: &str,
+) -> Result<()> {
+    let key = keys::export(local, id).await?;
     let stored = storage.get(name(series, id), SIZE_MAX).await?;
     match stored.and_then(|bytes| serde_json::from_slice::<WrappedKey>(&bytes).ok()) {
         Some(stored) if stored == key => {}
@@ -37,7 +48,7 @@ pub(crate) async fn publish(attempt: &Attempt, storage: &Storage, series: &Serie
         }
         _ => storage.put(name(series, id), encode(&key)).await?,
     }
-    Ok(health::record_key(&attempt.store, &attempt.job.target, &key, None).await?)
+    Ok(health::record_key(&crate::store(local), target, &key, None).await?)
 }
 
 /// Stores a key after its rotation, if any cluster has stored it there. The earlier secrets of this cluster then open
@@ -57,7 +68,7 @@ async fn names(storage: &Storage, id: &str) -> Result<Vec<String>> {
 }
 
 /// The wrappings of a key by all clusters, the latest first.
-async fn wrappings(storage: &Storage, id: &str) -> Result<Vec<WrappedKey>> {
+pub(crate) async fn wrappings(storage: &Storage, id: &str) -> Result<Vec<WrappedKey>> {
     let mut all = Vec::<WrappedKey>::new();
     for name in names(storage, id).await? {
         match storage.get(name, SIZE_MAX).await {

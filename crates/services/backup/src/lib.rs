@@ -12,7 +12,9 @@ pub mod browse;
 pub mod catalog;
 mod changes;
 mod checks;
+pub mod configuration;
 mod contents;
+pub mod coverage;
 mod cuts;
 mod error;
 pub mod format;
@@ -34,6 +36,7 @@ pub mod recovered;
 mod repository;
 pub mod requests;
 mod scheduler;
+pub mod site;
 mod space;
 mod storage;
 pub mod targets;
@@ -55,6 +58,7 @@ pub async fn run(local: cairn_admin::Local, config: cairn_client::ClientConfig) 
     tokio::select! {
         never = Box::pin(scheduler::run(&local)) => never,
         never = Box::pin(worker::run(&local, config)) => never,
+        never = Box::pin(configuration::run(&local)) => never,
         never = Box::pin(probes::run(&local)) => never,
     }
 }

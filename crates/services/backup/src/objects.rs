@@ -150,12 +150,12 @@ impl Objects {
 }
 
 /// It allocates only the size that the frame declares.
-fn decompress(packed: &[u8], size_max: usize) -> std::io::Result<Vec<u8>> {
+pub(crate) fn decompress(packed: &[u8], size_max: usize) -> std::io::Result<Vec<u8>> {
     let declared = zstd::zstd_safe::get_frame_content_size(packed).ok().flatten();
     zstd::bulk::decompress(packed, declared.map_or(size_max, |size| size.min(size_max as u64) as usize))
 }
 
-fn compress(plain: &[u8]) -> std::io::Result<Vec<u8>> {
+pub(crate) fn compress(plain: &[u8]) -> std::io::Result<Vec<u8>> {
     let mut compressor = zstd::bulk::Compressor::new(COMPRESSION_LEVEL)?;
     compressor.include_checksum(true)?;
     compressor.compress(plain)

@@ -74,6 +74,12 @@ pub(crate) async fn record(attempt: &Attempt) -> crate::Result<()> {
     attempt.store.update(&key(&attempt.local, &backup.series), add).await.map(drop)
 }
 
+/// The ids of what was restored from a series, the latest first. They may have been deleted since.
+pub(crate) async fn results(local: &Local, series: &Series) -> Result<Vec<u64>> {
+    let stored = crate::store(local).get::<Receipts>(&key(local, series)).await?;
+    Ok(stored.iter().flat_map(|stored| &stored.value.restores).map(|receipt| receipt.result).collect())
+}
+
 /// Tells whether `name` is the result of a whole restore of `backup`.
 pub(crate) async fn standing(local: &Local, backup: &Manifest, name: &str) -> Result<Standing> {
     let namesake = match find(local, &backup.id.series, name).await {

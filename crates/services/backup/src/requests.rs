@@ -5,6 +5,7 @@ mod restore_plan;
 mod restores;
 
 pub(crate) use archives::{BUCKET_PREFIX, FEATURE, Subject, check_apart};
+pub(crate) use restores::restore_where;
 pub use restores::{NewRestore, Restoring, restore};
 
 use crate::catalog::{self, Several, Wanted};

@@ -1,7 +1,7 @@
 //! Targets: the buckets and directories that hold backups.
 
 use crate::repository::Repository;
-use crate::{checks, health, policies, proxy, scheduler};
+use crate::{checks, configuration, health, policies, proxy, scheduler};
 use cairn_admin::settings::BANDWIDTH_MIN;
 use cairn_admin::{Error, Local, Result, backup_jobs, keys};
 pub use cairn_records::backups::BackupTarget;
@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use std::path::{Component, PathBuf};
 
 /// One of [`cairn_service::secrets::PREFIXES`].
-const CREDENTIALS: &str = "backup/credentials/";
+pub(crate) const CREDENTIALS: &str = "backup/credentials/";
 /// The names of objects, of at most 1,024 bytes, begin with it.
 const URL_SIZE_MAX: usize = 768;
 const CERTIFICATES_SIZE_MAX: usize = 512 << 10;
@@ -142,6 +142,21 @@ pub async fn get(store: &Store, name: Option<&str>) -> Result<BackupTarget> {
     }
 }
 
+/// The name of the target at this place, or else `wanted` if that is free.
+pub(crate) async fn name_for(local: &Local, place: &BackupTarget, wanted: &str) -> Result<String> {
+    let location = locate(place)?;
+    let all = list(&crate::store(local)).await?;
+    let at_place = all.iter().filter(|target| locate(target).is_ok_and(|other| other == location));
+    if let Some(target) = at_place.max_by_key(|target| target.name == wanted) {
+        return Ok(target.name.clone());
+    }
+    if all.iter().any(|target| target.name == wanted) {
+        let advice = "add this place under another name with `cairn backup target create`";
+        return Err(Error::Exists(format!("backup target `{wanted}` of this cluster is elsewhere; {advice}")));
+    }
+    Ok(wanted.to_owned())
+}
+
 async fn with_credentials(store: &Store, target: BackupTarget) -> Result<BackupTarget> {
     let stored = store.get::<Credentials>(&format!("{CREDENTIALS}{}", target.name)).await?;
     let Some(Credentials { secret_key, session_token, proxy_password }) = stored.map(|it| it.value) else {
@@ -199,6 +214,12 @@ async fn write(local: &Local, mut target: BackupTarget, old: Option<Stored<Backu
     if target.session_token.is_some() || target.proxy.is_some() {
         crate::require_level(local, "a session token or a proxy").await?;
     }
+    match target.configuration {
+        Some(true) if target.encryption_key.is_none() => return Err(configuration::needs_key(&target.name)),
+        // Release 0.4.0 refuses a record with this field.
+        Some(false) => configuration::require_level(local).await?,
+        _ => target.configuration = None,
+    }
     let repository = Repository::new(&target)?;
     let is_same_place = old.as_ref().map(|old| locate(&old.value)).transpose()? == Some(locate(&target)?);
     // To mark it again would turn an empty mount point into a target.
@@ -217,6 +238,9 @@ async fn write(local: &Local, mut target: BackupTarget, old: Option<Stored<Backu
     };
     if !is_same_place {
         batch = checks::begin(batch, &name);
+    }
+    if !is_same_place || !target.takes_configuration() {
+        batch = configuration::forget(batch, &name);
     }
     if target.metadata != old.is_some_and(|old| old.value.metadata) {
         batch = scheduler::reset(batch, &scheduler::metadata_key(&name), target.metadata);
@@ -256,6 +280,7 @@ pub async fn remove(local: &Local, name: &str) -> Result<()> {
         return Err(Error::Refused(format!("job {id} uses the target; wait for it, or run `cairn job cancel {id}`")));
     }
     let batch = Batch::new().expect(&old.key, old.revision).delete(old.key).delete(format!("{CREDENTIALS}{name}"));
+    let batch = configuration::forget(batch, name);
     store.commit(scheduler::reset(batch, &scheduler::metadata_key(name), false)).await?;
     let tidy = async {
         health::forget(&store, name).await?;

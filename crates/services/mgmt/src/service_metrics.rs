@@ -8,6 +8,8 @@ use cairn_admin::directory_snapshots::Root;
 use cairn_admin::network::{NetworkReport, ProbeResult};
 use cairn_admin::quotas::Quota;
 use cairn_alerts::{ActiveAlert, Severity};
+use cairn_backup::configuration;
+use cairn_backup::coverage::{self, Coverage, CoverageKind, CoverageState};
 use cairn_bridge::mirror::Mirror;
 use cairn_bridge::replication::{self, Replication};
 use cairn_objects::admin::BucketInfo;
@@ -34,6 +36,8 @@ pub fn metric_catalogue() -> Families {
     directory_snapshots(&mut out, None);
     nfs(&mut out, None);
     backups(&mut out, Vec::new());
+    backup_coverage(&mut out, None);
+    configuration_backups(&mut out, &[]);
     trash(&mut out, None);
     lost(&mut out, None);
     duties(&mut out, &[]);
@@ -63,6 +67,8 @@ pub(crate) async fn render(app: &App, deadline: Duration) -> String {
         within(deadline, cairn_nfs::clients::count(&app.handle)),
         within(deadline, app.run(async |local| cairn_admin::network::report(&local.client).await)),
         within(deadline, app.run(async |local| cairn_admin::clocks::report(&local).await)),
+        within(deadline, app.run(async |local| coverage::list(&local).await)),
+        within(deadline, configuration::statuses(&app.store)),
     );
     alerts(&mut out, found.0.as_ref().map(|list| &list.alerts[..]));
     buckets(&mut out, found.1);
@@ -76,6 +82,8 @@ pub(crate) async fn render(app: &App, deadline: Duration) -> String {
     directory_snapshots(&mut out, found.10);
     nfs(&mut out, found.11);
     backups(&mut out, found.6.unwrap_or_default());
+    backup_coverage(&mut out, found.14.as_deref());
+    configuration_backups(&mut out, &found.15.unwrap_or_default());
     lost(&mut out, found.7.map(|losses| damage::summarize(&losses)));
     duties(&mut out, &found.8.unwrap_or_default());
     network(&mut out, found.12.filter(|report| report.is_probed));
@@ -251,6 +259,27 @@ fn backups(out: &mut Families, mut all: Vec<cairn_backup::health::Outcome>) {
     }
     let family = out.gauge("backup_damaged", &labels, "1 if a backup is damaged, and no later one was verified.");
     all.keys().for_each(|labels| family.set(labels.clone(), flag(damaged.contains(labels))));
+}
+
+fn backup_coverage(out: &mut Families, all: Option<&[Coverage]>) {
+    let family = out.gauge("backup_coverage", &["kind", "state"], "Things that can have a backup, by their coverage.");
+    let Some(all) = all else { return };
+    for kind in CoverageKind::ALL {
+        for state in CoverageState::ALL {
+            let count = all.iter().filter(|item| item.kind == kind && item.state == state).count();
+            family.set(vec![kind.name().to_owned(), state.name().to_owned()], count as f64);
+        }
+    }
+}
+
+fn configuration_backups(out: &mut Families, statuses: &[(String, configuration::Status)]) {
+    let help = "When the target was last found to have the present configuration.";
+    let family = out.gauge("backup_configuration_timestamp_seconds", &["target"], help);
+    for (target, status) in statuses {
+        if let Some(confirmed_ns) = status.confirmed_ns {
+            family.set(vec![target.clone()], confirmed_ns as f64 / 1e9);
+        }
+    }
 }
 
 fn peers(out: &mut Families, peers: &[cairn_bridge::peers::PeerInfo]) {

@@ -5,7 +5,7 @@ use cairn_tests::process::{HANGS, poll};
 use std::path::Path;
 
 /// All that deletes or unlocks by itself, each with the file below `crates` that asks the guard, and its question.
-const GUARDED: [(&str, &str, &str); 14] = [
+const GUARDED: [(&str, &str, &str); 15] = [
     ("snapshots of volumes", "services/policy/src/runner.rs", ".deletable("),
     ("copies on a tier", "services/policy/src/copy.rs", "run.delete("),
     ("snapshots of directories", "services/policy/src/directories.rs", ".deletable("),
@@ -13,6 +13,7 @@ const GUARDED: [(&str, &str, &str); 14] = [
     ("recovery points that were sent", "services/bridge/src/daemon/rounds.rs", ".allows_replacement("),
     ("recovery points that a peer prunes", "services/bridge/src/daemon/inbound.rs", ".deletable("),
     ("backups, also of the metadata", "services/backup/src/tasks/prune.rs", ".allows_expiry("),
+    ("backups of the configuration", "services/backup/src/configuration/mod.rs", ".allows_expiry("),
     ("the bases of backups of volumes", "services/backup/src/tasks/save.rs", ".allows_replacement("),
     ("the bases of backups of directories", "services/backup/src/tasks/archive/save.rs", ".allows_replacement("),
     ("the files of the metadata's timer", "app/cli/src/verbs/backup.rs", ".allows_replacement("),

@@ -18,6 +18,7 @@ import { type Columns, Table } from "../../ui/Table";
 import { Progress } from "../Jobs";
 import { ProtectionTabs, WhenNs } from "../protection/shared";
 import { contentsUrl } from "./Contents";
+import { BackupCoverage } from "./Coverage";
 import { BackupPolicies } from "./Policies";
 import { RestoreFiles, RestoreObjects, type Subject, seenBackup } from "./restoreDialogs";
 import { RestoreGroup, VerifyAll } from "./several";
@@ -58,6 +59,7 @@ export function Backups() {
       <Targets query={targets} />
       {target && <BackupPolicies targets={names} />}
       {target && <Stored key={target} target={target} targets={names} jobs={jobs.map(({ id }) => id).join()} />}
+      <BackupCoverage />
     </Page>
   );
 }

@@ -74,6 +74,7 @@ export function EditTarget({ target }: { target?: Target }) {
   const key = useField(target?.encryption_key ?? "");
   const limit = useField(target?.bandwidth_limit ? exactSize(target.bandwidth_limit) : "");
   const metadata = useField(target?.metadata ?? false);
+  const configuration = useField(target?.configuration !== false);
   const keys = useKeys().data?.map((it) => it.name) ?? [];
 
   const isBucket = !/^\s*(\/|file:)/.test(url.value);
@@ -92,6 +93,7 @@ export function EditTarget({ target }: { target?: Target }) {
     encryption_key: key.value || undefined,
     bandwidth_limit: rate,
     metadata: metadata.value,
+    configuration: configuration.value ? undefined : false,
   };
   const options = {
     url: target && url.value !== target.url && url.value,
@@ -104,6 +106,8 @@ export function EditTarget({ target }: { target?: Target }) {
     "bandwidth-limit": limit.value || (target?.bandwidth_limit ? "0" : ""),
     metadata: metadata.value,
     "metadata=false": !metadata.value && target?.metadata,
+    configuration: configuration.value && target?.configuration === false,
+    "configuration=false": !configuration.value,
   };
   const operands = target ? [target.name] : [name.value || "NAME", url.value || "URL"];
   return (
@@ -144,6 +148,7 @@ export function EditTarget({ target }: { target?: Target }) {
         <TextField label="Bandwidth limit" hint="Bytes per second, such as 100M." {...limit} />
       </Fields>
       <Checkbox label="Send a backup of the metadata every hour" {...metadata} />
+      {key.value && <Checkbox label="Keep a backup of the configuration" {...configuration} />}
     </ActionDialog>
   );
 }

@@ -1,9 +1,12 @@
 //! `cairn backup …`: backups of volumes, directories and buckets.
 
+mod configuration;
 mod contents;
+mod coverage;
 mod offline;
 mod policy;
 mod restore;
+mod site;
 mod target;
 
 use super::clusters::or_dash;
@@ -140,6 +143,15 @@ pub enum BackupCommand {
     /// Manages schedules of backups, with their retention.
     #[command(subcommand)]
     Policy(policy::PolicyCommand),
+    /// Lists what no policy backs up, and what has no good backup yet.
+    #[command(add = Facts::READS)]
+    Coverage(coverage::CoverageArgs),
+    /// Manages the backups of the users, keys, policies and other settings.
+    #[command(subcommand)]
+    Configuration(configuration::ConfigurationCommand),
+    /// Rebuilds a lost site in this cluster: its keys, users and settings, all its data, and its exports and policies.
+    #[command(add = Facts::changes_without_route("it loads the secrets of keys on this host"))]
+    RecoverSite(site::RecoverArgs),
     /// Downloads a backup of the metadata for `metadata recover`. It needs no running cluster.
     #[command(add = Facts::READS)]
     FetchMetadata(offline::FetchArgs),
@@ -187,6 +199,9 @@ pub fn run(context: &Context, command: &BackupCommand) -> Result<Report> {
     match command {
         BackupCommand::Target(command) => target::run(context, command),
         BackupCommand::Policy(command) => policy::run(context, command),
+        BackupCommand::Coverage(args) => coverage::run(context, args),
+        BackupCommand::Configuration(command) => configuration::run(context, command),
+        BackupCommand::RecoverSite(args) => site::run(context, args),
         BackupCommand::FetchMetadata(args) => offline::fetch_metadata(args).map(Report::from),
         BackupCommand::Browse(place) => Ok(Report::new(offline::browse(place)?, |all| print(&all, false))),
         BackupCommand::Extract(args) => offline::extract(context, args),

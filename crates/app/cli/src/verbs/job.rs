@@ -146,7 +146,7 @@ pub(super) async fn follow(local: &Local, jobs: Vec<Job>, wait: bool) -> Result<
     Ok(conclude(if wait { self::wait(&local.cluster, &ids).await? } else { jobs }))
 }
 
-async fn wait(cluster: &Cluster, ids: &[u64]) -> Result<Vec<Job>> {
+pub(super) async fn wait(cluster: &Cluster, ids: &[u64]) -> Result<Vec<Job>> {
     let mut finished = Vec::new();
     for id in ids {
         let bar = super::snapshot::stream::progress_bar();

@@ -41,12 +41,17 @@ pub struct SecretArgs {
 impl SecretArgs {
     fn source(&self) -> Result<SecretSource> {
         let Some(file) = &self.file else { return Ok(SecretSource::Command(self.command.clone().unwrap_or_default())) };
-        let file = std::path::absolute(file).context("resolve --file")?;
-        if ["/run", "/tmp", "/dev/shm"].iter().any(|dir| file.starts_with(dir)) {
-            eprintln!("warning: {} may not survive a reboot, and Cairn keeps no copy of the secret", file.display());
-        }
-        Ok(SecretSource::File(file))
+        secret_file(file)
     }
+}
+
+/// A file from which this host is to read a secret from now on.
+pub(super) fn secret_file(file: &std::path::Path) -> Result<SecretSource> {
+    let file = std::path::absolute(file).context("resolve the path of the secret")?;
+    if ["/run", "/tmp", "/dev/shm"].iter().any(|dir| file.starts_with(dir)) {
+        eprintln!("warning: {} may not survive a reboot, and Cairn keeps no copy of the secret", file.display());
+    }
+    Ok(SecretSource::File(file))
 }
 
 /// The subcommands of `cairn key`.

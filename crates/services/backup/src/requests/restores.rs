@@ -76,7 +76,7 @@ impl NewRestore {
         self.name.clone().unwrap_or_else(|| format!("{original}{}", self.suffix.as_deref().unwrap_or_default()))
     }
 
-    fn check(&self) -> Result<()> {
+    pub(crate) fn check(&self) -> Result<()> {
         check_counts([&self.backups, &self.tags])?;
         targets::check_bandwidth(self.bandwidth_limit)?;
         if self.suffix.as_ref().is_some_and(|suffix| suffix.is_empty() || self.name.is_some()) {
@@ -148,7 +148,7 @@ impl NewRestore {
     }
 
     /// These settings with the replicas, the failure domain and the tier of the request, where it has them.
-    pub(super) fn overriding(&self, mut settings: VolumeSettings) -> VolumeSettings {
+    pub(crate) fn overriding(&self, mut settings: VolumeSettings) -> VolumeSettings {
         if self.replicas.is_some() {
             (settings.replicas, settings.encoding) = (self.replicas.clone(), None);
         }
@@ -165,8 +165,19 @@ impl NewRestore {
 
 /// Queues a job for each backup. Nothing that exists is changed, except with `overwrite`.
 pub async fn restore(local: &Local, target: &str, new: &NewRestore) -> Result<Restoring> {
+    restore_where(local, target, new, &|_| true).await
+}
+
+/// The same for some of the chosen backups.
+pub(crate) async fn restore_where(
+    local: &Local,
+    target: &str,
+    new: &NewRestore,
+    is_wanted: &dyn Fn(&Manifest) -> bool,
+) -> Result<Restoring> {
     new.check()?;
-    let Everything { backups: chosen, skipped, warnings } = new.choose(local, target).await?;
+    let Everything { backups: mut chosen, skipped, warnings } = new.choose(local, target).await?;
+    chosen.retain(is_wanted);
     new.check_parts(&chosen)?;
     if new.name.is_some() && chosen.len() > 1 {
         return Err(Error::Invalid(format!(

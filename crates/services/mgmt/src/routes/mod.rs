@@ -3,6 +3,7 @@
 pub(crate) mod alerts;
 mod attachments;
 mod backup_contents;
+mod backup_coverage;
 mod backups;
 mod cluster;
 mod config;
@@ -103,6 +104,7 @@ fn api() -> OpenApiRouter<App> {
         policies::routes,
         backups::routes,
         backup_contents::routes,
+        backup_coverage::routes,
         peers::routes,
         replication::routes,
         mirrors::routes,

@@ -22,6 +22,40 @@ fn restore_parts(cluster: &Cluster, s3: &S3) {
     assert_eq!(s3.attempt("GET", "/part/twice", b""), None);
 }
 
+fn restore_into_guarded_bucket(cluster: &Cluster) {
+    done(cluster, "s3 bucket create guarded --owner ann");
+    done(cluster, "s3 bucket set-encryption guarded AES256");
+    let said = done(cluster, "backup restore bucket/docs --key locked --name guarded");
+    assert!(said.contains("the bucket has no object lock"), "{said}");
+    assert!(done(cluster, "s3 object show guarded locked").contains("AES256"));
+    done(cluster, "s3 bucket create small --owner ann --max-objects 1");
+    refused(cluster, "backup restore bucket/docs --prefix a/ --name small", 1, "the quota of the bucket");
+}
+
+/// An agent sends the configuration unasked, and a user comes back from it as it was.
+fn check_configuration(cluster: &Cluster, target: &Path) {
+    let secret = secret_file(cluster);
+    refused(cluster, "backup configuration save", 1, "needs a key");
+    done(cluster, &format!("key create main --file {secret}"));
+    done(cluster, "backup target set nas --encrypt main");
+    let states = || {
+        let all = Api::of(cluster).list("/backup-coverage");
+        Vec::from_iter(all.iter().map(|item| format!("{} {}", text(&item["kind"]), text(&item["state"]))))
+    };
+    poll("the agent has saved it", HANGS, || states().contains(&"configuration covered".to_owned()).then_some(()));
+    assert!(states().contains(&"bucket uncovered".to_owned()));
+    for line in ["user create leaver", "key create leaver --read-only", "user disable leaver"] {
+        done(cluster, &format!("s3 {line}"));
+    }
+    let user = json(cluster, "s3 user show leaver");
+    let id = text(&json(cluster, "backup configuration save")["id"]);
+    done(cluster, "s3 user delete leaver");
+    let recover = format!("backup recover-site {} --key-file {secret} --configuration {id}", target.display());
+    refused(cluster, &recover, 1, "this cluster holds data");
+    done(cluster, &format!("{recover} --force --skip data"));
+    assert_eq!(json(cluster, "s3 user show leaver"), user);
+}
+
 #[test]
 fn a_bucket_comes_back_with_its_versions_locks_and_settings() {
     let (mut cluster, dir) = with_directory();
@@ -42,6 +76,7 @@ fn a_bucket_comes_back_with_its_versions_locks_and_settings() {
     let [original, copy] = ["docs", "copy"].map(|name| json(&cluster, &format!("s3 bucket show {name}")));
     assert_eq!((&copy["owner"], &copy["quota"]), (&json!("ann"), &original["quota"]));
     restore_parts(&cluster, &s3);
+    restore_into_guarded_bucket(&cluster);
 
     let listed = json(&cluster, "backup ls bucket/docs gone");
     let kinds = Value::from_iter(listed.as_array().expect("a list").iter().map(|it| it["kind"].clone()));
@@ -54,4 +89,5 @@ fn a_bucket_comes_back_with_its_versions_locks_and_settings() {
     }
     done(&cluster, &format!("backup delete {}", second.0));
     assert_eq!(Vec::from_iter(files(&dir).into_keys()), [dir.join("cairn-backups.json")]);
+    check_configuration(&cluster, &dir);
 }

@@ -1,5 +1,5 @@
 //! The commands of `docs/guide/lost-site.md`, as they are written. Only the paths of the host are others, and
-//! quickstart stands in for the section that sets up machines with systemd.
+//! quickstart stands in for the new cluster.
 
 use super::directories::{check_tree, describe, populate};
 use super::*;
@@ -50,12 +50,48 @@ impl Reader {
         shell.args(["-euxo", "pipefail", "-c", &script]).current_dir(self.safe.path());
         process::run(&mut shell, HANGS).must_succeed(heading)
     }
+}
 
-    /// Starts a gateway, and returns a client with the key pair that the application has had from the start.
-    fn start_gateway(&self, cluster: &mut Cluster) -> S3 {
-        let user = fs::read_to_string(self.safe.path().join("kit/users/shop.json")).expect("read the record");
-        S3::at("", &user.parse::<Value>().expect("JSON")).start(cluster, "s3", &["--shards", "2"])
+/// Settings of each kind that the test can compare by their listings.
+const SETTINGS: &[&str] = &[
+    "config set mds.wd.offline_tout=1h",
+    "template create gold replicas=2 iops-limit=20k",
+    "directory set / replicas=2 quota-files=100000",
+    "s3 set --replicas 2",
+    "s3 user set shop --max-objects 1",
+    "alert hold chunk-server-down 3m",
+    "policy create hourly --tag vm=shop --keep hourly=2",
+    "nfs export create /projects --network 127.0.0.0/24 --read-only",
+    "iscsi create -n san --allow 127.0.0.0/24",
+    "iscsi lun create -t san --volume db --read-only",
+    "nvme create fast --host nqn.2014-08.org.example:app1",
+    "nvme namespace create fast www",
+    "key wrap-secrets main",
+    "s3 user disable leaver",
+];
+
+/// The lines of some listings, without what a new cluster has of its own.
+fn describe_settings(cluster: &Cluster) -> Vec<String> {
+    let listings = ["config list", "template list", "file show -p /", "alert hold", "user list"];
+    let mut lines = Vec::new();
+    for listing in listings {
+        lines.extend(done(cluster, listing).lines().filter(|line| !line.contains("used-")).map(str::to_owned));
     }
+    for (listing, fields) in [
+        ("s3 user list", "/id /name /disabled /keys /quota"),
+        ("key list", "/id /name /s3 /secrets"),
+        ("policy list", "/policy"),
+        ("backup policy list", "/policy"),
+        ("backup target list", ""),
+        ("nfs export list", "/path /networks /read_only /root_squash"),
+        ("iscsi list", "/iqn /allow /luns/0/volume /luns/0/read_only"),
+        ("nvme list", "/nqn /hosts /namespaces/0/volume"),
+    ] {
+        for item in json(cluster, listing).as_array().expect("a list") {
+            lines.extend(fields.split(' ').map(|field| item.pointer(field).expect(field).to_string()));
+        }
+    }
+    lines
 }
 
 #[test]
@@ -63,43 +99,112 @@ impl Reader {
 fn the_guide_takes_a_reader_from_a_lost_site_to_a_working_one() {
     crate::needs_fuse!();
     crate::needs!("bash", "jq", "setfacl");
-    let (mut reader, mut old) = (Reader::new(), Cluster::start_sized(4 * HANGS, "512M"));
+    let mut reader = Reader::new();
+    let mut old = Cluster::start_sized(4 * HANGS, "512M");
     reader.follow(&old, "Create a key");
-    reader.follow(&old, "Record the S3 users");
-    let s3 = reader.start_gateway(&mut old);
+    let keys = ["user create shop", "key create shop --read-only", "user create leaver"];
+    let keys = keys.map(|line| json(&old, &format!("s3 {line}")));
+    let token = text(&json(&old, "token create monitor --role viewer")["token"]);
+    done(&old, &format!("user create ann --role operator --password-file {}", secret_file(&old)));
+    let s3 = S3::at("", &keys[0]).start(&mut old, "s3", &["--shards", "2", "--encrypt", "main"]);
     s3.create_sample("orders");
     populate(&old, &old.mount().join("projects"), 500, 20 * MIB);
+    done(&old, "volume rename demo former-demo");
     let volumes = [("db", "--encrypt main"), ("www", "--tag vm=shop")].map(|(name, options)| {
         done(&old, &format!("volume create {name} 4M {options}"));
         let mut disk = Disk::open(&mut old, name, &vec![0; 4 * MIB]);
         disk.write(MIB, 2 * MIB);
         (name, disk.close(&mut old))
     });
+    for line in SETTINGS {
+        done(&old, line);
+    }
+    refused(&old, "backup coverage --check", 1, "not everything is backed up");
     reader.follow(&old, "Make backups");
-    let (tree, bucket) = (describe(&old.mount().join("projects")), s3.describe("orders"));
+    let tree = describe(&old.mount().join("projects"));
+    let bucket = s3.describe("orders");
+    let settings = describe_settings(&old);
     drop(old);
 
-    reader.take("Set up a new cluster");
     let mut new = Cluster::start_sized(4 * HANGS, "512M");
-    let s3 = reader.start_gateway(&mut new);
-    for heading in ["Load the keys", "Add the target", "Recreate the S3 users", "Restore everything"] {
-        reader.follow(&new, heading);
-    }
-    let shown = reader.follow(&new, "Check the result");
-    assert!(["www", "sparse", "orders", "shop"].iter().all(|word| shown.contains(word)), "{shown}");
+    let s3 = s3.start(&mut new, "s3", &["--shards", "2"]);
+    let recover = format!("backup recover-site {}/backup --key-file", reader.safe.path().display());
+    refused(&new, &format!("{recover} {}", secret_file(&new)), 1, "wrong secret for key main");
+    reader.follow(&new, "Recover the site");
+    assert_eq!(describe_settings(&new), settings);
     volumes.iter().for_each(|(name, content)| check(&mut new, name, content));
     assert!(json(&new, "volume show db")["encryption_key"].is_string());
     check_tree(&new.mount().join("projects"), &tree);
     assert_eq!(s3.describe("orders"), bucket);
+    done(&new, "s3 user set shop --max-objects 0");
     s3.check_restored_sample("orders");
-    assert_eq!(json(&new, "backup restore --all"), json!([]), "it can be repeated");
+    let may_write = keys.each_ref().map(|key| s3.with_key(key).attempt("PUT", "/next", b"").is_some());
+    assert_eq!(may_write, [true, false, false]);
+    assert!(s3.with_key(&keys[1]).attempt("GET", "/orders/locked", b"").is_some());
+    assert!(s3.with_key(&keys[2]).attempt("GET", "/", b"").is_none());
+    Api::of(&new).with_token(&token).get("/cluster").expect(200);
 
-    s3.put("/orders/next", "the shop is open").ok();
-    fs::write(new.mount().join("projects/next"), "work goes on").expect("write");
-    reader.follow(&new, "Resume the backups");
-    for name in ["db", "www", "/projects", "bucket/orders"] {
-        let all = backups(&new, name);
-        assert!([false, true].iter().all(|own| all.iter().any(|it| it["own"] == *own)), "{all:?}");
-    }
+    done(&new, "backup policy run nightly");
+    done(&new, "job wait");
+    done(&new, "backup coverage --check");
+    done(&new, "user delete ann");
+    done(&new, &format!("{recover} {}", new.beside("secrets/main.secret").display()));
+    assert!(!done(&new, "user list").contains("ann"), "a repeated recovery revives nobody");
+    recreate_users_by_hand(&mut reader, &new);
     assert!(reader.sections.is_empty(), "{:?}", reader.sections);
+}
+
+fn recreate_users_by_hand(reader: &mut Reader, cluster: &Cluster) {
+    let kit = reader.safe.path().join("kit");
+    fs::create_dir(kit.join("users")).expect("mkdir");
+    for (file, line) in [("first", "s3 user create clerk"), ("second", "s3 key create clerk --read-only")] {
+        fs::write(kit.join(format!("users/{file}.json")), json(cluster, line).to_string()).expect("write");
+    }
+    done(cluster, "s3 user disable clerk");
+    let before = json(cluster, "s3 user show clerk");
+    fs::write(kit.join("users.json"), json!([before]).to_string()).expect("write");
+    done(cluster, "s3 user delete clerk");
+    reader.follow(cluster, "Recreate the S3 users");
+    let after = json(cluster, "s3 user show clerk");
+    for field in ["/id", "/disabled", "/keys/0/access_key", "/keys/1/policy"] {
+        assert_eq!(after.pointer(field).expect(field), before.pointer(field).expect(field));
+    }
+}
+
+#[test]
+#[ignore = "soak"]
+fn a_backup_of_the_root_returns_to_the_root_and_a_missing_volume_is_named() {
+    crate::needs_fuse!();
+    crate::needs!("setfacl");
+    let safe = cairn_tests::cluster::scratch();
+    let target = safe.path().display();
+    let old = Cluster::start_sized(4 * HANGS, "512M");
+    done(&old, &format!("key create main --file {}", secret_file(&old)));
+    done(&old, "directory set / encryption=main quota-files=10000");
+    populate(&old, &old.mount().join("projects"), 20, 2 * MIB);
+    done(&old, &format!("backup target create nas {target} --encrypt main"));
+    for line in [
+        "backup policy create all --directory / --tag class=gold --every 300d --keep last=2",
+        "backup policy run all",
+        "job wait",
+        "volume create late 1M --tag class=gold",
+        "nvme create fast --host nqn.2014-08.org.example:app1",
+        "nvme namespace create fast late",
+        "backup configuration save",
+    ] {
+        done(&old, line);
+    }
+    let tree = describe(&old.mount().join("projects"));
+    drop(old);
+
+    let new = Cluster::start_sized(4 * HANGS, "512M");
+    done(&new, "volume create late 1M");
+    for _ in 0..2 {
+        let recover = format!("backup recover-site {target} --key-file {}", secret_file(&new));
+        refused(&new, &recover, 1, "2 item(s) are not back");
+        check_tree(&new.mount().join("projects"), &tree);
+        assert!(!new.mount().join("recovered-root").exists());
+    }
+    assert_eq!(json(&new, "nvme show fast")["namespaces"], json!([]), "a namesake is not exported");
+    assert!(done(&new, "file show -p /").contains("encryption=main"));
 }

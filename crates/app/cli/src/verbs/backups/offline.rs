@@ -105,7 +105,7 @@ pub struct ServeArgs {
 }
 
 impl Place {
-    fn target(&self) -> Result<BackupTarget> {
+    pub(super) fn target(&self) -> Result<BackupTarget> {
         self.access.apply(BackupTarget { url: absolute(&self.url)?, ..BackupTarget::default() })
     }
 }

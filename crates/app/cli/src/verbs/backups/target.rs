@@ -126,6 +126,9 @@ pub struct SettingsArgs {
     /// Sends a backup of the metadata every hour.
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     metadata: Option<bool>,
+    /// Keeps a backup of the users, keys, policies and other settings. Default: true for a target with a key.
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    configuration: Option<bool>,
 }
 
 fn read_secret(file: Option<&Path>) -> Result<String> {
@@ -200,6 +203,7 @@ impl SettingsArgs {
             encryption_key: key.filter(|key| key != cairn_admin::inheritance::NO_KEY),
             bandwidth_limit: self.bandwidth_limit.unwrap_or(target.bandwidth_limit),
             metadata: self.metadata.unwrap_or(target.metadata),
+            configuration: self.configuration.or(target.configuration),
             ..target
         }
     }
@@ -276,7 +280,8 @@ fn print(all: &[BackupTarget]) {
             or_dash(it.encryption_key.as_ref()),
             or_dash((it.bandwidth_limit > 0).then(|| format!("{}/s", format_size(it.bandwidth_limit)))),
             or_dash(it.metadata.then_some("hourly")),
+            or_dash(it.takes_configuration().then_some("yes")),
         ]
     };
-    print_table(["NAME", "URL", "ENDPOINT", "KEY", "LIMIT", "METADATA"], all.iter().map(row));
+    print_table(["NAME", "URL", "ENDPOINT", "KEY", "LIMIT", "METADATA", "CONFIGURATION"], all.iter().map(row));
 }

@@ -1,0 +1,39 @@
+//! `cairn backup configuration …`: backups of the users, keys, policies and other settings.
+
+use super::TargetName;
+use crate::context::Context;
+use crate::report::Report;
+use crate::units::format_time;
+use anyhow::Result;
+use cairn_backup::configuration::{self, ConfigurationBackup};
+use cairn_command::facts::Facts;
+use clap::Subcommand;
+
+const HEADER: [&str; 3] = ["ID", "CLUSTER", "TIME"];
+
+/// Commands for backups of the configuration.
+#[derive(Subcommand, Debug)]
+pub enum ConfigurationCommand {
+    /// Backs up the configuration from this host now, unless the target has it already. Agents do so by themselves.
+    #[command(add = Facts::changes("POST /backup-targets/{name}/configurations"))]
+    Save(TargetName),
+    /// Lists the backups of the configuration on a target, also those of other clusters.
+    #[command(add = Facts::READS)]
+    List(TargetName),
+}
+
+pub(super) fn run(context: &Context, command: &ConfigurationCommand) -> Result<Report> {
+    context.with_local(async |local| match command {
+        ConfigurationCommand::Save(target) => {
+            Ok(Report::row(configuration::save(local, &target.resolve(local).await?).await?, HEADER, row))
+        }
+        ConfigurationCommand::List(target) => {
+            Ok(Report::table(configuration::list(local, &target.resolve(local).await?).await?, HEADER, row))
+        }
+    })
+}
+
+fn row(backup: &ConfigurationBackup) -> [String; 3] {
+    let cluster = if backup.own { "this" } else { "other" };
+    [backup.id.clone(), cluster.to_owned(), format_time(backup.created_ns)]
+}
