@@ -24,7 +24,7 @@ impl Sites {
         self.check("a shrink between two mirrors", async move |sites| Box::pin(shrink(&sites, small)).await)?;
         self.require_size(small, "a shrink between two mirrors")?;
         self.maybe_switch_over()?;
-        let backup = self.servers[0].back_up(&mut self.world);
+        let backup = self.back_up()?;
         self.maybe_switch_over()?;
         self.check("the growth", async |sites| {
             let cluster = &sites[await_sync(&sites).await?].cluster;

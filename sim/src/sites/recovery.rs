@@ -3,9 +3,12 @@
 use super::{Sites, Verdict};
 use crate::checkers::shadow::{Broken, Invariant};
 use crate::world::MS;
+use cairn_env_real::runtime::sleep;
 use cairn_env_real::simulated;
 use cairn_meta::MemKv;
 use cairn_meta::recover::Report;
+use cairn_types::Duration;
+use cairn_wire::mds::{MdsReply, MdsRequest};
 use std::rc::Rc;
 
 pub(super) fn falsified(detail: String) -> Box<Broken> {
@@ -13,6 +16,21 @@ pub(super) fn falsified(detail: String) -> Box<Broken> {
 }
 
 impl Sites {
+    /// Reads the metadata of the first site, as `metadata backup` does.
+    pub(super) fn back_up(&mut self) -> Verdict<MemKv> {
+        self.check("the backup of the metadata", async |sites| {
+            let mut pages = Vec::new();
+            loop {
+                match sites[0].cluster.call(MdsRequest::StatePage { token: 1, page: pages.len() as u64 }).await? {
+                    MdsReply::StatePage { pairs, ready: true, .. } if pairs.is_empty() => break,
+                    MdsReply::StatePage { pairs, ready: true, .. } => pages.push(pairs),
+                    _ => sleep(Duration::from_millis(10)).await,
+                }
+            }
+            Ok(pages.into_iter().flatten().collect::<MemKv>())
+        })
+    }
+
     /// Recovers the first site. Its services start again, and its other processes stay down.
     pub(super) fn recover(&mut self, backup: MemKv) -> Verdict<Report> {
         simulated::enter(Rc::clone(&self.processes[0].machine) as _, || drop(self.clients.take()));

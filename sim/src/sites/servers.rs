@@ -106,12 +106,6 @@ impl Servers {
         Store::new(self.disk_size, options)
     }
 
-    /// The state of the metadata server, which must be running.
-    pub fn back_up(&self, world: &mut World) -> MemKv {
-        let read = |core: &mut MdsCore<MemBase>| core.meta().image_page(None, usize::MAX);
-        world.inspect(self.nodes[0], read).expect("the metadata server runs").into_iter().collect()
-    }
-
     /// Stops both servers, and starts them with recovered metadata.
     pub fn recover(&mut self, world: &mut World, backup: MemKv) -> Result<Report, String> {
         self.nodes.iter().for_each(|node| world.kill(*node));

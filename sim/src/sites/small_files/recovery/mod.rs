@@ -49,7 +49,7 @@ impl Sites {
         self.make_directories()?;
         let milestones = self.add_recovery_users();
         let before = self.await_milestone(&milestones, 0)?;
-        let backup = self.servers[0].back_up(&mut self.world);
+        let backup = self.back_up()?;
         let after = self.await_milestone(&milestones, 1)?;
         self.run_for(SETTLE_TIME);
         let report = self.recover(backup)?;

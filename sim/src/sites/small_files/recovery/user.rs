@@ -15,6 +15,8 @@ use cairn_wire::mds::layers::ChainOf;
 
 /// Steps before the backup, and as many after it.
 const STEP_COUNT: usize = 24;
+/// The user rests while the metadata is backed up.
+const BACKUP_TIME: Duration = Duration::from_secs(3);
 
 struct User<'a> {
     mount: &'a Mount,
@@ -36,7 +38,7 @@ pub(super) async fn run(mount: &Mount, cluster: &Cluster, milestones: &Milestone
         }
         pause(8_000).await;
         milestones.borrow_mut().push(user.history.clone());
-        sleep(Duration::from_millis(100)).await;
+        sleep(BACKUP_TIME).await;
         for file in user.open.drain(..) {
             file.close().await.map_err(failed)?;
         }

@@ -152,7 +152,8 @@ fn a_head_with_data_stays_while_a_missing_server_may_have_the_header_below_it() 
 const HEADER_INDEX: u64 = LAYER_HEADER_OFFSET / CHUNK_SIZE_DEFAULT;
 
 impl Site {
-    fn back_up(&self) -> MemKv {
+    fn back_up(&mut self) -> MemKv {
+        self.world.meta.checkpoint();
         self.world.meta.image_page(None, usize::MAX).into_iter().collect()
     }
 
@@ -242,7 +243,8 @@ fn a_head_that_is_on_no_server_is_a_loss() {
     let Ok(cairn_wire::mds::MdsReply::Lease(grant)) = site.call(site.admin, acquire) else { panic!("no lease") };
     let indexes = vec![0, HEADER_INDEX];
     site.call(site.admin, MdsRequest::ChunkAllocate { volume, epoch: grant.epoch, indexes }).unwrap();
-    let report = site.recover(site.back_up(), Some(file), &headers[..1]);
+    let backup = site.back_up();
+    let report = site.recover(backup, Some(file), &headers[..1]);
     assert!(matches!(&report.gone[..], [(_, name, _)] if name == "/top/a"), "{report}");
 }
 
@@ -255,7 +257,8 @@ fn a_file_without_content_fails_in_its_snapshot_and_is_a_loss_only_if_it_has_a_n
         if is_removed {
             site.unlink("a");
         }
-        let report = site.recover(site.back_up(), None, &[]);
+        let backup = site.back_up();
+        let report = site.recover(backup, None, &[]);
         assert_eq!([report.gone.is_empty(), !report.gone_from_snapshots.is_empty()], [is_removed; 2], "{report}");
         let Source::Saved(saved) = site.node(snapshot, file).source else { panic!("it reads zeros") };
         let open = MdsRequest::Layer(LayerRequest::Chain(ChainOf::Volume(VolumeId::of_inode(saved))));
