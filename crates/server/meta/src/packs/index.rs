@@ -88,11 +88,11 @@ impl<K: Kv> PackHandler<'_, K> {
         if !is_plain || namespace::storage::key_of(self.tx, copy) != record.key {
             return;
         }
-        let was_borrowed = directory_snapshots::has_borrowers(self.tx, original);
+        let borrowed = self.tx.inode(original).ok().filter(|_| directory_snapshots::has_borrowers(self.tx, original));
         directory_snapshots::stop_borrowing(self.tx, copy);
         self.fit_to_record(copy, record);
         self.set_pointer(copy, Some(record));
-        if was_borrowed && let Ok(inode) = self.tx.inode(original) {
+        if let Some(inode) = borrowed {
             self.namespace().free_if_orphan(original, inode);
         }
     }

@@ -76,7 +76,8 @@ impl Recovery<'_> {
     pub(super) fn fail_in_snapshots(&mut self, files: &[InodeId]) {
         for &file in files {
             let mut copies = borrowers(&self.meta.tx, file, usize::MAX);
-            let was_borrowed = !copies.is_empty();
+            // A removed file is not found any more once its last borrower has left.
+            let borrowed = self.meta.tx.inode(file).ok().filter(|_| !copies.is_empty());
             copies.extend(original_of(&self.meta.tx, file).map(|_| file));
             for copy in copies {
                 self.report.unreadable_in_snapshots += 1;
@@ -86,7 +87,7 @@ impl Recovery<'_> {
                     self.break_chain(copy);
                 }
             }
-            if was_borrowed && let Ok(inode) = self.meta.tx.inode(file) {
+            if let Some(inode) = borrowed {
                 self.meta.namespace().free_if_orphan(file, inode);
             }
         }
