@@ -179,7 +179,7 @@ impl<'a> Round<'a> {
             };
             let mut expired = of(&is_point_of_any_pair);
             let theirs: Vec<u64> = expired.iter().map(|it| it.created_ns).collect();
-            let kept = retained(theirs.iter().copied(), out.schedule.keep, spacing);
+            let kept = retained(&[&theirs], out.schedule.keep, spacing);
             // The point that has arrived last is the base of the next, even if a clock was set back.
             expired.pop();
             expired.retain(|it| !kept.contains(&it.created_ns));
@@ -195,8 +195,8 @@ impl<'a> Round<'a> {
             let inherited = sender.promoted_at(&ours).map_or(0, |at| at + 1);
             let inherited: Vec<_> = ours[..inherited].iter().map(|it| it.layer).collect();
             ours.retain(|it| self.points.is_point(&it.label.name));
-            let history = theirs.into_iter().chain(ours.iter().map(|it| it.label.created_ns));
-            let kept = retained(history, out.schedule.keep, spacing);
+            let own_times: Vec<u64> = ours.iter().map(|point| point.label.created_ns).collect();
+            let kept = retained(&[&theirs, &own_times], out.schedule.keep, spacing);
             for old in &ours[..ours.iter().rposition(|it| sender.has(it)).unwrap_or(0)] {
                 let is_new = old.label.id.cluster == site.id() && !inherited.contains(&old.layer);
                 let has_expired = !kept.contains(&old.label.created_ns) && clock.expiry_ns().is_ok();

@@ -2,7 +2,7 @@
 
 use super::Schedule;
 use crate::site::SECOND_NS;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The shortest and the longest interval of a group, in seconds, if they differ.
 pub(crate) fn mixed_intervals(group: impl IntoIterator<Item = Schedule>) -> Option<(u64, u64)> {
@@ -10,11 +10,28 @@ pub(crate) fn mixed_intervals(group: impl IntoIterator<Item = Schedule>) -> Opti
     Some((*intervals.first()?, *intervals.last()?)).filter(|(shortest, longest)| shortest != longest)
 }
 
+/// The times of the `keep` points that stay. Each history has the times of its points in the order of their creation.
+///
+/// A point from a clock that was ahead counts as just older than its successor. By its date it would stay the newest.
+pub(crate) fn retained(histories: &[&[u64]], keep: u16, spacing_seconds: u64) -> BTreeSet<u64> {
+    let mut corrected = BTreeMap::new();
+    for history in histories {
+        let mut latest_ns = u64::MAX;
+        for &dated_ns in history.iter().rev() {
+            let time_ns = corrected.entry(dated_ns).or_insert(dated_ns.min(latest_ns));
+            latest_ns = time_ns.saturating_sub(1);
+        }
+    }
+    let kept = retained_by_time(corrected.values().copied(), keep, spacing_seconds);
+    corrected.retain(|_, time_ns| kept.contains(time_ns));
+    corrected.into_keys().collect()
+}
+
 /// The times of the `keep` points that stay, among `times_ns`. The newest always does.
 ///
 /// The oldest points go first, but before them those that are less than `spacing_seconds` after their predecessor. A
 /// group gets its points at its shortest interval, and these would otherwise push out the history of all its disks.
-pub(crate) fn retained(times_ns: impl IntoIterator<Item = u64>, keep: u16, spacing_seconds: u64) -> BTreeSet<u64> {
+fn retained_by_time(times_ns: impl IntoIterator<Item = u64>, keep: u16, spacing_seconds: u64) -> BTreeSet<u64> {
     let mut times = Vec::from_iter(BTreeSet::from_iter(times_ns));
     let spacing_ns = spacing_seconds.saturating_mul(SECOND_NS);
     while times.len() > usize::from(keep.max(1)) {
@@ -31,7 +48,7 @@ mod tests {
     /// The seconds of the points that are left after each of `new` has arrived in turn.
     fn after(old: &[u64], new: impl Iterator<Item = u64>, keep: u16, spacing_seconds: u64) -> Vec<u64> {
         let arrive = |times: BTreeSet<u64>, second: u64| {
-            retained(times.into_iter().chain([second * SECOND_NS]), keep, spacing_seconds)
+            retained_by_time(times.into_iter().chain([second * SECOND_NS]), keep, spacing_seconds)
         };
         let left = new.fold(old.iter().map(|it| it * SECOND_NS).collect(), arrive);
         left.into_iter().map(|it| it / SECOND_NS).collect()
@@ -50,6 +67,12 @@ mod tests {
         assert_eq!(after(&[0, 3600, 7200], minutes(250), 4, 3600), [7200, 10_800, 14_400, 15_000]);
         assert_eq!(after(&[0, 1, 2], minutes(130), 4, 3600), [0, 1, 7260, 7800]);
         assert_eq!(after(&[0], minutes(130), 1, 3600), [7800]);
+    }
+
+    #[test]
+    fn points_from_a_clock_that_was_ahead_expire_in_their_turn() {
+        assert_eq!(retained(&[&[10, 9010, 9020, 9030, 50, 60]], 3, 0), [50, 60, 9030].into());
+        assert_eq!(retained(&[&[9030, 50, 60, 70], &[5, 70]], 3, 0), [50, 60, 70].into());
     }
 
     #[test]

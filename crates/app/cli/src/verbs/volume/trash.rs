@@ -77,7 +77,9 @@ fn time_left(volume: &TrashedVolume) -> String {
         (TrashState::Purging, _) => "none; being purged".to_owned(),
         (TrashState::Protected, _) => "unlimited; a snapshot is protected".to_owned(),
         (TrashState::Kept, None) => "unlimited".to_owned(),
-        (TrashState::Kept, Some(0)) => "none; waits for an agent or a management service".to_owned(),
+        (TrashState::Kept, Some(0)) => {
+            "none; waits for an agent or a management service, or for a hold to end".to_owned()
+        }
         (TrashState::Kept, Some(seconds)) => format_seconds(seconds),
     }
 }
