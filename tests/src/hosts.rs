@@ -141,6 +141,11 @@ impl Host {
         self.filter("firewall", &format!("  tcp dport {port} drop\n"))
     }
 
+    /// Keeps this host from reaching that port of other hosts, in place of any closed port.
+    pub fn block_remote_port(&self, port: u16) -> io::Result<()> {
+        self.filter("firewall", &format!("  ip saddr != {} tcp sport {port} drop\n", self.addr))
+    }
+
     /// Replaces the rules of a table.
     fn filter(&self, table: &str, rules: &str) -> io::Result<()> {
         let path = process::find_tool("nft").expect("looked for before");

@@ -2,7 +2,7 @@
 
 use crate::by_hand::{Node, PASSWORD, active, add_cs, first_mds, free_addrs};
 use cairn_tests::cluster::scratch;
-use cairn_tests::hosts::{self, Fabric, Network};
+use cairn_tests::hosts::{self, Fabric, Host, Network};
 use cairn_tests::nbd::NbdClient;
 use cairn_tests::process::{self, HANGS, poll};
 use serde_json::json;
@@ -54,6 +54,28 @@ fn a_firewall_is_named_and_writes_go_on_without_the_server_behind_it() {
     let mut block = [0; 4096];
     guest.read_at(&mut block, 0).expect("read");
     assert_eq!(block, [2; 4096]);
+
+    an_isolated_holder_gives_way(&mut nodes, &hosts[2], scratch.path());
+}
+
+fn share(node: &mut Node, name: &str, root: &Path) -> NbdClient {
+    let socket = root.join(format!("{name}.sock"));
+    node.start(name, &["nbd", "serve", "shared", "--shared", "--no-tcp", "--unix", socket.to_str().expect("UTF-8")]);
+    poll("the volume is served", HANGS, || NbdClient::connect_unix(&socket, "shared").ok())
+}
+
+fn an_isolated_holder_gives_way(nodes: &mut [Node], last_host: &Host, root: &Path) {
+    nodes[0].done(&["volume", "create", "shared", "64M"]);
+    let mut holder = share(&mut nodes[2], "holder", root);
+    holder.write_durable_at(&[3; 4096], 0).expect("write");
+    let mut forwarder = share(&mut nodes[1], "forwarder", root);
+    forwarder.write_durable_at(&[4; 4096], 4096).expect("write");
+
+    last_host.block_remote_port(3001).expect("the kernel took such rules before");
+    forwarder.write_durable_at(&[5; 4096], 8192).expect("the other gateway takes over");
+    let mut blocks = [0; 3 * 4096];
+    holder.read_at(&mut blocks, 0).expect("the former holder forwards");
+    assert_eq!(blocks, [[3; 4096], [4; 4096], [5; 4096]].as_flattened());
 }
 
 fn faketime_library() -> Option<PathBuf> {

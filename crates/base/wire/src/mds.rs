@@ -139,6 +139,8 @@ pub enum Push {
     Quota(quotas::QuotaNews),
     /// A snapshot of a directory waits for this session.
     DirectorySnapshot(directory_snapshots::SnapshotNews),
+    /// Another client waits for this one, which is to probe its own network. Of [`network::LEVEL`].
+    CheckNetwork,
 }
 
 /// A piece of a state image, streamed to a metadata server that lags behind the log.

@@ -13,6 +13,8 @@ use cairn_env::Buf;
 use cairn_env_real::spawn_local;
 use cairn_service::{Backoff, Batch, Duty, Handle, Local, Store, Subscription};
 use cairn_stdx::checksum::crc64;
+use cairn_types::VolumeId;
+use cairn_wire::mds::LEASE_TERM;
 use futures::future::LocalBoxFuture;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -80,6 +82,8 @@ struct Inner {
     /// One task for each shard, once the store exists.
     keepers: RefCell<Vec<JoinHandle<()>>>,
     is_stopping: Cell<bool>,
+    /// It has left its shards to the other gateways, because it does not reach the chunk servers.
+    is_withdrawn: Cell<bool>,
 }
 
 /// A member of the store. It lives on the client's thread.
@@ -140,6 +144,7 @@ impl Node {
                 shards: RefCell::default(),
                 keepers: RefCell::default(),
                 is_stopping: Cell::new(false),
+                is_withdrawn: Cell::new(false),
             });
             crate::clock::refresh(&handle).await?;
             spawn_local(crate::clock::follow(handle.clone()));
@@ -183,7 +188,9 @@ impl Inner {
     async fn read_plan(self: &Rc<Self>) -> Result<(), cairn_service::Error> {
         let mut gateways: Vec<Gateway> = self.store.list(GATEWAYS).await?.into_iter().map(|it| it.value).collect();
         let is_guest = self.me.link == NO_LINK;
-        if !is_guest && !gateways.contains(&self.me) {
+        if self.is_withdrawn.get() {
+            gateways.retain(|gateway| *gateway != self.me);
+        } else if !is_guest && !gateways.contains(&self.me) {
             self.store.commit(Batch::new().put_ephemeral(self.me.key(), &self.me)).await?;
             gateways.push(self.me.clone());
             gateways.sort_by(|a, b| a.id.cmp(&b.id));
@@ -204,13 +211,58 @@ impl Inner {
     async fn follow(self: Rc<Self>, mut changes: Subscription) {
         let context = "could not read the list of gateways";
         let duty = Duty::new("s3-gateways", context, Backoff::fixed(CHECK_PERIOD)).uninterruptible();
-        while let Ok(changed) = changes.next().await {
-            if changed.touches(GATEWAYS) || changed.touches(LAYOUT) || changed.touches(SPLITS) {
+        loop {
+            let has_changed = match timeout(CHECK_PERIOD, changes.next()).await {
+                Ok(Ok(changed)) => changed.touches(GATEWAYS) || changed.touches(LAYOUT) || changed.touches(SPLITS),
+                Ok(Err(_)) => return,
+                Err(_) => false,
+            };
+            if self.follow_isolation() || has_changed {
                 while let Err(error) = duty.step(self.read_plan()).await {
                     sleep(duty.note_failure("", &error)).await;
                 }
             }
         }
+    }
+
+    /// Withdraws or returns. True if it has done either.
+    fn follow_isolation(&self) -> bool {
+        let client = self.local.client.clone();
+        if !client.is_isolated() {
+            return self.is_withdrawn.take();
+        }
+        let plan = self.plan.borrow();
+        let blocks_others = plan.gateways.len() > 1 && plan.gateways.contains(&self.me.link);
+        drop(plan);
+        let Some(session) = client.session().filter(|_| blocks_others) else { return false };
+        tracing::warn!("this gateway reaches no chunk server on another host, and gives up its shards");
+        self.is_withdrawn.set(true);
+        client.abandon_session();
+        // Without a contest, the others would wait for the whole term of the session.
+        spawn_local(async move {
+            let begun = Instant::now();
+            while begun.elapsed() < LEASE_TERM {
+                client.contest(session, true);
+                sleep(CHECK_PERIOD).await;
+            }
+        });
+        true
+    }
+
+    fn index_of(&self, shard: u16) -> Option<VolumeId> {
+        self.layout.borrow().as_ref()?.indexes.get(usize::from(shard)).copied()
+    }
+
+    /// Makes the holder of an index probe its network.
+    fn doubt_holder(&self, index: VolumeId) {
+        let local = self.local.clone();
+        spawn_local(async move {
+            if let Ok(info) = local.cluster.volume(&index.0.to_string()).await
+                && let Some((holder, _)) = info.holder
+            {
+                local.client.contest(holder, false);
+            }
+        });
     }
 
     fn owner(&self, shard: u16) -> Option<SocketAddr> {
@@ -280,12 +332,19 @@ impl Inner {
 
     async fn forward(&self, addr: SocketAddr, call: &Call, data: Buf) -> Outcome {
         let (mut begun, mut reply) = (Instant::now(), std::pin::pin!(self.links.call(addr, call, data)));
+        let index = self.index_of(call.number());
+        let mut is_doubted = false;
         loop {
             if let Ok(outcome) = timeout(CHECK_PERIOD, &mut reply).await {
                 return outcome;
             }
             if self.links.is_backlogged(addr) {
                 begun = Instant::now();
+            } else if let Some(index) = index {
+                self.local.client.note_forwarding_stalls(index);
+                if !std::mem::replace(&mut is_doubted, true) {
+                    self.doubt_holder(index);
+                }
             }
             if begun.elapsed() > CALL_MAX || !self.plan.borrow().gateways.contains(&addr) {
                 self.links.disconnect(addr);
@@ -302,6 +361,12 @@ impl Inner {
                 Some(addr) if addr != self.me.link => self.forward(addr, &call, data.clone()).await,
                 _ => self.execute(call.clone(), data.clone()).await,
             };
+            if let Some(index) = self.index_of(call.number()) {
+                match &outcome {
+                    Err(Error::NotOwner(_) | Error::Interrupted(_)) => self.local.client.note_forwarding_stalls(index),
+                    _ => self.local.client.note_forwarding_works(index),
+                }
+            }
             match &outcome {
                 _ if begun.elapsed() > PATIENCE || self.is_stopping.get() => return outcome,
                 Err(Error::NotOwner(_)) => {}

@@ -331,6 +331,7 @@ impl<B: Base> MdsCore<B> {
             MdsRequest::SessionContest { client, is_unresponsive } => {
                 if self.meta.session_alive(client) {
                     self.leader_tasks.contests.contest(client, is_unresponsive, now.mono);
+                    self.ask_to_check_network(now.mono, client, effects);
                     self.stay_alert(now);
                 }
                 Ok(MdsReply::Done)

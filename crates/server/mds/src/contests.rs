@@ -34,6 +34,7 @@ struct Doubts {
     link_lost: Option<Instant>,
     wanted_until: Instant,
     unresponsive_until: Instant,
+    next_check: Instant,
     /// Sessions that were refused one of its volumes.
     waiters: BTreeSet<(ClientId, VolumeId)>,
 }
@@ -52,6 +53,13 @@ impl Contests {
         if is_unresponsive {
             doubts.unresponsive_until = now + CONTEST_TERM;
         }
+    }
+
+    /// True if the client may be asked to probe its network now.
+    pub fn may_check(&mut self, client: ClientId, now: Instant) -> bool {
+        let Some(doubts) = self.doubts.get_mut(&client).filter(|doubts| now >= doubts.next_check) else { return false };
+        doubts.next_check = now + CONTEST_TERM;
+        true
     }
 
     pub fn link_lost(&mut self, client: ClientId, now: Instant) {

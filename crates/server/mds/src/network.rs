@@ -16,10 +16,10 @@ use crate::base::Base;
 use crate::calls::{Asked, send_answer};
 use crate::core::MdsCore;
 use assignment::{Planner, ProbeBudget};
-use cairn_meta::{Command, FailingPaths};
+use cairn_meta::{Command, FailingPaths, Recipient};
 use cairn_types::{ClientId, CsId, Duration, Instant, Level, NodeId};
 use cairn_wire::mds::network::{LEVEL, NetworkReply, NetworkRequest, PROBES_MAX, ProbeOutcome, Report};
-use cairn_wire::mds::{MdsError, MdsReply};
+use cairn_wire::mds::{MdsError, MdsReply, Push};
 use cairn_wire::{Effects, LinkId, NetEvent, Now};
 use directory::{Directory, HostKey};
 use faults::Fault;
@@ -168,15 +168,26 @@ impl<B: Base> MdsCore<B> {
             reporter: report.reporter,
             host,
             leader: NodeId::Mds(self.config.id),
+            wants_witnesses: report.wants_witnesses,
             directory: &self.network.directory,
             matrix: &self.network.matrix,
             hears: &|node| self.hears(node, now.mono),
         };
-        let (assignment, turn) = planner.plan(&suspects, &mut budget);
+        let (mut assignment, turn) = planner.plan(&suspects, &mut budget);
         self.network.budget = budget;
         self.network.matrix.note_assigned(now.mono, report.reporter, &assignment.targets, &self.network.directory);
         self.network.matrix.set_turn(report.reporter, turn);
+        assignment.is_isolated =
+            self.network.matrix.isolation(now.mono, report.reporter, &|node| self.hears(node, now.mono));
         Ok(NetworkReply::Assignment(assignment))
+    }
+
+    /// A gateway whose forwarded requests never arrive has no trouble of its own that would make it probe.
+    pub(crate) fn ask_to_check_network(&mut self, now: Instant, client: ClientId, effects: &mut Effects) {
+        let level = self.calls.session_link(client).and_then(|link| self.calls.level(link));
+        if self.meta.level() >= LEVEL && level >= Some(LEVEL) && self.leader_tasks.contests.may_check(client, now) {
+            self.calls.push(Recipient::Session(client), &Push::CheckNetwork, effects);
+        }
     }
 
     fn record_probe(&mut self, now: Instant, reporter: NodeId, target: NodeId, outcome: ProbeOutcome) {

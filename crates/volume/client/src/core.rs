@@ -3,6 +3,7 @@
 //! Users hand in closures. They are never called from within a step: finished work is kept in order and taken with
 //! [`ClientCore::take_completions`] after the step, so that a callback may use the core again.
 
+mod forwarding_stalls;
 mod idle_leases;
 mod network;
 
@@ -710,6 +711,7 @@ impl ClientCore {
                     self.done.push(Completion::Notice(Notice::Resized(VolumeHandle(key), *size)));
                 }
             }
+            Push::CheckNetwork => return self.check_network(now.mono),
             Push::TopologyChanged => self.servers.topology_changed(),
             Push::MapChanged { volume } => {
                 if let Some(&key) = self.by_id.get(volume) {

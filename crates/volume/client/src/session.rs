@@ -133,6 +133,8 @@ pub(crate) struct Session {
     link: Link,
     redial: Redial,
     detour: Detour,
+    /// The server that was last left because no connection to it worked, and when.
+    left: Option<(SocketAddr, Instant)>,
     attempts: u32,
     calls: BTreeMap<u64, Pending>,
     next_id: u64,
@@ -192,6 +194,7 @@ impl Session {
             link: Link::Down { retry_at: Instant(0) },
             redial: Redial::default(),
             detour: Detour::default(),
+            left: None,
             attempts: 0,
             calls: BTreeMap::new(),
             next_id: 0,
@@ -388,6 +391,14 @@ impl Session {
         self.pump(io);
     }
 
+    /// Goes on as if the session had expired, which it then does.
+    pub(crate) fn abandon(&mut self, io: &mut Io<'_>) {
+        if self.client.is_some() && !self.closing {
+            self.lost_session(io);
+            self.pump(io);
+        }
+    }
+
     /// True after [`Session::close`].
     pub(crate) fn is_closing(&self) -> bool {
         self.closing
@@ -531,7 +542,9 @@ impl Session {
     pub(crate) fn tick(&mut self, io: &mut Io<'_>, slept: bool, is_congested: bool) {
         let patience = if is_congested { 2 } else { 1 };
         match self.link {
-            Link::Connecting { link, since } if io.now.saturating_since(since) > patience * CONNECT_MAX => {
+            Link::Connecting { link, since }
+                if io.now.saturating_since(since) > patience * self.connect_timeout(since) =>
+            {
                 io.close(link);
                 self.has_timed_out = true;
                 if let Some(addr) = self.present_addr() {

@@ -4,6 +4,7 @@
 //! out with the next turn. All that is submitted within one turn leaves with one write per socket.
 
 mod borrowed;
+mod gateways;
 mod take_over;
 
 use crate::close_report::CloseError;

@@ -40,6 +40,7 @@ pub(crate) struct Forwarder {
     holder: u64,
     attach: ForwardRequest,
     is_attached: Cell<bool>,
+    was_answered: Cell<bool>,
     sent: RefCell<BTreeMap<u64, Sent>>,
     /// Of the commands that may still be on the link.
     window: RefCell<Window>,
@@ -62,6 +63,7 @@ impl Forwarder {
             link,
             holder: holder.gateway,
             is_attached: Cell::new(false),
+            was_answered: Cell::new(false),
             sent: RefCell::default(),
             window: RefCell::new(Window::new(WINDOW_MIN, WINDOW_MIN)),
             unanswered: Cell::new(0),
@@ -77,6 +79,15 @@ impl Forwarder {
 
     pub fn is_attached(&self) -> bool {
         self.is_attached.get()
+    }
+
+    pub fn is_idle(&self) -> bool {
+        self.sent.borrow().is_empty()
+    }
+
+    /// True if a command was answered since the last call.
+    pub fn take_answered(&self) -> bool {
+        self.was_answered.take()
     }
 
     /// Larger reads and writes are sent in pieces, so that each arrives before the holder would drop it as late.
@@ -130,6 +141,7 @@ impl Forwarder {
                 ticket.into_iter().for_each(|ticket| self.window.borrow_mut().answered(now, ticket));
                 self.unanswered.set(self.unanswered.get() - pending.action.size());
                 let outcome = answer.decode(pending.action.encode().0, frame.payload);
+                self.was_answered.set(true);
                 pending.finish(outcome);
             }
         }

@@ -206,7 +206,19 @@ impl Shared {
             if !self.site.local.client.is_served() {
                 self.doubtful_before.set(now.max(self.doubtful_before.get()));
             }
+            self.withdraw_if_isolated();
             self.all_paths().iter().for_each(|path| path.tick(now));
+        }
+    }
+
+    /// Renewals are small, so they would keep the leases of a gateway that can write nothing.
+    fn withdraw_if_isolated(&self) {
+        let client = &self.site.local.client;
+        let blocks_others =
+            |path: &Rc<Path>| path.holder().is_some_and(|holder| holder.is_serving() && holder.has_successor());
+        if client.is_isolated() && self.all_paths().iter().any(blocks_others) {
+            tracing::warn!("this gateway reaches no chunk server on another host, and gives up its leases");
+            client.abandon_session();
         }
     }
 }

@@ -99,6 +99,11 @@ impl Holder {
         self.is_serving.get() && !self.volume.is_lost()
     }
 
+    /// True when another gateway would serve the volume if this one did not.
+    pub fn has_successor(&self) -> bool {
+        self.gateway.has_other_paths() || !self.forwarders.borrow().is_empty()
+    }
+
     fn give_up(&self) {
         self.is_serving.set(false);
         self.events.lost();

@@ -200,7 +200,10 @@ impl Path {
         if self.gateway.protocol == "nbd" && self.forwarder().is_some_and(|forwarder| forwarder.is_attached()) {
             self.forwarded.set(now);
         }
-        let (before, is_served) = (self.prober.reach.get(), self.gateway.site.local.client.is_served());
+        self.report_progress();
+        let client = &self.gateway.site.local.client;
+        let before = self.prober.reach.get();
+        let is_served = client.is_served() && !client.is_isolated();
         if let Some(read) = self.prober.tick(now, is_served, self.gateway.has_other_paths()) {
             self.probe(read);
         }
@@ -208,6 +211,19 @@ impl Path {
             self.watchers.tell(&Notice::PathsChanged);
         }
         self.expire(now, if self.is_reachable() { self.gateway.wait_max } else { Duration::ZERO });
+    }
+
+    /// The client knows only of the commands that this gateway carries out itself.
+    fn report_progress(&self) {
+        let client = &self.gateway.site.local.client;
+        let forwarder = self.forwarder();
+        let was_answered = forwarder.as_ref().is_some_and(|forwarder| forwarder.take_answered());
+        let has_commands = !self.waiting.borrow().is_empty() || forwarder.is_some_and(|forwarder| !forwarder.is_idle());
+        if was_answered || self.holder().is_some() || self.is_standby.get() {
+            client.note_forwarding_works(self.volume);
+        } else if has_commands {
+            client.note_forwarding_stalls(self.volume);
+        }
     }
 
     fn is_reachable(&self) -> bool {

@@ -111,6 +111,11 @@ async fn take_role(path: &Rc<Path>) -> Result<Turn, Error> {
         }
         held => held.map_or(0, |held| held.revision),
     };
+    if gateway.site.local.client.is_isolated() {
+        return Err(failed(
+            "this gateway reaches no chunk server on another host; see `cairn network show`".to_owned(),
+        ));
+    }
     // The bridge holds an idle mirror, and gives its primary up to whoever opens it.
     let is_primary = gateway.is_primary(path.volume).await?;
     path.is_standby.set(is_primary == Some(false));

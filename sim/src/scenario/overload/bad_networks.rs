@@ -192,6 +192,18 @@ fn require_fault(run: &mut Run, guest: usize, hosts: &[usize], symptom: ProbeOut
     require(stat.health != ClusterHealth::Healthy, || "the cluster is called healthy".to_owned())
 }
 
+/// A gateway gives up its leases when its client is isolated.
+fn require_isolated(run: &mut Run, expected: Option<usize>) -> Verdict {
+    for guest in 0..GUESTS {
+        let node = run.scenario.cluster.clients[guest];
+        let is_isolated = run.world().inspect(node, |core: &mut ClientCore| core.is_isolated());
+        require(is_isolated == Some(expected == Some(guest)), || {
+            format!("guest {guest} is isolated: {is_isolated:?}")
+        })?;
+    }
+    Ok(())
+}
+
 /// Another guest reads all that the guest of that host has written.
 fn switch_off(run: &mut Run, host: usize) -> Verdict {
     run.note(format!("host {host} is switched off"));
@@ -239,6 +251,7 @@ fn bad_port(run: &mut Run) -> Verdict {
         require(good_count >= 2, || format!("a good server was dropped on the word of a bad host: {entry:?}"))?;
     }
     require_fault(run, others[0], &[host], ProbeOutcome::LargeLost)?;
+    require_isolated(run, (host < GUESTS).then_some(host))?;
     let longer = run.rng.below(60 * SECOND);
     run.pass(longer)?;
     switch_off(run, host)
@@ -252,6 +265,7 @@ fn cut_pair(run: &mut Run) -> Verdict {
     cut(run, &nodes_of(run, hosts[0]), &nodes_of(run, hosts[1]));
     go_on(run, &[0, 1, 2], FAULT_TIME, PAUSE_MAX)?;
     require_fault(run, 0, &ends, ProbeOutcome::TimedOut)?;
+    require_isolated(run, None)?;
     switch_off(run, hosts[0])
 }
 

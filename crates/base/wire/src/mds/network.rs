@@ -79,6 +79,8 @@ pub struct Report {
     pub waiting: Option<Waiting>,
     /// A follower relays the reporter's calls.
     pub is_relayed: bool,
+    /// The client wants to know whether it reaches other hosts, although it may have no suspects.
+    pub wants_witnesses: bool,
 }
 
 /// A read, write or flush that has not ended.
@@ -101,6 +103,8 @@ pub struct Assignment {
     pub is_urgent: bool,
     /// The reporter is relayed, and its last probe of the leader has passed.
     pub reaches_leader: bool,
+    /// The reporter fails to reach running chunk servers on several hosts, and reaches none. None while that is open.
+    pub is_isolated: Option<bool>,
 }
 
 /// What the leader knows of the network. It begins empty with each election.

@@ -64,6 +64,7 @@ pub(super) struct Planner<'a> {
     pub reporter: NodeId,
     pub host: HostKey,
     pub leader: NodeId,
+    pub wants_witnesses: bool,
     pub directory: &'a Directory,
     pub matrix: &'a Matrix,
     /// True for a server that the leader hears.
@@ -80,8 +81,9 @@ impl Planner<'_> {
             reporter.paths.iter().filter(|(_, path)| path.has_failed()).map(|(target, _)| *target).collect();
         let suspects: Vec<NodeId> = suspects.iter().map(|cs| NodeId::Cs(*cs)).collect();
         let mut targets = Targets::new();
-        if !suspects.is_empty() || !failing.is_empty() {
-            let period = if suspects.is_empty() { WITNESS_PERIOD_IDLE } else { WITNESS_PERIOD };
+        if self.wants_witnesses || !suspects.is_empty() || !failing.is_empty() {
+            let is_idle = suspects.is_empty() && !self.wants_witnesses;
+            let period = if is_idle { WITNESS_PERIOD_IDLE } else { WITNESS_PERIOD };
             for witness in self.witnesses(&[&suspects[..], &failing[..]].concat()) {
                 self.add(&mut targets, witness, period);
             }
@@ -112,7 +114,7 @@ impl Planner<'_> {
         let again_ms = again.map(|again| again.as_millis() as u32);
         // The results of earlier assignments may still be wanted at once.
         is_urgent |= !matches!(self.reporter, NodeId::Cs(_)) || self.matrix.failing().next().is_some();
-        (Assignment { targets, again_ms, is_urgent, reaches_leader }, turn)
+        (Assignment { targets, again_ms, is_urgent, reaches_leader, is_isolated: None }, turn)
     }
 
     /// Those that have waited longest come first, in case not all fit.
@@ -130,7 +132,7 @@ impl Planner<'_> {
         let has_trouble = failing.peek().is_some() || reporter.relayed_since.is_some() || reporter.waiting.is_some();
         if failing.any(|path| !path.is_confirmed()) {
             Some(SUSPECT_PERIOD)
-        } else if is_elected || has_trouble {
+        } else if is_elected || has_trouble || self.wants_witnesses {
             Some(ROUTINE_PERIOD)
         } else {
             matches!(self.reporter, NodeId::Cs(_)).then_some(STANDBY_PERIOD)

@@ -9,6 +9,8 @@ use std::net::SocketAddr;
 
 /// A path is at fault after so many failures in a row, each while its server was known to run.
 const FAILURES_TO_CONFIRM: u8 = 3;
+/// Guests wait for this verdict, and it has the failures of several paths behind it.
+const FAILURES_TO_ISOLATE: u8 = 2;
 /// A failure is forgotten when no probe has shown for so long that the path fails although its server runs.
 const FAILURE_TERM: Duration = Duration::from_secs(12);
 /// What a process has said of itself holds for so long.
@@ -266,6 +268,26 @@ impl Matrix {
             let age = Duration::from_secs(waiting.seconds.into()) + now.saturating_since(reporter.heard);
             (age >= WAIT_MAX).then_some((*client, Waiting { seconds: age.as_secs() as u32, ..waiting }))
         })
+    }
+
+    /// See [`cairn_wire::mds::network::Assignment::is_isolated`].
+    pub fn isolation(&self, now: Instant, node: NodeId, hears: &dyn Fn(NodeId) -> bool) -> Option<bool> {
+        let paths = self.reporters.get(&node)?.paths.iter();
+        let paths = paths.filter(|(target, _)| matches!(target, NodeId::Cs(_)) && hears(**target));
+        let last_start = paths.clone().filter(|(_, path)| path.has_failed()).map(|(_, path)| path.fails_since).max();
+        let proof_from = last_start.unwrap_or(now).min(earlier(now, PROOF_TERM));
+        let mut failing_hosts = BTreeSet::new();
+        let mut is_open = false;
+        for (_, path) in paths {
+            if path.has_passed_since(proof_from) {
+                return Some(false);
+            }
+            if path.failures >= FAILURES_TO_ISOLATE {
+                failing_hosts.insert(path.to);
+            }
+            is_open |= path.has_failed() || path.is_pending(now);
+        }
+        if failing_hosts.len() > 1 { Some(true) } else { (!is_open).then_some(false) }
     }
 
     /// Judges by the client's probes of chunk servers that the leader `hears`, on other hosts than the `accused`.

@@ -109,8 +109,14 @@ impl<B: Base> MdsCore<B> {
         let followers = network.directory.metadata_servers().filter(is_free);
         let addressed = followers.filter_map(|target| Some((target, network.directory.get(target)?.addr)));
         let targets: Vec<_> = addressed.filter(|(_, addr)| addr.ip() != server.addr.ip()).collect();
-        let report =
-            Report { reporter: own, probes: Vec::new(), suspects: Vec::new(), waiting: None, is_relayed: false };
+        let report = Report {
+            reporter: own,
+            probes: Vec::new(),
+            suspects: Vec::new(),
+            waiting: None,
+            is_relayed: false,
+            wants_witnesses: false,
+        };
         network.matrix.hear(now, server.host, &report);
         network.matrix.note_assigned(now, own, &targets, &network.directory);
         for target in targets {

@@ -87,6 +87,8 @@ pub(super) fn waiting(view: &View) -> Vec<Condition> {
         }
         if let Some(fault) = view.network.faults.iter().find(|fault| fault.hosts.iter().any(|name| name == host)) {
             cause += &format!(" {}", fault.cause);
+        } else {
+            cause += " If that is a gateway, a firewall may cover the port of the one that holds the volume.";
         }
         let finding = Finding::new(Critical, cause, "Programs that use it hang, and guests may see I/O errors.")
             .run("cairn network show", "Show which hosts reach which, and which clients wait")

@@ -3,12 +3,13 @@
 //! A client reports only while it has trouble, so an idle one sends nothing.
 
 use super::ClientCore;
+use super::forwarding_stalls::ForwardingStalls;
 use crate::frozen;
 use crate::io::LinkUse;
 use crate::session::Waiter;
 use crate::timers::Timer;
-use cairn_types::{Duration, Instant, NodeId};
-use cairn_wire::mds::network::{PROBES_MAX, Report, Waiting};
+use cairn_types::{Duration, Instant, NodeId, VolumeId};
+use cairn_wire::mds::network::{NetworkReply, PROBES_MAX, Report, Waiting};
 use cairn_wire::mds::{MdsError, MdsReply};
 use cairn_wire::reach::Reporter;
 use cairn_wire::{Effects, Frame, LinkId, NetEvent, Now};
@@ -23,6 +24,9 @@ pub(super) struct NetworkReports {
     reporter: Reporter,
     armed: Option<Instant>,
     next_suspects: Instant,
+    forwarding: ForwardingStalls,
+    is_check_due: bool,
+    is_isolated: bool,
     /// What the last report said.
     told_waiting: bool,
     told_relayed: bool,
@@ -65,7 +69,8 @@ impl ClientCore {
 
     fn oldest_request(&self, now: Instant) -> Option<Waiting> {
         let of_volumes = self.volumes.iter().filter_map(|(_, volume)| Some((volume.waiting_since()?, volume.id)));
-        let (since, volume) = of_volumes.chain(self.frozen.unserved_since(now)).min()?;
+        let own = of_volumes.chain(self.frozen.unserved_since(now));
+        let (since, volume) = own.chain(self.network.forwarding.oldest(now)).min()?;
         let age = now.saturating_since(since);
         (age >= WAITING_AFTER).then(|| Waiting { volume, seconds: u32::try_from(age.as_secs()).unwrap_or(u32::MAX) })
     }
@@ -75,6 +80,33 @@ impl ClientCore {
         if self.oldest_request(now).is_some() != self.network.told_waiting {
             self.network.reporter.report_soon(now);
         }
+    }
+
+    pub(crate) fn note_forwarding_stalls(&mut self, now: Now, volume: VolumeId, out: &mut Effects) {
+        self.network.forwarding.note(now.mono, volume);
+        self.look_for_waiting_requests(now.mono);
+        self.settle(now, out);
+    }
+
+    pub(crate) fn note_forwarding_works(&mut self, volume: VolumeId) {
+        self.network.forwarding.end(volume);
+    }
+
+    /// See [`crate::LocalClient::is_isolated`].
+    pub fn is_isolated(&self) -> bool {
+        self.network.is_isolated
+    }
+
+    /// See [`crate::LocalClient::abandon_session`].
+    pub fn abandon_session(&mut self, now: Now, out: &mut Effects) {
+        let (mut ctx, _) = self.ctx(now, out);
+        ctx.session.abandon(&mut ctx.io);
+        self.settle(now, out);
+    }
+
+    pub(super) fn check_network(&mut self, now: Instant) {
+        self.network.is_check_due = true;
+        self.network.reporter.report_soon(now);
     }
 
     /// Sends a report if one is due.
@@ -91,7 +123,15 @@ impl ClientCore {
             self.network.next_suspects = now.mono + SUSPECTS_EVERY;
             self.network.told_waiting = waiting.is_some();
             self.network.told_relayed = is_relayed;
-            let report = Report { reporter: NodeId::Client(client), probes: Vec::new(), suspects, waiting, is_relayed };
+            let wants_witnesses = std::mem::take(&mut self.network.is_check_due) || self.network.is_isolated;
+            let report = Report {
+                reporter: NodeId::Client(client),
+                probes: Vec::new(),
+                suspects,
+                waiting,
+                is_relayed,
+                wants_witnesses,
+            };
             let request = self.network.reporter.begin(now.mono, report);
             self.ctx(now, out).0.call(request, Waiter::Network);
         }
@@ -104,6 +144,15 @@ impl ClientCore {
     }
 
     pub(super) fn on_network_answer(&mut self, now: Now, answer: Result<MdsReply, MdsError>, out: &mut Effects) {
+        let mut is_followed_up = false;
+        if let Ok(MdsReply::Network(NetworkReply::Assignment(assignment))) = &answer {
+            self.network.is_isolated = assignment.is_isolated.unwrap_or(self.network.is_isolated);
+            is_followed_up = assignment.again_ms.is_some();
+        }
+        // Only a later answer ends the isolation.
+        if self.network.is_isolated && !is_followed_up {
+            self.network.reporter.report_soon(now.mono);
+        }
         let links = &mut self.links;
         if self.network.reporter.answered(now.mono, answer, &mut || links.new_id(), out) {
             let (mut ctx, _) = self.ctx(now, out);

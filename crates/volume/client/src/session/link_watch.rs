@@ -1,6 +1,6 @@
 //! What a session does about a link that stalls: a second connection, and then another metadata server as a relay.
 
-use super::{Link, Pending, Session};
+use super::{CONNECT_MAX, Link, Pending, Session};
 use crate::io::{Io, LinkUse};
 use cairn_types::{ClientId, Duration, Instant, Level};
 use cairn_wire::flow::Transfer;
@@ -14,6 +14,9 @@ use std::net::SocketAddr;
 const WATCH_AFTER: Duration = Duration::from_millis(100);
 /// The leader holds a call of the change feed for a second.
 const FEED_WATCH_AFTER: Duration = Duration::from_millis(1500);
+/// Followers go on naming a leader that is cut off until they have elected another, within this time.
+const ELECTION_TIME: Duration = Duration::from_secs(5);
+const DOUBTED_CONNECT_MAX: Duration = Duration::from_millis(400);
 
 impl Pending {
     fn is_feed(&self) -> bool {
@@ -25,6 +28,13 @@ impl Session {
     /// The server that is being tried.
     pub(super) fn present_addr(&self) -> Option<SocketAddr> {
         self.addrs.get(self.next_addr.checked_rem(self.addrs.len())?).copied()
+    }
+
+    /// For a connection attempt that has begun at `since`.
+    pub(super) fn connect_timeout(&self, since: Instant) -> Duration {
+        let is_doubted =
+            self.left.is_some_and(|(addr, at)| Some(addr) == self.present_addr() && since < at + ELECTION_TIME);
+        if is_doubted { DOUBTED_CONNECT_MAX } else { CONNECT_MAX }
     }
 
     /// True while a follower passes the calls on to the leader.
@@ -80,6 +90,7 @@ impl Session {
         self.link_ended(io);
         if let Some(first_addr) = self.present_addr().filter(|first_addr| *first_addr != addr) {
             self.detour.note_unreachable(io.now, first_addr);
+            self.left = Some((first_addr, io.now));
             self.next_addr = self.place_of(addr);
         }
         self.link = Link::Connecting { link: second, since: io.now };

@@ -112,6 +112,7 @@ impl CsCore {
             suspects: Vec::new(),
             waiting: None,
             is_relayed: self.mds.detour.is_relayed(),
+            wants_witnesses: false,
         };
         let request = self.reporter.begin(now.mono, report);
         self.mds.network_report = Some(self.mds_send(now, link, request, out));
