@@ -32,6 +32,9 @@ struct Receipt {
     /// The time in the id of the backup.
     backup_ns: u64,
     restored_ns: u64,
+    /// The items that the backup had left out.
+    #[serde(default)]
+    left_out: u64,
 }
 
 /// What has the name that a restore would give.
@@ -54,7 +57,7 @@ fn key(local: &Local, series: &Series) -> String {
     format!("{PREFIX}{}", series.label(local))
 }
 
-/// Call it when a restore has succeeded. That of a part gets no receipt.
+/// Call it when a restore has written all that its backup holds. That of a part gets no receipt.
 pub(crate) async fn record(attempt: &Attempt) -> crate::Result<()> {
     let task = Task::of(&attempt.job)?;
     let result = match task {
@@ -67,7 +70,10 @@ pub(crate) async fn record(attempt: &Attempt) -> crate::Result<()> {
     let Some((backup, result)) = task.into_read().zip(result) else { return Ok(()) };
     let add = |old: Option<Receipts>| {
         let mut receipts = old.unwrap_or_default();
-        receipts.restores.insert(0, Receipt { result, backup_ns: backup.time_ns, restored_ns: wall_ns() });
+        receipts.restores.insert(
+            0,
+            Receipt { result, backup_ns: backup.time_ns, restored_ns: wall_ns(), left_out: attempt.left_out.get() },
+        );
         receipts.restores.truncate(RECEIPTS_MAX);
         Ok(Some(receipts))
     };
@@ -78,6 +84,15 @@ pub(crate) async fn record(attempt: &Attempt) -> crate::Result<()> {
 pub(crate) async fn results(local: &Local, series: &Series) -> Result<Vec<u64>> {
     let stored = crate::store(local).get::<Receipts>(&key(local, series)).await?;
     Ok(stored.iter().flat_map(|stored| &stored.value.restores).map(|receipt| receipt.result).collect())
+}
+
+/// Says so if the latest restore of a series was that of a partial backup.
+pub(crate) async fn gaps(local: &Local, series: &Series) -> Result<Option<String>> {
+    let stored = crate::store(local).get::<Receipts>(&key(local, series)).await?;
+    let latest = stored.and_then(|stored| stored.value.restores.first().copied());
+    Ok(latest.filter(|receipt| receipt.left_out > 0).map(|Receipt { left_out, backup_ns, .. }| {
+        format!("{left_out} item(s), which the partial backup {} could not read", series.backup(backup_ns))
+    }))
 }
 
 /// Tells whether `name` is the result of a whole restore of `backup`.

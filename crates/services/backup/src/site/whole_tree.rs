@@ -13,9 +13,12 @@ use cairn_wire::mds::{MdsError, MdsReply, MdsRequest, RenameMode};
 const STAGING: &str = "/recovered-root";
 const PAGE_SIZE: u32 = 1000;
 
+fn root_series(cluster: &str) -> Series {
+    Series { cluster: cluster.to_owned(), volume: InodeId::ROOT.0, kind: SourceKind::Directory }
+}
+
 async fn restored_inodes(local: &Local, cluster: &str) -> Result<Vec<u64>> {
-    let series = Series { cluster: cluster.to_owned(), volume: InodeId::ROOT.0, kind: SourceKind::Directory };
-    receipts::results(local, &series).await
+    receipts::results(local, &root_series(cluster)).await
 }
 
 /// Adds its job to `begun`, unless an earlier run has restored it.
@@ -29,6 +32,8 @@ pub(super) async fn queue(local: &Local, target: &str, all: NewRestore, begun: &
         begun.jobs.extend(root.jobs);
         begun.skipped.extend(root.skipped);
         begun.warnings.extend(root.warnings);
+    } else if let Some(gaps) = receipts::gaps(local, &root_series(all.cluster.as_deref().unwrap_or_default())).await? {
+        begun.skipped.push(format!("/: {gaps}"));
     }
     Ok(())
 }

@@ -88,10 +88,13 @@ impl Demand {
                 let root = Protection::of_inode(&local.client, InodeId::ROOT).await?;
                 return Box::pin(Self::of_files(task, backup, objects, root)).await.map(Some);
             }
-            // It writes only the objects that are missing, which may be none.
-            (Task::RestoreBucket(task), _) if adds_to_bucket(task) && !task.overwrite => 0,
-            (Task::RestoreBucket(task), _) if task.selection == Selection::default() => backup.size,
-            (Task::RestoreBucket(task), Some(objects)) => Box::pin(selected_size(task, backup, objects)).await?,
+            (Task::RestoreBucket(task), _) if task.selection == Selection::default() && !adds_to_bucket(task) => {
+                backup.size
+            }
+            (Task::RestoreBucket(task), Some(objects)) => {
+                let selected = Box::pin(selected_size(task, backup, objects)).await?;
+                selected.saturating_sub(spared_size_max(local, task).await?)
+            }
             _ => return Ok(None),
         };
         let mut demand = Self::default();
@@ -137,6 +140,16 @@ impl Demand {
 
 fn adds_to_bucket(task: &restore_bucket::Restore) -> bool {
     matches!(task.place, restore_bucket::Place::Existing { .. })
+}
+
+/// The bytes that may exist already, and are then not written.
+async fn spared_size_max(local: &Local, task: &restore_bucket::Restore) -> Result<u64> {
+    match task.place {
+        restore_bucket::Place::Existing { id } if !task.overwrite => {
+            Ok(buckets(local).usage().await?.get(&id).map_or(0, |usage| usage.bytes))
+        }
+        _ => Ok(0),
+    }
 }
 
 /// The size of a file without its holes.

@@ -244,8 +244,12 @@ impl Attempt {
         if self.job.kind != Kind::Restore {
             return self.run_task().await;
         }
-        Box::pin(space::guard(self, Box::pin(self.run_task()))).await?;
-        Box::pin(receipts::record(self)).await
+        let outcome = Box::pin(space::guard(self, Box::pin(self.run_task()))).await;
+        let lacks_only_left_out = self.left_out.get() > 0 && !matches!(outcome, Err(Error::Damaged(_)));
+        if outcome.is_ok() || lacks_only_left_out {
+            Box::pin(receipts::record(self)).await?;
+        }
+        outcome
     }
 
     async fn run_task(&self) -> Result<()> {

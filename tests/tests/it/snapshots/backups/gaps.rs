@@ -153,6 +153,9 @@ fn damaged_items_and_those_without_a_key_are_left_out_and_the_last_whole_backup_
         ["", "today", "vault"].map(PathBuf::from)
     );
     refused(&cluster, "backup restore bucket/docs --prefix b --name docs", 1, "was left out");
+    for words in ["was left out", "is restored already"] {
+        refused(&cluster, "backup restore --all --suffix -2", 1, words);
+    }
     done(&cluster, "backup restore /data --path today --to /today");
 
     fs::write(&other_secret, SECRET.repeat(2)).expect("find the secret");
