@@ -313,6 +313,8 @@ const steps = {
     const place = `${(await shell("echo $CAIRN_QUICKSTART_DIR")).trim()}/backups`;
     await shell("cairn volume create saved 4M --tag nightly");
     await visit(page, "Data protection", "Backups");
+    const coverage = page.getByRole("table", { name: "Coverage" });
+    await coverage.getByRole("row").filter({ hasText: "saved" }).getByText("Uncovered").waitFor();
     await act(page, "Add target", { Name: "nas", Place: place });
     await act(page, "Back up", { Volumes: "saved" });
     await shell("cairn job wait");

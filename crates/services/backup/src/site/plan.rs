@@ -96,7 +96,34 @@ fn in_starting_order<'a>(mut groups: Vec<(&'a str, &'a Value)>) -> Vec<(&'a str,
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::configuration::file::{self, Sealed};
+    use crate::site::typed;
+    use crate::storage::Storage;
+    use crate::targets::BackupTarget;
+    use cairn_admin::keys::SecretSource;
+    use cairn_objects::catalog::User;
     use serde_json::json;
+
+    async fn read_fixture() -> Configuration {
+        let path = std::fs::canonicalize("../../../tests/fixtures/backup-configuration-1").unwrap();
+        let storage = Storage::new(&BackupTarget { url: path.display().to_string(), ..Default::default() }).unwrap();
+        let sealed = Sealed::read(&storage, &file::ids(&storage).await.unwrap()[0]).await.unwrap();
+        let wrappings = crate::keys::wrappings(&storage, &sealed.header.key).await.unwrap();
+        let secret = SecretSource::Command("echo a secret of thirty-two bytes or more".to_owned());
+        sealed.open(&wrappings[0].open_with(&secret).await.unwrap()).unwrap()
+    }
+
+    #[test]
+    fn a_stored_backup_gives_its_users_before_the_data_and_its_exports_after() {
+        let content = cairn_env_real::block_on_local(read_fixture()).unwrap();
+        let find = |stage, name: &str| steps(&content, stage).into_iter().find(|step| step.name == name).expect(name);
+        let user: User = typed(&content.records[&find(Stage::BeforeData, "S3 user leaver").key]).unwrap();
+        assert!(user.disabled && user.keys[1].is_limited());
+        assert_eq!(content.templates[&find(Stage::BeforeData, "template gold").key].iops_limit, Some(20_000));
+        for name in ["iSCSI target san", "peer dr", "backup policy nightly"] {
+            find(Stage::AfterData, name);
+        }
+    }
 
     #[test]
     fn every_part_can_be_skipped_and_every_secret_is_backed_up() {

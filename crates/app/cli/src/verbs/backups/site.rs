@@ -118,7 +118,7 @@ fn data_item(name: &str, error: Option<String>) -> Item {
 async fn restore_data(local: &Local, recovery: &mut Recovery<'_>) -> Result<()> {
     let begun = recovery.queue_data().await?;
     let report = &mut recovery.report;
-    report.warnings.extend(begun.warnings);
+    begun.warnings.iter().for_each(|text| eprintln!("warning: {}", escape(text)));
     report.items.extend(begun.skipped.into_iter().map(|why| data_item("a backup", Some(why))));
     job::warn_without_agent(&local.client, &local.cluster).await?;
     let ids = Vec::from_iter(begun.jobs.iter().map(|job| job.id));
