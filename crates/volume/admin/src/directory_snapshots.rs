@@ -92,12 +92,24 @@ pub struct SnapshotFile {
 /// Takes a snapshot. The first one of a directory waits until its files are counted.
 pub async fn create(local: &Local, path: &str, name: &str) -> Result<DirectorySnapshot> {
     let (inode, path) = directory(local, path).await?;
-    // After a recovery, small files lack their content until their packs are indexed. The job reports what fails.
-    local.cluster.within(INDEX_WAIT_MAX, Box::pin(cairn_export::packs::index_packs(&local.cluster))).await;
+    await_index(local).await?;
     match local.cluster.snapshot_directory(inode, path.as_bytes(), name).await {
         Err(Mds(MdsError::Exists(_))) => Err(Error::Exists(format!("{path:?} has a snapshot {name:?} already"))),
         taken => Ok(DirectorySnapshot::new(&path, taken?)),
     }
+}
+
+/// Comes before each snapshot: after a recovery, small files lack their content until their packs are indexed.
+///
+/// A pack that is lost must not stop snapshots for good. So it counts only until the operator releases the hold.
+pub async fn await_index(local: &Local) -> Result<()> {
+    let indexing = Box::pin(cairn_export::packs::index_packs(&local.cluster));
+    let why = match local.cluster.within(INDEX_WAIT_MAX, indexing).await {
+        None => "their packs are still being read".to_owned(),
+        Some(Err(error)) if local.clock().await?.status().is_recovery_hold => error.to_string(),
+        Some(_) => return Ok(()),
+    };
+    Err(Error::Refused(format!("the recovery has not found all small files yet: {why}; see `cairn job list`")))
 }
 
 /// Warns if the directory of a snapshot has a real `.snapshots`, which mounts show in the place of its snapshots.

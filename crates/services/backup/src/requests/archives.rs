@@ -120,6 +120,7 @@ impl Order<'_> {
             Some(bucket) => (Origin::Bucket { id: series.volume, name: bucket.to_owned() }, None),
             None => {
                 let (inode, label) = (series.volume, save::snapshot_name(&self.target.name));
+                directory_snapshots::await_index(local).await?;
                 let taken = match local.cluster.snapshot_directory(InodeId(inode), name.as_bytes(), &label).await {
                     Ok(taken) => taken,
                     Err(error) => return Err(with_advice(local, name, error.into()).await),

@@ -157,9 +157,17 @@ impl Site {
 
     /// Discards what a secondary has beyond the end of its primary: the tail from before a shrink, or a growth that a
     /// failover has passed over.
-    async fn shrink_secondary(&self, volume: VolumeId, size: u64) -> Result<()> {
+    async fn shrink_secondary(&self, pair: &Pair, size: u64) -> Result<()> {
+        let volume = pair.volume();
         let info = self.info(volume).await?;
         if info.size > size && !planted!("secondary_keeps_its_tail") {
+            // An attempt that has failed has left its snapshot.
+            let newest = self.snapshots(volume).await?.pop();
+            let is_kept = newest.is_some_and(|last| last.size == info.size && last.label.name.starts_with("diverged-"));
+            if pair.content != Content::Partial && !is_kept {
+                let kept = self.keep_as_diverged(&[volume]).await?;
+                tracing::warn!("volume {} shrinks to its primary's size; the snapshot {kept} has its tail", pair.name);
+            }
             let open = volumes::open(&self.local, volume, false).await?;
             if let Some(note) = volumes::shrink(&self.cluster, &info, open, size).await? {
                 tracing::warn!("{note}");
@@ -186,8 +194,7 @@ impl Site {
         if hello.has_dirty || !dirty.is_empty() {
             self.preserve(&now, is_forced, (disks, &cutting)).await?;
         }
-        // After the snapshots, which keep what only this side had.
-        Box::pin(self.shrink_secondary(id, hello.size)).await?;
+        Box::pin(self.shrink_secondary(&now, hello.size)).await?;
         Ok((volumes::open(&self.local, id, false).await?, dirty))
     }
 }

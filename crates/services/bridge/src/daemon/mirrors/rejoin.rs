@@ -15,12 +15,14 @@ impl Bridge {
     pub(super) async fn rejoin(&self, pair: &Pair) -> Result<()> {
         let (site, generation) = (&self.site, pair.side.generation);
         let changed = "the roles have changed since the backup of the metadata";
-        Box::pin(self.regain_size(pair)).await?;
+        let resized = Box::pin(self.regain_size(pair)).await;
         // The secondary keeps its round and its data, until an operator chooses a side.
         if !pair.may_rejoin() {
             site.adopt(pair, site.ask_other_side(pair, Action::Compare).await?, changed).await?;
             return Err(Error::Refused(why_recovered_side_waits(pair).to_owned()));
         }
+        // Release 0.2 tells its generation above, but no size.
+        resized?;
         let (global_id, id, action) = (pair.global_id.clone(), pair.id.clone(), Action::Revoke(u64::MAX));
         let request = MirrorRequest { global_id, pair: id, generation, action, with: Vec::new(), rejoins: true };
         let why = "it is still the primary";
