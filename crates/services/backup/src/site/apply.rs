@@ -4,6 +4,7 @@ use super::holdings::Holdings;
 use super::plan::Step;
 use super::{NewRecovery, exports, typed};
 use crate::configuration::document::Configuration;
+use crate::configuration::file::ConfigurationId;
 use crate::configuration::records::{Action, AnyRecord};
 use crate::format::VolumeSettings;
 use crate::policies::{self, BackupPolicy};
@@ -43,6 +44,7 @@ pub(super) struct Applier<'a> {
     pub local: &'a Local,
     pub store: Store,
     pub request: &'a NewRecovery,
+    pub id: &'a ConfigurationId,
     pub content: &'a Configuration,
     /// The name that the target of the recovery has in this cluster.
     pub target: &'a str,
@@ -51,7 +53,7 @@ pub(super) struct Applier<'a> {
 
 impl Applier<'_> {
     pub async fn apply(&self, step: &Step) -> Result<Note> {
-        let Self { local, store, content, holdings, .. } = self;
+        let Self { local, store, content, .. } = self;
         let key = step.key.as_str();
         let record = self.record(key);
         let key_id = record["id"].as_str().unwrap_or_default();
@@ -82,8 +84,8 @@ impl Applier<'_> {
             Action::Peer => self.peer(key, record).await,
             Action::BackupTarget => self.other_target(key, record).await,
             Action::IscsiAccount => put(store, exports::iscsi_change(), key, record.clone()).await,
-            Action::IscsiTarget => exports::iscsi_target(store, holdings, key, typed(record)?).await,
-            Action::NvmeSubsystem => exports::nvme_subsystem(store, holdings, key, typed(record)?).await,
+            Action::IscsiTarget => exports::iscsi_target(self, step, typed(record)?).await,
+            Action::NvmeSubsystem => exports::nvme_subsystem(self, step, typed(record)?).await,
             Action::NfsExport => exports::nfs_export(local, record).await,
             Action::SnapshotPolicy => self.snapshot_policy(typed(record)?).await,
             Action::BackupPolicy => self.backup_policy(typed(record)?).await,

@@ -5,10 +5,11 @@ use super::{NewRecovery, journal};
 use crate::configuration::document::Configuration;
 use crate::configuration::file::{self, ConfigurationId, Sealed};
 use crate::configuration::own_cluster;
-use crate::format::{SHOWN_DIGITS, Series};
+use crate::format::{BackupId, SHOWN_DIGITS, Series, SourceKind};
 use crate::repository::Repository;
 use crate::storage::Storage;
 use cairn_admin::{Error, Local, Result};
+use cairn_types::InodeId;
 use std::collections::BTreeMap;
 
 pub(super) struct Choice {
@@ -16,6 +17,8 @@ pub(super) struct Choice {
     previous: Option<ConfigurationId>,
     /// Its cluster has backups of volumes, directories or buckets there.
     pub has_data: bool,
+    /// Its newest backup of a directory is one of `/`, which then stands for all of them.
+    pub has_whole_tree: bool,
     pub warnings: Vec<String>,
 }
 
@@ -57,9 +60,7 @@ fn choose_site<'a>(sites: &'a [Site], own: &str, wanted: Option<&str>) -> Result
     }
 }
 
-async fn sites(repository: &Repository, ids: &[ConfigurationId]) -> Result<Vec<Site>> {
-    let mut data = repository.ids(None).await?;
-    data.retain(|backup| backup.series.volume != Series::METADATA);
+async fn sites(repository: &Repository, ids: &[ConfigurationId], data: &[BackupId]) -> Result<Vec<Site>> {
     let mut sites = Vec::new();
     for (cluster, newest) in BTreeMap::from_iter(ids.iter().map(|id| (&id.cluster, id))) {
         let name = match Sealed::read(&repository.storage, newest).await {
@@ -81,7 +82,9 @@ async fn sites(repository: &Repository, ids: &[ConfigurationId]) -> Result<Vec<S
 
 pub(super) async fn choose(local: &Local, repository: &Repository, request: &NewRecovery) -> Result<Choice> {
     let mut ids = file::ids(&repository.storage).await?;
-    let sites = sites(repository, &ids).await?;
+    let mut data = repository.ids(None).await?;
+    data.retain(|backup| backup.series.volume != Series::METADATA);
+    let sites = sites(repository, &ids, &data).await?;
     let find = |word: &String| ids.iter().find(|id| id.to_string() == *word).cloned();
     let missing = |word| Error::NotFound(format!("the target has no backup of the configuration with the id {word}"));
     let named = request.configuration.as_ref().map(|word| find(word).ok_or_else(|| missing(word))).transpose()?;
@@ -103,7 +106,10 @@ pub(super) async fn choose(local: &Local, repository: &Repository, request: &New
         let advice = "`cairn backup restore --all` restores the data alone";
         Error::NotFound(format!("cluster {} has no backup of its configuration{when}; {advice}", site.describe()))
     })?;
-    Ok(Choice { id, previous: ids.pop(), has_data: site.has_data, warnings })
+    data.retain(|backup| backup.series.cluster == site.id && backup.series.kind == SourceKind::Directory);
+    data.retain(|backup| request.data.before_ns.is_none_or(|before_ns| backup.time_ns < before_ns));
+    let has_whole_tree = data.last().is_some_and(|newest| newest.series.volume == InodeId::ROOT.0);
+    Ok(Choice { id, previous: ids.pop(), has_data: site.has_data, has_whole_tree, warnings })
 }
 
 impl Choice {

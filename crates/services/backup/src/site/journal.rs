@@ -13,28 +13,38 @@ const RECOVERY: &str = "backup-log/site";
 #[derive(Serialize, Deserialize)]
 struct Source {
     backup: String,
+    /// The LUNs or namespaces that an export still lacks.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    missing: Vec<u32>,
 }
 
 impl Record for Source {}
 
-async fn read(local: &Local, key: &str) -> Result<Option<String>> {
-    Ok(crate::store(local).get::<Source>(key).await?.map(|stored| stored.value.backup))
+async fn read(local: &Local, key: &str) -> Result<Option<Source>> {
+    Ok(crate::store(local).get::<Source>(key).await?.map(|stored| stored.value))
 }
 
 async fn write(local: &Local, key: &str, id: &ConfigurationId) -> Result<()> {
-    crate::store(local).commit(Batch::new().put(key, &Source { backup: id.to_string() })).await?;
+    crate::store(local).commit(Batch::new().put(key, &Source { backup: id.to_string(), missing: Vec::new() })).await?;
     Ok(())
 }
 
 /// The id of the backup of an earlier run.
 pub(super) async fn begun(local: &Local) -> Result<Option<String>> {
-    read(local, RECOVERY).await
+    Ok(read(local, RECOVERY).await?.map(|source| source.backup))
 }
 
 /// Refuses a cluster that is in use, because a recovery replaces its settings.
 pub(super) async fn begin(local: &Local, id: &ConfigurationId, force: bool) -> Result<()> {
-    if begun(local).await? == Some(id.to_string()) {
-        return Ok(());
+    match begun(local).await? {
+        Some(earlier) if earlier == id.to_string() => return Ok(()),
+        Some(earlier) if !force => {
+            return Err(Error::Refused(format!(
+                "{}; use a new cluster, or give --force",
+                describe_leftovers(&earlier)
+            )));
+        }
+        _ => {}
     }
     if !force && let Some(example) = some_data(local).await? {
         return Err(Error::Refused(format!(
@@ -43,6 +53,10 @@ pub(super) async fn begin(local: &Local, id: &ConfigurationId, force: bool) -> R
         )));
     }
     write(local, RECOVERY, id).await
+}
+
+pub(super) fn describe_leftovers(earlier: &str) -> String {
+    format!("this cluster was recovered from {earlier}, and keeps the users, tokens and settings that only that had")
 }
 
 async fn some_data(local: &Local) -> Result<Option<String>> {
@@ -63,7 +77,17 @@ fn step_key(step: &Step) -> String {
 }
 
 pub(super) async fn is_done(local: &Local, id: &ConfigurationId, step: &Step) -> Result<bool> {
-    Ok(read(local, &step_key(step)).await? == Some(id.to_string()))
+    Ok(missing_units(local, id, step).await?.is_some_and(|missing| missing.is_empty()))
+}
+
+/// None if no run has stored the setting.
+pub(super) async fn missing_units(local: &Local, id: &ConfigurationId, step: &Step) -> Result<Option<Vec<u32>>> {
+    let source = read(local, &step_key(step)).await?;
+    Ok(source.filter(|source| source.backup == id.to_string()).map(|source| source.missing))
+}
+
+pub(super) fn with_missing_units(batch: Batch, id: &ConfigurationId, step: &Step, missing: Vec<u32>) -> Batch {
+    batch.put(step_key(step), &Source { backup: id.to_string(), missing })
 }
 
 pub(super) async fn mark_done(local: &Local, id: &ConfigurationId, step: &Step) -> Result<()> {

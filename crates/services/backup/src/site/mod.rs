@@ -26,6 +26,7 @@ use holdings::Holdings;
 use keyring::Keyring;
 use plan::Stage;
 use serde::Serialize;
+use std::cell::RefCell;
 
 /// What a recovery can leave out.
 pub const PARTS: [&str; 13] = [
@@ -114,6 +115,7 @@ pub struct Recovery<'a> {
     /// The name of the target in this cluster.
     target: String,
     has_data: bool,
+    has_whole_tree: bool,
     holdings: Holdings,
     /// The outcome so far.
     pub report: Recovered,
@@ -132,6 +134,9 @@ impl<'a> Recovery<'a> {
         keyring.add_keys(&repository.storage, &content).await?;
         let mut warnings = choice.warnings;
         warnings.extend(keyring.warnings(local).await);
+        if let Some(earlier) = journal::begun(local).await?.filter(|earlier| *earlier != choice.id.to_string()) {
+            warnings.push(journal::describe_leftovers(&earlier));
+        }
         let configuration = ConfigurationBackup::of(local, &choice.id);
         Ok(Self {
             local,
@@ -141,6 +146,7 @@ impl<'a> Recovery<'a> {
             content,
             keyring,
             has_data: choice.has_data,
+            has_whole_tree: choice.has_whole_tree,
             holdings: Holdings::default(),
             report: Recovered { cluster, configuration, items: Vec::new(), warnings },
         })
@@ -185,28 +191,30 @@ impl<'a> Recovery<'a> {
             return Ok(Restoring { jobs: Vec::new(), skipped: Vec::new(), warnings: Vec::new() });
         }
         let request = NewRestore { all: true, cluster: Some(self.id.cluster.clone()), ..self.request.data.clone() };
-        let has_whole_tree = self.has_whole_tree();
-        let is_wanted = |backup: &Manifest| !has_whole_tree || backup.id.series.kind != SourceKind::Directory;
+        let superseded = RefCell::new(Vec::new());
+        let is_wanted = |backup: &Manifest| {
+            let is_in_tree = self.has_whole_tree && backup.id.series.kind == SourceKind::Directory;
+            if is_in_tree && backup.name != "/" {
+                let text = format!("{} ({}) is left out, because the backup of / is later", backup.name, backup.id);
+                superseded.borrow_mut().push(text);
+            }
+            !is_in_tree
+        };
         let mut begun = Box::pin(requests::restore_where(self.local, &self.target, &request, &is_wanted)).await?;
-        if has_whole_tree && let Err(error) = whole_tree::queue(self.local, &self.target, request, &mut begun).await {
+        begun.warnings.extend(superseded.take());
+        if self.has_whole_tree
+            && let Err(error) = whole_tree::queue(self.local, &self.target, request, &mut begun).await
+        {
             begun.skipped.push(format!("/: {error}"));
         }
         Ok(begun)
-    }
-
-    /// True if a policy sent `/` to this target. Backups of directories do not nest, so all others are older.
-    fn has_whole_tree(&self) -> bool {
-        self.content
-            .inventory
-            .iter()
-            .any(|holding| holding.name == "/" && holding.targets.contains(&self.content.target))
     }
 
     /// Checks that the data is back, and restores the settings that name it.
     pub async fn finish(mut self) -> Result<Recovered> {
         self.holdings = Holdings::read(self.local, &self.content, &self.id.cluster).await?;
         if !self.skips("data") {
-            if self.has_whole_tree()
+            if self.has_whole_tree
                 && let Err(error) = whole_tree::move_up(self.local, &self.id.cluster).await
             {
                 let detail = Some(error.to_string());
@@ -233,6 +241,7 @@ impl<'a> Recovery<'a> {
             local: self.local,
             store: crate::store(self.local),
             request: self.request,
+            id: &self.id,
             content: &self.content,
             target: &self.target,
             holdings: &self.holdings,

@@ -199,12 +199,19 @@ fn a_backup_of_the_root_returns_to_the_root_and_a_missing_volume_is_named() {
 
     let new = Cluster::start_sized(4 * HANGS, "512M");
     done(&new, "volume create late 1M");
-    for _ in 0..2 {
-        let recover = format!("backup recover-site {target} --key-file {}", secret_file(&new));
+    let recover = format!("backup recover-site {target} --key-file {}", secret_file(&new));
+    for host in ["app2", "app3"] {
         refused(&new, &recover, 1, "2 item(s) are not back");
         check_tree(&new.mount().join("projects"), &tree);
         assert!(!new.mount().join("recovered-root").exists());
+        done(&new, &format!("nvme host create fast nqn.2014-08.org.example:{host}"));
     }
+    assert!(
+        done(&new, "nvme show fast").contains("app2"),
+        "a repeated recovery keeps a change of an unfinished export"
+    );
+    let oldest = text(&json(&new, "backup configuration list")[0]["id"]);
+    refused(&new, &format!("{recover} --configuration {oldest}"), 1, "was recovered from");
     assert_eq!(json(&new, "nvme show fast")["namespaces"], json!([]), "a namesake is not exported");
     assert!(done(&new, "file show -p /").contains("encryption=main"));
 }
