@@ -14,7 +14,6 @@ use cairn_env_real::spawn_local;
 use cairn_service::{Backoff, Batch, Duty, Handle, Local, Store, Subscription};
 use cairn_stdx::checksum::crc64;
 use cairn_types::VolumeId;
-use cairn_wire::mds::LEASE_TERM;
 use futures::future::LocalBoxFuture;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -227,25 +226,19 @@ impl Inner {
 
     /// Withdraws or returns. True if it has done either.
     fn follow_isolation(&self) -> bool {
-        let client = self.local.client.clone();
+        let client = &self.local.client;
         if !client.is_isolated() {
             return self.is_withdrawn.take();
         }
         let plan = self.plan.borrow();
         let blocks_others = plan.gateways.len() > 1 && plan.gateways.contains(&self.me.link);
         drop(plan);
-        let Some(session) = client.session().filter(|_| blocks_others) else { return false };
+        if !blocks_others {
+            return false;
+        }
         tracing::warn!("this gateway reaches no chunk server on another host, and gives up its shards");
         self.is_withdrawn.set(true);
         client.abandon_session();
-        // Without a contest, the others would wait for the whole term of the session.
-        spawn_local(async move {
-            let begun = Instant::now();
-            while begun.elapsed() < LEASE_TERM {
-                client.contest(session, true);
-                sleep(CHECK_PERIOD).await;
-            }
-        });
         true
     }
 
