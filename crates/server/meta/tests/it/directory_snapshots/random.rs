@@ -2,7 +2,7 @@
 
 use super::Site;
 use cairn_stdx::Rng;
-use cairn_types::{FailureDomain, InodeId, VolumeId};
+use cairn_types::{FailureDomain, InodeId, Level, VolumeId};
 use cairn_wire::mds::directory_snapshots::{
     Changed, DirectorySnapshotReply as Reply, DirectorySnapshotRequest as Request, SnapshotId, Source,
 };
@@ -177,6 +177,7 @@ fn a_change_of_the_encoding_alone_is_listed() {
 #[test]
 fn a_change_of_the_key_alone_is_listed() {
     let mut site = Site::new();
+    site.call(site.admin, MdsRequest::LevelRaise { level: Level(6) }).unwrap();
     let inode = site.world.make(site.admin, site.top, "a", InodeKind::Directory).unwrap().inode;
     let mut from = site.snapshot("first");
     for (name, key) in [("encrypted", "b745460174effb7c"), ("plain", "none")] {
