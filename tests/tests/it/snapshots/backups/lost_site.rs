@@ -74,8 +74,9 @@ const SETTINGS: &[&str] = &[
 fn describe_settings(cluster: &Cluster) -> Vec<String> {
     let listings = ["config list", "template list", "file show -p /", "alert hold", "user list"];
     let mut lines = Vec::new();
+    let is_usage = |line: &str| line.contains("used-") || line.contains("quota-counting");
     for listing in listings {
-        lines.extend(done(cluster, listing).lines().filter(|line| !line.contains("used-")).map(str::to_owned));
+        lines.extend(done(cluster, listing).lines().filter(|line| !is_usage(line)).map(str::to_owned));
     }
     for (listing, fields) in [
         ("s3 user list", "/id /name /disabled /keys /quota"),
