@@ -448,6 +448,7 @@ impl Recovery<'_> {
         self.make_unknown_packs(&places);
         self.drop_forged_headers(&mut places);
         self.admit_headers(&places);
+        self.drop_stray_headers(&mut places);
         self.make_nameless_volumes(&places);
         self.drop_odd_copies(&mut places);
         for ((volume, index), claims) in &places {

@@ -73,6 +73,23 @@ impl Recovery<'_> {
         }
     }
 
+    /// A layer that was being created or freed can leave only its header chunk. That would become a file of 64 PiB.
+    pub(super) fn drop_stray_headers(&mut self, places: &mut BTreeMap<Place, Claims<'_>>) {
+        let mut strays = Vec::new();
+        for (&(volume, index), claims) in places.iter() {
+            let is_header = claims.values().flatten().all(|(_, copy)| is_header_chunk(index, copy.block_count));
+            if !is_header || self.inodes.contains_key(&InodeId(volume.0)) || self.is_of_layer(volume) {
+                continue;
+            }
+            if places.range((volume, 0)..=(volume, u64::MAX)).count() == 1 {
+                strays.push((volume, index));
+            }
+        }
+        for place in strays {
+            places.remove(&place);
+        }
+    }
+
     /// True for a volume that has layers or stores one.
     pub(super) fn is_of_layer(&self, volume: VolumeId) -> bool {
         self.layered.contains(&volume)

@@ -134,6 +134,14 @@ fn the_header_of_a_merged_file_is_gone_only_if_its_head_may_not_have_been_copied
 }
 
 #[test]
+fn the_header_chunk_of_an_unknown_layer_does_not_become_a_file() {
+    let mut merged = Merged::new();
+    merged.add_copy(VolumeId(900), HEADER_INDEX);
+    let (report, _) = merged.recover(3);
+    assert!(report.nameless.is_empty(), "{report}");
+}
+
+#[test]
 fn the_loss_of_another_file_does_not_bring_a_merged_head_back() {
     let mut merged = Merged::with_unfreed_head();
     let other = merged.site.world.make(merged.site.admin, InodeId::ROOT, "b", InodeKind::File).unwrap().inode;
