@@ -194,8 +194,8 @@ impl<B: Base> MdsCore<B> {
         self.liveness.brake.is_on() || self.has_lost_most_hosts(now) || (is_in_trouble && has_just_begun())
     }
 
-    /// True when this leader shares the host of a client that accuses `cs`, and hears no chunk server elsewhere. That it
-    /// does not hear `cs` either is then no second opinion.
+    /// True when this leader shares the host of a client that accuses `cs`, and hears no chunk server elsewhere.
+    /// That it does not hear `cs` either is then no second opinion.
     pub(crate) fn is_isolated_with(&mut self, client: ClientId, cs: CsId, now: Instant) -> bool {
         self.network.directory.refresh(now, &self.meta);
         let directory = &self.network.directory;

@@ -30,8 +30,8 @@ impl LocalClient {
         });
     }
 
-    /// Requests to `volume` wait for another gateway. This counts as one waiting request for the cluster's health, until
-    /// [`LocalClient::note_forwarding_works`], or until it has not been repeated for 10 seconds.
+    /// Requests to `volume` wait for another gateway. This counts as one waiting request for the cluster's health,
+    /// until [`LocalClient::note_forwarding_works`], or until it has not been repeated for 10 seconds.
     pub fn note_forwarding_stalls(&self, volume: VolumeId) {
         self.0.reactor.with(|core, now, out| core.note_forwarding_stalls(now, volume, out));
     }
