@@ -20,6 +20,7 @@ mod error;
 pub mod format;
 pub mod health;
 mod keys;
+mod later_names;
 pub mod metadata;
 pub mod metadata_file;
 mod newest;

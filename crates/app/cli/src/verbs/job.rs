@@ -147,6 +147,17 @@ pub(super) async fn follow(local: &Local, jobs: Vec<Job>, wait: bool) -> Result<
 }
 
 pub(super) async fn wait(cluster: &Cluster, ids: &[u64]) -> Result<Vec<Job>> {
+    wait_with(cluster, ids, OnDelay::Wait).await
+}
+
+/// What to do about a job that is queued again after an error.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum OnDelay {
+    Wait,
+    Return,
+}
+
+pub(super) async fn wait_with(cluster: &Cluster, ids: &[u64], on_delay: OnDelay) -> Result<Vec<Job>> {
     let mut finished = Vec::new();
     for id in ids {
         let bar = super::snapshot::stream::progress_bar();
@@ -158,6 +169,9 @@ pub(super) async fn wait(cluster: &Cluster, ids: &[u64]) -> Result<Vec<Job>> {
             }
             // Another agent may take the job at once.
             looks = if job.state == "queued" && job.error.is_some() { looks + 1 } else { 0 };
+            if looks == LOOKS_BEFORE_NOTE && on_delay == OnDelay::Return {
+                break job;
+            }
             if let Some(error) = job.error.filter(|error| looks == LOOKS_BEFORE_NOTE && said.as_ref() != Some(error)) {
                 bar.suspend(|| eprintln!("job {id} waits: {}", escape(&error)));
                 said = Some(error);

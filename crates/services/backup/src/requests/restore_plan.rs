@@ -125,8 +125,9 @@ impl<'a> RestorePlan<'a> {
             Standing::Absent => Ok(None),
             Standing::Restored => Ok(Some("is restored already".to_owned())),
             Standing::Other(why) => Err(Error::Exists(format!(
-                "a {} has that name, and it {why}; to restore the backup, free the name or give --suffix",
-                backup.id.series.kind.name()
+                "a {} has that name, and it {why}; free the name, or run `cairn backup restore {id} --name NEW`",
+                backup.id.series.kind.name(),
+                id = backup.id
             ))),
         }
     }

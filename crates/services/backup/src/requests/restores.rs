@@ -4,6 +4,7 @@ use super::check_counts;
 use super::restore_plan::RestorePlan;
 use crate::catalog::{self, Everything, Filter, Several, moment};
 use crate::format::{Manifest, VolumeSettings};
+use crate::later_names::LaterNames;
 use crate::receipts::{self, Standing};
 use crate::repository::Listed;
 use crate::tasks::restore;
@@ -85,14 +86,15 @@ impl NewRestore {
         Ok(())
     }
 
-    async fn choose(&self, local: &Local, target: &str) -> Result<Everything> {
+    async fn choose(&self, local: &Local, target: &str, names: &LaterNames) -> Result<Everything> {
         let (repository, wanted) =
             (targets::open(&crate::store(local), target).await?, (&self.backups[..], &self.tags[..]));
         let all = match self.all {
             true => repository.read(repository.ids(None).await?).await?,
             false => catalog::candidates(&repository, wanted).await?,
         };
-        let (all, later) = Filter { cluster: self.cluster.clone(), before_ns: self.before_ns }.split(all)?;
+        let (mut all, later) = Filter { cluster: self.cluster.clone(), before_ns: self.before_ns }.split(all)?;
+        names.apply(&mut all);
         let when = if later.is_empty() { "" } else { " from before that time" };
         let mut found = if self.all {
             Everything::of(&all)
@@ -165,7 +167,7 @@ impl NewRestore {
 
 /// Queues a job for each backup. Nothing that exists is changed, except with `overwrite`.
 pub async fn restore(local: &Local, target: &str, new: &NewRestore) -> Result<Restoring> {
-    restore_where(local, target, new, &|_| true).await
+    restore_where(local, target, new, &LaterNames::default(), &|_| true).await
 }
 
 /// The same for some of the chosen backups.
@@ -173,10 +175,11 @@ pub(crate) async fn restore_where(
     local: &Local,
     target: &str,
     new: &NewRestore,
+    names: &LaterNames,
     is_wanted: &dyn Fn(&Manifest) -> bool,
 ) -> Result<Restoring> {
     new.check()?;
-    let Everything { backups: mut chosen, skipped, warnings } = new.choose(local, target).await?;
+    let Everything { backups: mut chosen, skipped, warnings } = new.choose(local, target, names).await?;
     chosen.retain(is_wanted);
     new.check_parts(&chosen)?;
     if new.name.is_some() && chosen.len() > 1 {

@@ -76,6 +76,10 @@ impl Keyring {
         warnings
     }
 
+    pub fn lacks_secret(&self) -> bool {
+        self.keys.iter().any(|(_, source)| source.is_none())
+    }
+
     pub fn items(&self, state: ItemState) -> Vec<Item> {
         let item = |name: &str| Item { part: "keys", name: format!("key {name}"), state, detail: None };
         self.keys.iter().map(|(key, _)| item(&key.name)).collect()

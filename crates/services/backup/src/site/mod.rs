@@ -15,7 +15,8 @@ mod whole_tree;
 use crate::configuration::document::Configuration;
 use crate::configuration::file::ConfigurationId;
 use crate::configuration::{self, ConfigurationBackup};
-use crate::format::{Manifest, SourceKind};
+use crate::format::{Manifest, Series, SourceKind};
+use crate::later_names::LaterNames;
 use crate::repository::Repository;
 use crate::requests::{self, NewRestore, Restoring};
 use crate::targets::{self, BackupTarget};
@@ -191,23 +192,45 @@ impl<'a> Recovery<'a> {
             return Ok(Restoring { jobs: Vec::new(), skipped: Vec::new(), warnings: Vec::new() });
         }
         let request = NewRestore { all: true, cluster: Some(self.id.cluster.clone()), ..self.request.data.clone() };
-        let superseded = RefCell::new(Vec::new());
+        let names = self.later_names();
+        let warnings = RefCell::new(Vec::new());
         let is_wanted = |backup: &Manifest| {
+            // Its deletion may have been a part of the disaster.
+            if names.lacks(backup) {
+                let text =
+                    format!("{} ({}) is restored too, although the site no longer used it", backup.name, backup.id);
+                warnings.borrow_mut().push(text);
+            }
             let is_in_tree = self.has_whole_tree && backup.id.series.kind == SourceKind::Directory;
             if is_in_tree && backup.name != "/" {
                 let text = format!("{} ({}) is left out, because the backup of / is later", backup.name, backup.id);
-                superseded.borrow_mut().push(text);
+                warnings.borrow_mut().push(text);
             }
             !is_in_tree
         };
-        let mut begun = Box::pin(requests::restore_where(self.local, &self.target, &request, &is_wanted)).await?;
-        begun.warnings.extend(superseded.take());
+        let mut begun =
+            Box::pin(requests::restore_where(self.local, &self.target, &request, &names, &is_wanted)).await?;
+        begun.warnings.extend(warnings.take());
         if self.has_whole_tree
             && let Err(error) = whole_tree::queue(self.local, &self.target, request, &mut begun).await
         {
             begun.skipped.push(format!("/: {error}"));
         }
         Ok(begun)
+    }
+
+    fn later_names(&self) -> LaterNames {
+        let mut later = LaterNames { time_ns: self.id.time_ns, ..LaterNames::default() };
+        for holding in self.content.inventory.iter().filter(|holding| holding.kind.source() == SourceKind::Volume) {
+            let series = Series { cluster: self.id.cluster.clone(), volume: holding.id, kind: SourceKind::Volume };
+            later.names.insert(series, holding.name.clone());
+        }
+        later
+    }
+
+    /// True when the site has a key that none of the secrets opens. Some jobs may then wait for ever.
+    pub fn lacks_secret(&self) -> bool {
+        self.keyring.lacks_secret()
     }
 
     /// Checks that the data is back, and restores the settings that name it.

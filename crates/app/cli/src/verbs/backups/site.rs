@@ -117,12 +117,13 @@ fn data_item(name: &str, error: Option<String>) -> Item {
 
 async fn restore_data(local: &Local, recovery: &mut Recovery<'_>) -> Result<()> {
     let begun = recovery.queue_data().await?;
+    let on_delay = if recovery.lacks_secret() { job::OnDelay::Return } else { job::OnDelay::Wait };
     let report = &mut recovery.report;
     begun.warnings.iter().for_each(|text| eprintln!("warning: {}", escape(text)));
     report.items.extend(begun.skipped.into_iter().map(|why| data_item("a backup", Some(why))));
     job::warn_without_agent(&local.client, &local.cluster).await?;
     let ids = Vec::from_iter(begun.jobs.iter().map(|job| job.id));
-    for job in job::wait(&local.cluster, &ids).await? {
+    for job in job::wait_with(&local.cluster, &ids, on_delay).await? {
         let error =
             (job.state != "done").then(|| format!("job {}: {}", job.id, job.error.as_deref().unwrap_or(job.state)));
         report.items.push(data_item(&job.subject, error));
