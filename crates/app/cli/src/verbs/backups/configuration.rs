@@ -3,12 +3,14 @@
 use super::TargetName;
 use crate::context::Context;
 use crate::report::Report;
+use crate::thing::Thing;
 use crate::units::format_time;
 use anyhow::Result;
 use cairn_backup::configuration::{self, ConfigurationBackup};
 use cairn_command::facts::Facts;
 use clap::Subcommand;
 
+const BACKUP: Thing = Thing::new("backup of the configuration", "backup configuration").by(&["id"]);
 const HEADER: [&str; 3] = ["ID", "CLUSTER", "TIME"];
 
 /// Commands for backups of the configuration.
@@ -20,6 +22,15 @@ pub enum ConfigurationCommand {
     /// Lists the backups of the configuration on a target, also those of other clusters.
     #[command(add = Facts::READS)]
     List(TargetName),
+    /// Shows when and by which cluster one was made. `backup recover-site --dry-run` lists what it holds.
+    #[command(add = Facts::READS)]
+    Show {
+        /// Id of the backup.
+        id: String,
+        /// The target.
+        #[command(flatten)]
+        target: TargetName,
+    },
 }
 
 pub(super) fn run(context: &Context, command: &ConfigurationCommand) -> Result<Report> {
@@ -29,6 +40,9 @@ pub(super) fn run(context: &Context, command: &ConfigurationCommand) -> Result<R
         }
         ConfigurationCommand::List(target) => {
             Ok(Report::table(configuration::list(local, &target.resolve(local).await?).await?, HEADER, row))
+        }
+        ConfigurationCommand::Show { id, target } => {
+            BACKUP.show(configuration::list(local, &target.resolve(local).await?).await?, id)
         }
     })
 }

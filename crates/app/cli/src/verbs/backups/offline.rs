@@ -27,6 +27,7 @@ use std::rc::Rc;
 #[derive(Args, Debug)]
 pub struct Place {
     /// The place of the target, as for `backup target create`.
+    #[arg(id = "place", value_name = "URL")]
     url: String,
     #[command(flatten)]
     access: AccessArgs,
