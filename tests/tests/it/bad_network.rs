@@ -27,6 +27,9 @@ fn a_firewall_is_named_and_writes_go_on_without_the_server_behind_it() {
             node.with_password(&["node", "auth", "-b", &mds], PASSWORD).must_succeed("node auth");
         }
         add_cs(&mut node, index + 1, &format!("{}:3001", host.addr));
+        // Otherwise its clients would take its chunk server for one on another host.
+        let id_file = scratch.path().join(format!("etc{index}/host_id"));
+        std::fs::write(id_file, format!("{:032x}", index + 1)).expect("write the host id");
         nodes.push(node);
     }
     let first = &mut nodes[0];
