@@ -439,7 +439,7 @@ impl Core {
                 ttl = Duration::ZERO;
             } else if file.holder.get().is_some() {
                 ttl = Duration::ZERO;
-            } else if file.is_exclusive() && !file.departing.get() {
+            } else if file.is_exclusive() && !file.lease.is_departing() {
                 ttl = TTL_EXCLUSIVE;
             }
         }

@@ -5,7 +5,7 @@ use crate::backend::Volume;
 use crate::convert::block_errno;
 use crate::core::{Core, Done};
 use crate::file::change_time;
-use crate::file::table::{File, Lease};
+use crate::file::table::File;
 use crate::sharing::FORWARD;
 use cairn_env::block::{BlockError, BlockOp, BlockReply};
 use cairn_types::VolumeId;
@@ -48,7 +48,7 @@ impl Core {
         if changes && self.locks.forbids_changes() {
             return done(self, Err(Errno::EROFS));
         }
-        file.in_flight.set(file.in_flight.get() + 1);
+        file.lease.begin_io();
         assert!(file.is_held(), "F1: {} is used without a lease", file.inode);
         assert!(!changes || file.is_exclusive(), "F3: {} is changed under a shared lease", file.inode);
         let written = match &op {
@@ -97,8 +97,9 @@ impl Core {
             }
             file.pages_filled.set(file.pages_filled.get() + 1);
             file.reads_in_flight.set(file.reads_in_flight.get() - u32::from(is_read));
-            file.in_flight.set(file.in_flight.get() - 1);
-            if file.in_flight.get() == 0 {
+            file.lease.end_io();
+            file.check();
+            if file.lease.in_flight() == 0 {
                 file.append_end.set(file.size.get());
                 core.leave_when_drained(&file);
                 core.drop_if_unused(&file);
@@ -132,27 +133,21 @@ impl Core {
     /// file asks for the lease anew.
     pub(crate) fn fenced(self: &Rc<Self>, file: &Rc<File>, lost: &Rc<dyn Volume>) {
         self.count_write_loss();
-        let is_current = match &*file.lease.borrow() {
-            Lease::Held { volume, .. } => Rc::ptr_eq(volume, lost),
-            Lease::Leaving { volume, .. } if Rc::ptr_eq(volume, lost) => {
-                // It ends as it would have; what it had yet to flush may be gone.
-                self.doubt(file);
-                false
-            }
-            _ => false,
-        };
-        if !is_current {
+        if !file.lease.is_of(lost) {
             return;
         }
-        *file.lease.borrow_mut() = Lease::None;
-        file.departing.set(false);
+        if file.lease.is_leaving() {
+            // It ends as it would have; what it had yet to flush may be gone.
+            return self.doubt(file);
+        }
+        file.lease.clear();
         file.fences.set(file.fences.get() + 1);
-        file.new_writers.set(0);
+        file.handles.note_lease_lost();
         file.pages_outdated();
         self.doubt(file);
         self.disown(file);
         self.notify(file.inode, true, Box::new(|_| ()));
-        if !file.waiters.borrow().is_empty() {
+        if file.lease.is_awaited() {
             self.start_open(file);
         } else {
             self.drop_if_unused(file);
@@ -190,9 +185,9 @@ impl Core {
         let (inode, volume) = (file.inode, VolumeId::of_inode(file.inode));
         let doubtful = self.backend.is_doubtful(volume) || self.doubtful.borrow().contains(&inode);
         let flushed = Rc::clone(file);
-        if !doubtful && file.writes_flushed.get() < upto && matches!(&*file.lease.borrow(), Lease::Leaving { .. }) {
+        if !doubtful && file.writes_flushed.get() < upto && file.lease.is_leaving() {
             // That flushes; how it went is known when the lease is gone.
-            file.flushers.borrow_mut().push(Box::new(move |core| core.flush_data(&flushed, done)));
+            file.lease.wait_for_release(Box::new(move |core| core.flush_data(&flushed, done)));
             return;
         }
         if !doubtful && (file.writes_flushed.get() >= upto || !file.is_held()) {

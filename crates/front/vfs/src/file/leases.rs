@@ -5,7 +5,8 @@ use crate::Errno;
 use crate::backend::{CloseDone, OpenFailure, Volume};
 use crate::convert::open_errno;
 use crate::core::{Core, Later};
-use crate::file::table::{Departure, File, Lease, Waiter};
+use crate::file::state::lease::Phase;
+use crate::file::table::{Departure, File, Waiter};
 use crate::file::turns::YIELD_TIME;
 use crate::sharing::FORWARD;
 use cairn_env_real::runtime;
@@ -34,9 +35,7 @@ impl Core {
         for inode in late {
             self.opening.borrow_mut().remove(&inode);
             let Some(file) = self.file_if_known(inode) else { continue };
-            let waiters = std::mem::take(&mut *file.waiters.borrow_mut());
-            let (opens, others): (Vec<Waiter>, Vec<Waiter>) = waiters.into_iter().partition(|waiter| waiter.opens);
-            *file.waiters.borrow_mut() = others;
+            let opens = file.lease.take_waiters(&|waiter| waiter.opens);
             if !opens.is_empty() {
                 self.log.line(format_args!("{inode}: another client did not release its lease in time"));
             }
@@ -65,9 +64,8 @@ impl Core {
         file.knows_flags.set(false);
         file.owned.set(false);
         file.capabilities.set(None);
-        file.recalled.set(false);
-        file.departing.set(false);
-        *file.lease.borrow_mut() = Lease::Held { volume: Rc::clone(&volume), mode };
+        file.lease.grant(Rc::clone(&volume), mode);
+        file.check();
         self.clean_pages(file);
         let (core, recalled) = (Rc::downgrade(self), Rc::downgrade(file));
         let held = Rc::downgrade(&volume);
@@ -92,16 +90,13 @@ impl Core {
     }
 
     fn recall(self: &Rc<Self>, file: &Rc<File>, recalled: &Rc<dyn Volume>, wanted: LeaseMode) {
-        let mode = match &*file.lease.borrow() {
-            Lease::Held { volume, mode } if Rc::ptr_eq(volume, recalled) => *mode,
-            _ => return,
-        };
+        let Some(mode) = file.lease.mode().filter(|_| file.lease.is_of(recalled)) else { return };
         if mode == LeaseMode::Shared && wanted == LeaseMode::Shared {
             return;
         }
-        file.recalled.set(true);
+        file.lease.note_recall();
         // Under a shared lease the only writers are former guests, which cache nothing.
-        if file.writers.get() == 0 || (mode == LeaseMode::Shared && self.settings.shared) {
+        if file.handles.writers() == 0 || (mode == LeaseMode::Shared && self.settings.shared) {
             self.depart(file, Departure::Wanted);
         } else if mode == LeaseMode::Exclusive {
             recalled.keep_despite_recall();
@@ -158,7 +153,7 @@ impl Core {
     /// As [`Core::with_volume`], for who begins to use a file. While pages are being forgotten nobody may begin to
     /// write (F4): that one has the next lease.
     pub fn begin_use(self: &Rc<Self>, file: &Rc<File>, waiter: Waiter) {
-        let has_to_wait = waiter.need == LeaseMode::Exclusive && file.departing.get();
+        let has_to_wait = waiter.need == LeaseMode::Exclusive && file.lease.is_departing();
         match file.held(waiter.need).filter(|_| !has_to_wait) {
             Some(volume) => (waiter.then)(self, Ok(volume)),
             None => self.wait_for_lease(file, waiter),
@@ -170,20 +165,15 @@ impl Core {
         if self.is_forwarded(file, waiter.need) {
             return (waiter.then)(self, Err(FORWARD));
         }
-        file.waiters.borrow_mut().push(waiter);
-        if matches!(&*file.lease.borrow(), Lease::Opening) {
+        file.lease.wait(waiter);
+        if file.lease.phase() == Phase::Opening {
             self.search_holder(file);
             let until = self.now_tick.get() + 1 + self.lease_wait;
             self.opening.borrow_mut().entry(file.inode).or_insert(until);
         }
-        let (none, held) = match &*file.lease.borrow() {
-            Lease::None => (true, false),
-            Lease::Held { .. } => (false, true),
-            Lease::Opening | Lease::Leaving { .. } => (false, false),
-        };
-        if none {
+        if file.lease.phase() == Phase::None {
             self.start_open(file);
-        } else if held {
+        } else if file.is_held() {
             // Shared, and exclusive is wanted: there is no upgrade in place, others may have to give theirs back first.
             self.depart(file, Departure::Wanted);
         }
@@ -194,11 +184,8 @@ impl Core {
     }
 
     fn start_open_after(self: &Rc<Self>, file: &Rc<File>, pause: Option<Duration>) {
-        let exclusive =
-            file.writers.get() > 0 || file.waiters.borrow().iter().any(|waiter| waiter.need == LeaseMode::Exclusive);
-        let mode = if exclusive { LeaseMode::Exclusive } else { LeaseMode::Shared };
-        let before = file.lease.replace(Lease::Opening);
-        assert!(matches!(before, Lease::None), "{} asks for a second lease", file.inode);
+        let mode = file.lease.needed_mode(&file.handles);
+        file.lease.begin_open();
         self.opening.borrow_mut().insert(file.inode, self.now_tick.get() + 1 + self.lease_wait);
         self.search_holder(file);
         let (core, opened) = (Rc::clone(self), Rc::clone(file));
@@ -221,9 +208,9 @@ impl Core {
                 None
             }
             Err(error) => {
-                *file.lease.borrow_mut() = Lease::None;
+                file.lease.clear();
                 let errno = open_errno(&error);
-                let is_guest = errno == Errno::EBUSY && file.holder.get().is_some() && file.waiters.borrow().is_empty();
+                let is_guest = errno == Errno::EBUSY && file.holder.get().is_some() && !file.lease.is_awaited();
                 // That this mount was revoked is in the log already.
                 if errno != Errno::ENOENT && errno != Errno::ESHUTDOWN && !is_guest {
                     self.log.line(format_args!("{}: cannot be opened: {error}", file.inode));
@@ -231,7 +218,7 @@ impl Core {
                 Some(errno)
             }
         };
-        let waiters = std::mem::take(&mut *file.waiters.borrow_mut());
+        let waiters = file.lease.take_waiters(&|_| true);
         for waiter in waiters {
             match failed {
                 // Another client still has it, and this one had it open before: it goes on waiting.
@@ -249,10 +236,11 @@ impl Core {
         if !file.is_held() {
             return self.drop_if_unused(file);
         }
-        if file.departing.replace(true) {
+        if file.lease.is_departing() {
             return;
         }
-        assert!(!file.is_exclusive() || file.new_writers.get() == 0, "F4: {} is open for writing", file.inode);
+        file.lease.begin_departure();
+        file.check();
         match why {
             Departure::Wanted | Departure::Idle => self.forget_pages(file, why, 0),
             Departure::Orphan => self.leave(file, Departure::Orphan),
@@ -279,34 +267,27 @@ impl Core {
     }
 
     fn leave(self: &Rc<Self>, file: &Rc<File>, why: Departure) {
-        let volume = match &*file.lease.borrow() {
-            Lease::Held { volume, .. } => Rc::clone(volume),
-            _ => return,
-        };
-        let (waiting, recalled) = (!file.waiters.borrow().is_empty(), file.recalled.get());
-        if why == Departure::Idle && (file.handles.get() > 0 || waiting || recalled) {
+        if !file.is_held() {
+            return;
+        }
+        let (waiting, recalled) = (file.lease.is_awaited(), file.lease.is_recalled());
+        if why == Departure::Idle && (file.handles.count() > 0 || waiting || recalled) {
             // Things changed while the kernel was told: the lease stays, or goes the way that drops pages.
-            file.departing.set(false);
-            if waiting || (recalled && file.writers.get() == 0) {
+            file.lease.cancel_departure();
+            if waiting || (recalled && file.handles.writers() == 0) {
                 self.depart(file, Departure::Wanted);
             } else {
                 self.rest(file);
             }
             return;
         }
-        *file.lease.borrow_mut() = Lease::Leaving { volume, why, started: false };
+        file.lease.begin_drain(why);
         self.leave_when_drained(file);
     }
 
     pub(crate) fn leave_when_drained(self: &Rc<Self>, file: &Rc<File>) {
-        let ready = match &mut *file.lease.borrow_mut() {
-            Lease::Leaving { volume, why, started } if !*started && file.in_flight.get() == 0 => {
-                *started = true;
-                Some((Rc::clone(volume), *why))
-            }
-            _ => None,
-        };
-        let Some((volume, why)) = ready else { return };
+        let Some((volume, why)) = file.lease.begin_release() else { return };
+        file.check();
         assert_eq!(file.reads_in_flight.get(), 0, "F1: a read of {} may still fill a page", file.inode);
         assert!(file.writing.borrow().is_empty(), "F2: a write may still change the size of {}", file.inode);
         if file.has_pages() {
@@ -343,11 +324,10 @@ impl Core {
     /// Has the metadata servers keep a file that is open here until it is closed, also without a name and a lease. They
     /// count how often they are asked and hear of one close only, so whoever comes meanwhile waits for the same answer.
     pub fn keep(self: &Rc<Self>, file: &Rc<File>, then: impl FnOnce(&Rc<Self>, Result<(), Errno>) + 'static) {
-        if file.orphan.get() && !file.keeping.get() {
+        if file.orphan.get() && !file.handles.is_keep_pending() {
             return then(self, Ok(()));
         }
-        file.keepers.borrow_mut().push(Box::new(then));
-        if !file.keeping.replace(true) {
+        if file.handles.wait_until_kept(Box::new(then)) {
             file.orphan.set(true);
             self.ask_to_keep(file);
         }
@@ -362,9 +342,8 @@ impl Core {
                 Err(error) => Err(core.refused(&error)),
                 Ok(_) => Ok(()),
             };
-            kept.keeping.set(false);
             kept.orphan.set(answer.is_ok());
-            let keepers = std::mem::take(&mut *kept.keepers.borrow_mut());
+            let keepers = kept.handles.take_keepers();
             keepers.into_iter().for_each(|then| then(core, answer));
             core.drop_if_unused(&kept);
         });
@@ -375,7 +354,7 @@ impl Core {
     pub(crate) fn session_ended(self: &Rc<Self>) {
         self.count_write_loss();
         let mut files: Vec<Rc<File>> = self.files.borrow().values().cloned().collect();
-        files.retain(|file| !file.keeping.get());
+        files.retain(|file| !file.handles.is_keep_pending());
         files.iter().for_each(|file| file.orphan.set(false));
         files.retain(|file| file.is_open());
         *self.to_keep.borrow_mut() = files.into();
@@ -402,19 +381,17 @@ impl Core {
     }
 
     fn left(self: &Rc<Self>, file: &Rc<File>) {
-        assert_eq!(file.in_flight.get(), 0, "F1: {} was used while its lease was given back", file.inode);
-        *file.lease.borrow_mut() = Lease::None;
-        file.departing.set(false);
-        let yields = file.recalled.take() && self.settings.is_stateless;
+        file.check();
+        let yields = file.lease.is_recalled() && self.settings.is_stateless;
+        let flushers = file.lease.end_release();
         self.disown(file);
         // Giving a lease back flushes.
         file.writes_flushed.set(file.writes_answered.get());
-        let flushers = std::mem::take(&mut *file.flushers.borrow_mut());
         flushers.into_iter().for_each(|then| then(self));
-        let readers_see_old_pages = file.handles.get() > 0 && !file.pages_valid.get();
+        let readers_see_old_pages = file.handles.count() > 0 && !file.pages_valid.get();
         // A flush may have asked for the next lease already.
-        let has_no_lease = matches!(&*file.lease.borrow(), Lease::None);
-        if has_no_lease && (readers_see_old_pages || !file.waiters.borrow().is_empty()) {
+        let has_no_lease = file.lease.phase() == Phase::None;
+        if has_no_lease && (readers_see_old_pages || file.lease.is_awaited()) {
             self.start_open_after(file, yields.then_some(YIELD_TIME));
         } else {
             self.drop_if_unused(file);

@@ -8,6 +8,7 @@ pub mod eof;
 pub mod io;
 pub mod leases;
 pub mod out_of_space;
+pub(crate) mod state;
 pub mod table;
 pub(crate) mod turns;
 

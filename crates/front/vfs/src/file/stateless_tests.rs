@@ -17,12 +17,12 @@ fn a_new_writer_does_not_keep_a_recalled_lease() {
     run(async {
         let core = server();
         let first = open(&core, FILE, libc::O_WRONLY).await;
-        core.file(FILE).recalled.set(true);
+        core.file(FILE).lease.note_recall();
         let second = begin(|done| core.open(FILE, libc::O_WRONLY, done));
         assert_eq!(second.get(), None);
         core.release(first);
         assert_eq!(second.get(), Some(Ok(())));
-        assert!(!core.file(FILE).recalled.get(), "it has the next lease");
+        assert!(!core.file(FILE).lease.is_recalled(), "it has the next lease");
     });
 }
 
@@ -46,10 +46,10 @@ fn a_truncation_that_waits_for_the_lease_ends_with_the_session() {
     run(async {
         let core = server();
         let file = core.file(FILE);
-        file.lease.replace(super::table::Lease::Opening);
+        file.lease.begin_open();
         let outcome = truncate(&core, 0);
         core.count_write_loss();
-        file.lease.replace(super::table::Lease::None);
+        file.lease.clear();
         core.start_open(&file);
         assert_eq!(outcome.get(), Some(Err(Errno::EBUSY)));
     });

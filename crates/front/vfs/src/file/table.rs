@@ -5,7 +5,7 @@
 //! and the kernel's cached pages stay valid. A lease moves through these states:
 //!
 //! ```text
-//! None --open--> Opening --granted--> Held --recalled, upgraded, idle--> Leaving --released--> None
+//! None --open--> Opening --granted--> Held --recalled, upgraded, idle--> Departing --> Draining --> Releasing --> None
 //! ```
 //!
 //! Invariants:
@@ -37,6 +37,8 @@ use crate::Errno;
 use crate::backend::{Overwrites, Volume};
 use crate::core::{Core, Later};
 use crate::file::change_time::ChangeTime;
+use crate::file::state::handles::Handles;
+use crate::file::state::lease::{Lease, Phase};
 use crate::file::turns;
 use crate::sharing::Holder;
 use crate::snapshots::content::SharedCut;
@@ -79,13 +81,6 @@ pub(crate) enum Departure {
     Orphan,
 }
 
-pub(crate) enum Lease {
-    None,
-    Opening,
-    Held { volume: Rc<dyn Volume>, mode: LeaseMode },
-    Leaving { volume: Rc<dyn Volume>, why: Departure, started: bool },
-}
-
 /// When attributes were requested from the metadata servers.
 #[derive(Clone, Copy)]
 pub struct AttrAge {
@@ -106,18 +101,10 @@ pub struct File {
     /// The metadata servers keep it for this mount although its last name may go: that went, or the lease did, or the
     /// session, while it was open here. Already true while they are being asked to.
     pub orphan: Cell<bool>,
-    /// They are being asked to, see [`Core::keep`].
-    pub(crate) keeping: Cell<bool>,
-    /// Waiting for their answer.
-    pub(crate) keepers: RefCell<Vec<Kept>>,
     /// `Some(false)` once it is known that the file has no `security.capability`.
     pub capabilities: Cell<Option<bool>>,
     /// Changes of content that wait until `security.capability` is removed.
     pub(crate) capability_waiters: RefCell<Vec<Kept>>,
-    pub(crate) lease: RefCell<Lease>,
-    /// The lease is on its way out although still held: the kernel is forgetting pages.
-    pub(crate) departing: Cell<bool>,
-    pub(crate) recalled: Cell<bool>,
     /// F1 holds for the pages the kernel has.
     pub(crate) pages_valid: Cell<bool>,
     /// How often F1 has stopped to hold.
@@ -126,20 +113,6 @@ pub struct File {
     pub(crate) cleaning: Cell<bool>,
     /// Waiting for F1 to hold.
     pub(crate) page_waiters: RefCell<Vec<Later>>,
-    pub(crate) waiters: RefCell<Vec<Waiter>>,
-    /// Waiting until the lease on its way out is gone, and all was flushed with it.
-    pub(crate) flushers: RefCell<Vec<Later>>,
-    /// Opens that wait for their turn; see [`turns`].
-    pub(crate) next_writers: RefCell<Vec<Later>>,
-    pub(crate) handles: Cell<u32>,
-    pub(crate) writers: Cell<u32>,
-    /// Open handles that may write and were opened since a lease was lost last (F5).
-    pub(crate) new_writers: Cell<u32>,
-    /// Open handles that may write and have `O_DIRECT`.
-    pub(crate) direct_writers: Cell<u32>,
-    pub(crate) idle_listed: Cell<bool>,
-    pub(crate) idle_since: Cell<u64>,
-    pub(crate) in_flight: Cell<u32>,
     pub(crate) reads_in_flight: Cell<u32>,
     /// Reads through the page cache under way, and the second in which the last one was answered.
     pub(crate) cached_reads: Cell<u32>,
@@ -191,6 +164,8 @@ pub struct File {
     pub(crate) is_estimated: Cell<bool>,
     /// The tick from which the blocks may be counted in the background again.
     pub(crate) count_after: Cell<u64>,
+    pub(crate) handles: Handles,
+    pub(crate) lease: Lease,
     pub(crate) clearance: Clearance,
     pub(crate) shared_cut: SharedCut,
 }
@@ -207,34 +182,25 @@ impl File {
         self.pages_round.set(self.pages_round.get() + 1);
     }
 
+    /// Asserts the invariants of all parts.
+    pub(crate) fn check(&self) {
+        self.handles.check(self.inode);
+        self.lease.check(self.inode, &self.handles);
+    }
+
     fn new(inode: InodeId) -> Self {
         Self {
             inode,
             fences: Cell::new(0),
             losses: Cell::new(0),
             orphan: Cell::new(false),
-            keeping: Cell::new(false),
-            keepers: RefCell::default(),
             capabilities: Cell::new(None),
             capability_waiters: RefCell::default(),
-            lease: RefCell::new(Lease::None),
-            departing: Cell::new(false),
-            recalled: Cell::new(false),
             // What was in use before and is not any more has left no pages, see [`Core::drop_if_unused`].
             pages_valid: Cell::new(true),
             pages_round: Cell::new(0),
             cleaning: Cell::new(false),
             page_waiters: RefCell::default(),
-            waiters: RefCell::default(),
-            flushers: RefCell::default(),
-            next_writers: RefCell::default(),
-            handles: Cell::new(0),
-            writers: Cell::new(0),
-            new_writers: Cell::new(0),
-            direct_writers: Cell::new(0),
-            idle_listed: Cell::new(false),
-            idle_since: Cell::new(0),
-            in_flight: Cell::new(0),
             reads_in_flight: Cell::new(0),
             cached_reads: Cell::new(0),
             cached_read_at: Cell::new(None),
@@ -269,18 +235,15 @@ impl File {
             knows_flags: Cell::new(false),
             is_estimated: Cell::new(false),
             count_after: Cell::new(0),
+            handles: Handles::default(),
+            lease: Lease::default(),
             clearance: Clearance::default(),
             shared_cut: SharedCut::default(),
         }
     }
 
     pub(crate) fn held(&self, need: LeaseMode) -> Option<Rc<dyn Volume>> {
-        match &*self.lease.borrow() {
-            Lease::Held { volume, mode } if *mode == LeaseMode::Exclusive || need == LeaseMode::Shared => {
-                Some(Rc::clone(volume))
-            }
-            _ => None,
-        }
+        self.lease.volume_for(need)
     }
 
     pub(crate) fn expect_overwrites(&self, when: Overwrites) {
@@ -288,17 +251,17 @@ impl File {
     }
 
     pub(crate) fn is_held(&self) -> bool {
-        matches!(&*self.lease.borrow(), Lease::Held { .. })
+        self.lease.is_held()
     }
 
     /// True while this mount is the only one that may write the file.
     pub fn is_exclusive(&self) -> bool {
-        matches!(&*self.lease.borrow(), Lease::Held { mode: LeaseMode::Exclusive, .. })
+        self.lease.mode() == Some(LeaseMode::Exclusive)
     }
 
     /// True when a handle is open.
     pub fn is_open(&self) -> bool {
-        self.handles.get() > 0
+        self.handles.count() > 0
     }
 
     /// The size as this mount knows it; meaningful under a lease.
@@ -469,21 +432,18 @@ impl Core {
 
     /// Counts a handle that is being opened; from here on the right kind of lease is asked for (F3).
     pub fn add_handle(&self, file: &File, writer: bool) {
-        file.handles.set(file.handles.get() + 1);
-        file.writers.set(file.writers.get() + u32::from(writer));
+        file.handles.add(writer);
         self.open_count.set(self.open_count.get() + 1);
     }
 
     /// Counts a handle that is gone, and lets the lease rest, or go.
     pub fn drop_handle(self: &Rc<Self>, file: &Rc<File>, writer: bool) {
-        file.handles.set(file.handles.get() - 1);
-        file.writers.set(file.writers.get() - u32::from(writer));
+        file.handles.remove(writer);
         self.open_count.set(self.open_count.get() - 1);
-        assert!(file.writers.get() <= file.handles.get(), "F3: {} has a writer without a handle", file.inode);
-        assert!(file.new_writers.get() <= file.writers.get(), "F5: {} counts a closed writer", file.inode);
-        if file.handles.get() == 0 && file.orphan.get() {
+        file.check();
+        if file.handles.count() == 0 && file.orphan.get() {
             self.depart(file, Departure::Orphan);
-        } else if file.recalled.get() && file.writers.get() == 0 {
+        } else if file.lease.is_recalled() && file.handles.writers() == 0 {
             self.depart(file, Departure::Wanted);
         } else {
             self.rest(file);
@@ -493,7 +453,7 @@ impl Core {
 
     /// Puts an unused file on the idle list, or drops it when it holds nothing.
     pub fn rest(self: &Rc<Self>, file: &Rc<File>) {
-        if file.handles.get() > 0 {
+        if file.handles.count() > 0 {
             return;
         }
         if !file.is_held() {
@@ -505,8 +465,7 @@ impl Core {
             return;
         }
         let now = self.now_tick.get();
-        file.idle_since.set(now);
-        if file.idle_listed.replace(true) {
+        if !file.handles.begin_idle(now) {
             return;
         }
         self.idle.borrow_mut().push_back((file.inode, now));
@@ -517,7 +476,7 @@ impl Core {
 
     /// Gives up the lease of a file nobody has open.
     pub fn let_go(self: &Rc<Self>, file: &Rc<File>) {
-        if file.handles.get() == 0 {
+        if file.handles.count() == 0 {
             self.depart(file, if file.orphan.get() { Departure::Orphan } else { Departure::Idle });
         }
     }
@@ -533,24 +492,24 @@ impl Core {
         let oldest = self.idle.borrow_mut().pop_front();
         let Some((inode, since)) = oldest else { return };
         let Some(file) = self.file_if_known(inode) else { return };
-        let last = file.idle_since.get();
-        if file.handles.get() == 0 && last > since {
+        let last = file.handles.idle_since().unwrap_or(since);
+        if file.handles.count() == 0 && last > since {
             // Used since it was listed: it rests from then.
             self.idle.borrow_mut().push_back((inode, last));
             return;
         }
-        file.idle_listed.set(false);
+        file.handles.end_idle();
         self.let_go(&file);
     }
 
     /// Forgets a file that nothing here uses any more. If the metadata servers keep it for this mount they are told.
     pub(crate) fn drop_if_unused(self: &Rc<Self>, file: &Rc<File>) {
-        let unused = file.handles.get() == 0
-            && file.waiters.borrow().is_empty()
+        let unused = file.handles.count() == 0
+            && !file.lease.is_awaited()
             && !file.attr_busy.get()
-            && !file.keeping.get()
-            && file.in_flight.get() == 0
-            && matches!(&*file.lease.borrow(), Lease::None);
+            && !file.handles.is_keep_pending()
+            && file.lease.in_flight() == 0
+            && file.lease.phase() == Phase::None;
         if unused && file.orphan.replace(false) {
             let gone = Rc::clone(file);
             self.call(MdsRequest::CloseHandle { inode: file.inode }, move |core, _| core.drop_if_unused(&gone));

@@ -13,13 +13,13 @@ pub(super) const YIELD_TIME: Duration = Duration::from_millis(250);
 
 /// True while new writers wait, so that a recalled lease can go when the present ones are done.
 pub(crate) fn is_draining(core: &Core, file: &File) -> bool {
-    let is_kept = file.is_exclusive() && !file.departing.get() && file.writers.get() > 0;
-    core.settings.is_stateless && file.recalled.get() && is_kept
+    let is_kept = file.is_exclusive() && !file.lease.is_departing() && file.handles.writers() > 0;
+    core.settings.is_stateless && file.lease.is_recalled() && is_kept
 }
 
 /// Lets those writers go on, if that is over.
 pub(super) fn resume(core: &Rc<Core>, file: &File) {
     if !is_draining(core, file) {
-        file.next_writers.take().into_iter().for_each(|open| open(core));
+        file.lease.take_next_writers().into_iter().for_each(|open| open(core));
     }
 }

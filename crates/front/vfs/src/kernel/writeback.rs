@@ -140,7 +140,7 @@ impl Core {
         let Some(known) = self.kernel_inodes.get(stat.attr.inode) else { return Entry { stat, generation: 0 } };
         let file = self.file_if_known(stat.attr.inode);
         let is_open = file.as_ref().is_some_and(|file| file.is_open());
-        let has_writer = file.as_ref().is_some_and(|file| file.new_writers.get() > 0);
+        let has_writer = file.as_ref().is_some_and(|file| file.handles.new_writers() > 0);
         let differs = (stat.attr.size, stat.attr.mtime_ns) != (known.size, known.mtime_ns);
         let is_outdated = differs && self.is_current(&known, &stat.attr);
         // A replacement is completed before the next begins, or a file that keeps changing could not be opened.
@@ -181,7 +181,7 @@ impl Core {
 
     /// True when a difference between `attr` and the kernel's view cannot come from this mount's own changes.
     fn is_current(&self, known: &KernelInode, attr: &Attr) -> bool {
-        let is_ours = self.file_if_known(attr.inode).is_some_and(|file| file.owned.get() || file.writers.get() > 0);
+        let is_ours = self.file_if_known(attr.inode).is_some_and(|file| file.owned.get() || file.handles.writers() > 0);
         !is_ours && known.updates == 0 && attr.ctime_ns >= known.ctime_ns
     }
 
@@ -221,7 +221,7 @@ impl Core {
         writer: bool,
         then: impl FnOnce(&Rc<Self>, Result<(), Errno>) + 'static,
     ) {
-        let Some(known) = self.kernel_inodes.get(file.inode).filter(|_| file.new_writers.get() == 0) else {
+        let Some(known) = self.kernel_inodes.get(file.inode).filter(|_| file.handles.new_writers() == 0) else {
             return then(self, Ok(()));
         };
         let (inode, checked) = (file.inode, Rc::clone(&file));
@@ -264,7 +264,7 @@ impl Core {
     fn store_last_byte(self: &Rc<Self>, file: &File, size: u64, read: Result<Buf, Errno>, then: Later) {
         let inode = file.inode;
         let is_behind = self.kernel_inodes.get(inode).is_some_and(|known| known.size < size);
-        if !is_behind || file.size() != size || file.new_writers.get() > 0 {
+        if !is_behind || file.size() != size || file.handles.new_writers() > 0 {
             return then(self);
         }
         let Some(byte) = read.ok().and_then(|data| data.first().copied()) else {
@@ -288,7 +288,7 @@ impl Core {
     /// True when the kernel would fill the page cache with zeros between the end of the file and `end`.
     pub fn would_pad_with_zeros(&self, file: &File, end: u64) -> bool {
         let kernel_size = self.kernel_inodes.get(file.inode).map_or(0, |known| known.size);
-        file.new_writers.get() == 0 && end.min(kernel_size) > file.size()
+        file.handles.new_writers() == 0 && end.min(kernel_size) > file.size()
     }
 
     /// True when `set` only repeats the kernel's cached modification time. The kernel writes it back after a rename or

@@ -72,7 +72,7 @@ impl Core {
         let file = self.file(inode);
         let writer = flags & libc::O_ACCMODE != libc::O_RDONLY;
         if writer && turns::is_draining(self, &file) {
-            return file.next_writers.borrow_mut().push(Box::new(move |core| core.open(inode, flags, done)));
+            return file.lease.wait_for_turn(Box::new(move |core| core.open(inode, flags, done)));
         }
         self.add_handle(&file, writer);
         let need = if writer { LeaseMode::Exclusive } else { LeaseMode::Shared };
@@ -153,7 +153,7 @@ impl Core {
         if handle.opened_after == handle.file.fences.get() {
             return self.live_handle(number);
         }
-        let is_accepted = self.writes_before_it_forgets && handle.file.new_writers.get() > 0;
+        let is_accepted = self.writes_before_it_forgets && handle.file.handles.new_writers() > 0;
         // The next `fsync` tells of a refusal.
         if is_accepted { Ok(handle) } else { Err(Errno::EIO) }
     }
@@ -309,7 +309,7 @@ impl Core {
         assert!(file.is_exclusive(), "F3: a write to {} would wait for the lease", file.inode);
         assert_eq!(file.truncations.get(), 0, "F2: a write to {} overtakes a truncation", file.inode);
         assert!(!file.has_remains.get(), "F6: {} is written before its end is zeroed", file.inode);
-        let may_be_stale = write.from_cache && handle.writer && file.new_writers.get() == 0;
+        let may_be_stale = write.from_cache && handle.writer && file.handles.new_writers() == 0;
         assert!(!may_be_stale, "F5: {} takes pages of a lost lease", file.inode);
         if !handle.direct {
             write.flags &= !libc::O_DIRECT;
@@ -448,10 +448,7 @@ impl Core {
         if let Some(handle) = handle {
             let file = &handle.file;
             self.unlock(file.inode, Unlock::Handle(number), Box::new(|_| ()));
-            if handle.writer && handle.opened_after == file.fences.get() {
-                file.new_writers.set(file.new_writers.get() - 1);
-            }
-            file.direct_writers.set(file.direct_writers.get() - u32::from(handle.writer && handle.direct));
+            file.handles.note_released(&handle);
             self.drop_handle(&handle.file, handle.writer);
         }
     }

@@ -24,7 +24,7 @@ impl Core {
     /// The flags of an inode. A file keeps them under its exclusive lease, until another mount opens it.
     pub fn flags(self: &Rc<Self>, inode: InodeId, done: Done<u32>) {
         let file = self.file_if_known(inode);
-        let is_alone = |file: &File| file.is_exclusive() && !file.recalled.get();
+        let is_alone = |file: &File| file.is_exclusive() && !file.lease.is_recalled();
         if let Some(file) = file.as_ref().filter(|file| file.knows_flags.get() && is_alone(file)) {
             return done(Ok(file.flags.get()));
         }

@@ -142,8 +142,7 @@ impl Core {
             generation,
             has_lost_locks: Cell::new(false),
         };
-        file.new_writers.set(file.new_writers.get() + u32::from(writer));
-        file.direct_writers.set(file.direct_writers.get() + u32::from(writer && direct));
+        file.handles.note_opened(&handle);
         self.handles.borrow_mut().insert(number, Rc::new(handle));
         number
     }

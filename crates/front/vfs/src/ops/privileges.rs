@@ -93,7 +93,7 @@ impl Core {
     /// Asks for the capabilities of a file with a direct writer, so that its next write need not wait for the metadata
     /// servers.
     pub fn prefetch_capabilities(self: &Rc<Self>, file: &File) {
-        if file.direct_writers.get() > 0 {
+        if file.handles.direct_writers() > 0 {
             self.getxattr(file.inode, CAPABILITY.to_vec(), Box::new(|_| ()));
         }
     }

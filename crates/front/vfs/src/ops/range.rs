@@ -119,7 +119,7 @@ impl Core {
         let request = (FileAction::Seek { offset, data }, Buf::default());
         let again = move |core: &Rc<Self>, done| core.seek(number, offset, data, caller, done);
         let done = self.or_forward(&file, request, done, |_, (found, _), done| done(Ok(found)), again);
-        if file.writers.get() == 0 {
+        if file.handles.writers() == 0 {
             return self.seek_step(&file, offset, data, caller, done);
         }
         // What was written and lies in the page cache is no hole: the kernel writes it back before it forgets it.

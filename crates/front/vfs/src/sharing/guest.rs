@@ -8,7 +8,8 @@ use super::message::{FileAction, FileAnswer, FileRequest};
 use super::peers::{Lost, Peers, TRANSIT_MAX};
 use super::record::{key, prefix};
 use crate::core::{Core, Done, Handle, Stat};
-use crate::file::table::{File, Lease};
+use crate::file::state::lease::Phase;
+use crate::file::table::File;
 use crate::{Errno, completion};
 use cairn_env::Buf;
 use cairn_env_real::clock::monotonic;
@@ -59,8 +60,8 @@ impl Core {
         let (core, file) = (Rc::clone(self), Rc::clone(file));
         cairn_env_real::runtime::spawn(async move {
             let is_wanted = || {
-                let is_used = file.is_open() || !file.waiters.borrow().is_empty();
-                is_used && file.holder.get().is_none() && matches!(&*file.lease.borrow(), Lease::Opening)
+                let is_used = file.is_open() || file.lease.is_awaited();
+                is_used && file.holder.get().is_none() && file.lease.phase() == Phase::Opening
             };
             let mut pause = SEARCH_PAUSE_MIN;
             let found = loop {
@@ -104,10 +105,7 @@ impl Core {
 
     fn found_holder(self: &Rc<Self>, file: &Rc<File>, holder: Holder) {
         file.holder.set(Some(holder));
-        let waiters = file.waiters.take();
-        let (forwarded, others): (Vec<_>, Vec<_>) =
-            waiters.into_iter().partition(|it| self.is_forwarded(file, it.need));
-        *file.waiters.borrow_mut() = others;
+        let forwarded = file.lease.take_waiters(&|waiter| self.is_forwarded(file, waiter.need));
         forwarded.into_iter().for_each(|waiter| (waiter.then)(self, Err(FORWARD)));
         self.clean_pages(file);
     }

@@ -80,8 +80,9 @@ impl Core {
 
     async fn answer(self: &Rc<Self>, request: FileRequest, data: Buf) -> (FileAnswer, Buf) {
         // Guests alone do not keep the lease here.
-        let is_served =
-            |file: &Rc<File>| file.is_exclusive() && !file.departing.get() && file.writers.get() > file.guests.get();
+        let is_served = |file: &Rc<File>| {
+            file.is_exclusive() && !file.lease.is_departing() && file.handles.writers() > file.guests.get()
+        };
         let Some(file) = self.file_if_known(request.inode).filter(is_served) else {
             return (FileAnswer::NotHolder, Buf::default());
         };

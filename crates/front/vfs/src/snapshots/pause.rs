@@ -3,7 +3,7 @@
 use super::{ask_whether, call};
 use crate::backend::Commit;
 use crate::core::{Core, Done};
-use crate::file::table::{File, Lease};
+use crate::file::table::File;
 use crate::{Errno, completion};
 use cairn_env_real::clock::monotonic;
 use cairn_env_real::runtime;
@@ -152,11 +152,11 @@ async fn flush(core: &Rc<Core>) -> Result<(), String> {
 
 /// It never asks for a lease, which a paused mount might hold (M3).
 fn flush_file(core: &Rc<Core>, file: &Rc<File>, done: Done<()>) {
-    if matches!(&*file.lease.borrow(), Lease::Leaving { .. }) {
+    if file.lease.is_leaving() {
         // That reports and flushes.
         let volume = VolumeId::of_inode(file.inode);
         let left = move |core: &Rc<Core>| done(if core.backend.is_doubtful(volume) { Err(Errno::EIO) } else { Ok(()) });
-        return file.flushers.borrow_mut().push(Box::new(left));
+        return file.lease.wait_for_release(Box::new(left));
     }
     if !file.is_exclusive() {
         return done(Ok(()));
