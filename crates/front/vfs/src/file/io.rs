@@ -56,7 +56,7 @@ impl Core {
             _ => None,
         };
         file.writing.borrow_mut().extend(written);
-        file.reads_in_flight.set(file.reads_in_flight.get() + u32::from(is_read));
+        file.pages.begin_io(is_read);
         if changes {
             self.snapshots.gate.enter();
         }
@@ -95,8 +95,7 @@ impl Core {
             if changes {
                 core.snapshots.gate.leave();
             }
-            file.pages_filled.set(file.pages_filled.get() + 1);
-            file.reads_in_flight.set(file.reads_in_flight.get() - u32::from(is_read));
+            file.pages.end_io(is_read);
             file.lease.end_io();
             file.check();
             if file.lease.in_flight() == 0 {
@@ -143,7 +142,7 @@ impl Core {
         file.lease.clear();
         file.fences.set(file.fences.get() + 1);
         file.handles.note_lease_lost();
-        file.pages_outdated();
+        file.pages.mark_stale();
         self.doubt(file);
         self.disown(file);
         self.notify(file.inode, true, Box::new(|_| ()));

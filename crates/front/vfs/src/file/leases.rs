@@ -109,27 +109,22 @@ impl Core {
 
     /// Runs `then` as soon as F1 holds for the pages the kernel has.
     pub fn with_valid_pages(self: &Rc<Self>, file: &Rc<File>, then: Later) {
-        if file.pages_valid.get() {
+        if file.pages.is_valid() {
             return then(self);
         }
-        file.page_waiters.borrow_mut().push(then);
+        file.pages.wait_until_valid(then);
         self.clean_pages(file);
     }
 
     /// Makes the kernel forget pages for which F1 does not hold. Reads under way end under the present lease; where
     /// there is none, nobody has the file open.
     pub(crate) fn clean_pages(self: &Rc<Self>, file: &Rc<File>) {
-        if file.pages_valid.get() || file.cleaning.replace(true) {
+        if !file.pages.begin_invalidation() {
             return;
         }
-        let (round, cleaned) = (file.pages_round.get(), Rc::clone(file));
+        let cleaned = Rc::clone(file);
         let then = move |core: &Rc<Self>| {
-            cleaned.cleaning.set(false);
-            if cleaned.pages_round.get() != round {
-                return core.clean_pages(&cleaned);
-            }
-            cleaned.pages_valid.set(true);
-            let waiters = std::mem::take(&mut *cleaned.page_waiters.borrow_mut());
+            let Some(waiters) = cleaned.pages.end_invalidation() else { return core.clean_pages(&cleaned) };
             waiters.into_iter().for_each(|then| then(core));
             core.drop_if_unused(&cleaned);
         };
@@ -252,11 +247,11 @@ impl Core {
     /// already been: so once more. When readers never pause the lease goes regardless, see
     /// [`Core::leave_when_drained`].
     fn forget_pages(self: &Rc<Self>, file: &Rc<File>, why: Departure, round: u32) {
-        let before = file.pages_filled.get();
+        let before = file.pages.fills();
         let leaving = Rc::clone(file);
         let then = move |core: &Rc<Self>| {
-            leaving.pages_forgotten.set(before);
-            let late = leaving.has_pages() || leaving.reads_in_flight.get() > 0;
+            leaving.pages.note_dropped(before);
+            let late = leaving.pages.may_remain() || leaving.pages.is_being_read();
             if late && round < FORGET_ROUNDS_MAX {
                 core.forget_pages(&leaving, why, round + 1);
             } else {
@@ -288,12 +283,11 @@ impl Core {
     pub(crate) fn leave_when_drained(self: &Rc<Self>, file: &Rc<File>) {
         let Some((volume, why)) = file.lease.begin_release() else { return };
         file.check();
-        assert_eq!(file.reads_in_flight.get(), 0, "F1: a read of {} may still fill a page", file.inode);
         assert!(file.writing.borrow().is_empty(), "F2: a write may still change the size of {}", file.inode);
-        if file.has_pages() {
+        if file.pages.may_remain() {
             // From here on they may be older than the file (F1). They are forgotten under the next lease: now, the
             // kernel would wait for reads that themselves wait for that lease.
-            file.pages_outdated();
+            file.pages.mark_stale();
         }
         // Whoever opens the volume next from this client may get it without a question to the metadata servers.
         volume.set_size(file.size.get());
@@ -388,7 +382,7 @@ impl Core {
         // Giving a lease back flushes.
         file.writes_flushed.set(file.writes_answered.get());
         flushers.into_iter().for_each(|then| then(self));
-        let readers_see_old_pages = file.handles.count() > 0 && !file.pages_valid.get();
+        let readers_see_old_pages = file.handles.count() > 0 && !file.pages.is_valid();
         // A flush may have asked for the next lease already.
         let has_no_lease = file.lease.phase() == Phase::None;
         if has_no_lease && (readers_see_old_pages || file.lease.is_awaited()) {

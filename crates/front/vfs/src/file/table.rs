@@ -39,6 +39,7 @@ use crate::core::{Core, Later};
 use crate::file::change_time::ChangeTime;
 use crate::file::state::handles::Handles;
 use crate::file::state::lease::{Lease, Phase};
+use crate::file::state::pages::PageCache;
 use crate::file::turns;
 use crate::sharing::Holder;
 use crate::snapshots::content::SharedCut;
@@ -105,22 +106,6 @@ pub struct File {
     pub capabilities: Cell<Option<bool>>,
     /// Changes of content that wait until `security.capability` is removed.
     pub(crate) capability_waiters: RefCell<Vec<Kept>>,
-    /// F1 holds for the pages the kernel has.
-    pub(crate) pages_valid: Cell<bool>,
-    /// How often F1 has stopped to hold.
-    pub(crate) pages_round: Cell<u64>,
-    /// The kernel is being told to forget pages for which F1 does not hold.
-    pub(crate) cleaning: Cell<bool>,
-    /// Waiting for F1 to hold.
-    pub(crate) page_waiters: RefCell<Vec<Later>>,
-    pub(crate) reads_in_flight: Cell<u32>,
-    /// Reads through the page cache under way, and the second in which the last one was answered.
-    pub(crate) cached_reads: Cell<u32>,
-    pub(crate) cached_read_at: Cell<Option<u64>>,
-    /// Answers after which the kernel may have a page it had not before.
-    pub(crate) pages_filled: Cell<u64>,
-    /// Value of `pages_filled` up to which the kernel has forgotten all pages.
-    pub(crate) pages_forgotten: Cell<u64>,
     pub(crate) size: Cell<u64>,
     pub(crate) append_end: Cell<u64>,
     /// The writes under way: offset and length.
@@ -166,26 +151,17 @@ pub struct File {
     pub(crate) count_after: Cell<u64>,
     pub(crate) handles: Handles,
     pub(crate) lease: Lease,
+    pub(crate) pages: PageCache,
     pub(crate) clearance: Clearance,
     pub(crate) shared_cut: SharedCut,
 }
 
 impl File {
-    /// The kernel may have pages of the present lease.
-    pub(crate) fn has_pages(&self) -> bool {
-        self.pages_filled.get() != self.pages_forgotten.get()
-    }
-
-    /// F1 does not hold any more for the pages the kernel has.
-    pub(crate) fn pages_outdated(&self) {
-        self.pages_valid.set(false);
-        self.pages_round.set(self.pages_round.get() + 1);
-    }
-
     /// Asserts the invariants of all parts.
     pub(crate) fn check(&self) {
         self.handles.check(self.inode);
         self.lease.check(self.inode, &self.handles);
+        self.pages.check(self.inode, &self.lease);
     }
 
     fn new(inode: InodeId) -> Self {
@@ -196,16 +172,6 @@ impl File {
             orphan: Cell::new(false),
             capabilities: Cell::new(None),
             capability_waiters: RefCell::default(),
-            // What was in use before and is not any more has left no pages, see [`Core::drop_if_unused`].
-            pages_valid: Cell::new(true),
-            pages_round: Cell::new(0),
-            cleaning: Cell::new(false),
-            page_waiters: RefCell::default(),
-            reads_in_flight: Cell::new(0),
-            cached_reads: Cell::new(0),
-            cached_read_at: Cell::new(None),
-            pages_filled: Cell::new(0),
-            pages_forgotten: Cell::new(0),
             size: Cell::new(0),
             append_end: Cell::new(0),
             writing: RefCell::default(),
@@ -237,6 +203,7 @@ impl File {
             count_after: Cell::new(0),
             handles: Handles::default(),
             lease: Lease::default(),
+            pages: PageCache::default(),
             clearance: Clearance::default(),
             shared_cut: SharedCut::default(),
         }
@@ -513,7 +480,7 @@ impl Core {
         if unused && file.orphan.replace(false) {
             let gone = Rc::clone(file);
             self.call(MdsRequest::CloseHandle { inode: file.inode }, move |core, _| core.drop_if_unused(&gone));
-        } else if unused && !file.pages_valid.get() {
+        } else if unused && !file.pages.is_valid() {
             self.clean_pages(file);
         } else if unused {
             self.dirty.borrow_mut().remove(&file.inode);

@@ -177,11 +177,12 @@ impl Core {
         };
         let again = move |core: &Rc<Self>, done| core.read(number, offset, len, done);
         let done = self.or_forward(&file, (FileAction::Read { offset, len }, Buf::default()), done, finish, again);
-        file.cached_reads.set(file.cached_reads.get() + u32::from(cached));
+        if cached {
+            file.pages.begin_cached_read();
+        }
         let then = move |result: Result<Vec<Buf>, Errno>| {
             if cached {
-                read.cached_reads.set(read.cached_reads.get() - 1);
-                read.cached_read_at.set(Some(core.now_tick.get()));
+                read.pages.end_cached_read(core.now_tick.get());
             }
             match result {
                 Err(errno) if errno == Errno::EIO && read.fences.get() != fences => {
@@ -324,8 +325,7 @@ impl Core {
     fn past_the_cache(self: &Rc<Self>, file: &Rc<File>, (offset, len): (u64, u64), done: Done<u32>) -> Done<u32> {
         let (core, file) = (Rc::clone(self), Rc::clone(file));
         Box::new(move |result| {
-            let recent = |at: u64| core.now_tick.get() - at <= DIRECT_WRITE_TICKS;
-            if file.cached_reads.get() == 0 && !file.cached_read_at.get().is_some_and(recent) {
+            if !file.pages.has_cached_read_since(core.now_tick.get().saturating_sub(DIRECT_WRITE_TICKS)) {
                 done(result);
             } else {
                 core.forget(file.inode, Some((offset, len)), Box::new(move |_| done(result)));

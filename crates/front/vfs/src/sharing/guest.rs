@@ -218,7 +218,7 @@ impl Core {
 
     /// The kernel is about to cache what the holder sent. It may keep that until the next tick.
     pub(crate) fn cached_from_holder(&self, file: &File) {
-        file.pages_outdated();
+        file.pages.mark_stale();
         self.forwarded_pages.borrow_mut().insert(file.inode);
     }
 

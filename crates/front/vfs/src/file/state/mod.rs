@@ -4,3 +4,4 @@
 
 pub(crate) mod handles;
 pub(crate) mod lease;
+pub(crate) mod pages;
