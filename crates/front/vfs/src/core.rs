@@ -78,7 +78,7 @@ pub struct Handle {
     pub fences: Cell<u64>,
     /// Value of [`File::fences`] at open, whatever was done since.
     pub opened_after: u64,
-    /// Value of [`File::losses`] at open, or later when it was told of them.
+    /// The file's count of lost writes at open, or later when it was told of them.
     pub losses: Cell<u64>,
     /// Something was read or written through it.
     pub used: Cell<bool>,

@@ -135,7 +135,7 @@ impl Core {
             self.note_estimate(file);
         }
         file.size.set(size);
-        file.append_end.set(size);
+        file.writes.reset_appends(size);
         file.size_dirty.set(false);
         file.mtime_dirty.set(false);
         file.owned.set(true);

@@ -55,8 +55,8 @@ impl Core {
 
     /// Returns how many listings it took.
     pub(crate) async fn count_blocks(self: &Rc<Self>, file: &Rc<File>, rounds_max: u64) -> Result<u64, Errno> {
-        let version = || (file.writes_answered.get(), file.size());
-        let (before, size, was_quiet) = (version(), file.size(), file.writing.borrow().is_empty());
+        let version = || (file.writes.answered(), file.size());
+        let (before, size, was_quiet) = (version(), file.size(), file.writes.is_idle());
         let estimate_before = file.allocated.get();
         let (mut offset, mut allocated, mut rounds) = (0, 0, 0);
         while offset < size {

@@ -23,14 +23,14 @@ impl Core {
         change: impl FnOnce(&Rc<Self>, Done<T>) + 'static,
     ) {
         let changed = Rc::clone(file);
-        if file.truncations.get() > 0 {
+        if file.writes.is_truncating() {
             // One whose lease is lost meanwhile is refused anyway: it must not wait for the next lease first.
             let fences = file.fences.get();
             let later = move |core: &Rc<Self>| match changed.fences.get() == fences {
                 true => core.begin_change(&changed, writer, done, change),
                 false => done(Err(Errno::EIO)),
             };
-            file.after_truncations.borrow_mut().push(Box::new(later));
+            file.writes.wait_for_truncations(Box::new(later));
         } else if file.held(LeaseMode::Exclusive).is_none() {
             self.with_volume(file, LeaseMode::Exclusive, move |core, volume| match volume {
                 Ok(_) => core.begin_change(&changed, writer, done, change),
@@ -46,9 +46,9 @@ impl Core {
                 Some(caller) => core.wait_for_room(&waited, (fences, caller), Box::new(resume)),
                 None => resume(core, cleared),
             });
-        } else if file.has_remains.get() {
+        } else if file.writes.has_stale_tail() {
             // Zeroing counts as a truncation, so this call only queues the change behind it, like all that follow.
-            file.truncations.set(1);
+            file.writes.begin_truncation();
             self.begin_change(file, writer, done, change);
             let zeroed = |core: &Rc<Self>, file: Rc<File>| {
                 core.truncation_ended(&file);
@@ -62,10 +62,8 @@ impl Core {
 
     /// Lets the changes go on that have waited for truncations, if this was the last.
     pub fn truncation_ended(self: &Rc<Self>, file: &File) {
-        file.truncations.set(file.truncations.get() - 1);
-        if file.truncations.get() == 0 {
-            let waiting = std::mem::take(&mut *file.after_truncations.borrow_mut());
-            waiting.into_iter().for_each(|then| then(self));
+        for then in file.writes.end_truncation() {
+            then(self);
         }
     }
 
@@ -74,7 +72,7 @@ impl Core {
     pub fn zero_remains(self: &Rc<Self>, file: Rc<File>, then: impl FnOnce(&Rc<Self>, Rc<File>) + 'static) {
         assert!(file.attr_busy.get(), "F6: {} could grow while its end is zeroed", file.inode);
         // Under another lease the file may end elsewhere, so this never waits for one.
-        if file.held(LeaseMode::Exclusive).is_none() || !file.has_remains.take() {
+        if file.held(LeaseMode::Exclusive).is_none() || !file.writes.take_stale_tail() {
             return then(self, file);
         }
         let offset = file.coming_end();

@@ -55,16 +55,18 @@ impl Core {
             BlockOp::Write { offset, data, .. } => Some((*offset, data.len() as u64)),
             _ => None,
         };
-        file.writing.borrow_mut().extend(written);
+        if let Some(write) = written {
+            file.writes.begin(write);
+        }
         file.pages.begin_io(is_read);
         if changes {
             self.snapshots.gate.enter();
         }
-        let losses = file.losses.get();
+        let losses = file.writes.losses();
         let (core, file, used) = (Rc::clone(self), Rc::clone(file), Rc::clone(volume));
         let complete = move |result: Result<BlockReply, BlockError>| {
             if let Some(write) = written {
-                file.write_ended(write);
+                file.writes.end(write);
             }
             let result = match result {
                 Ok(reply) => {
@@ -78,15 +80,14 @@ impl Core {
                         core.dirty.borrow_mut().insert(file.inode);
                     }
                     if changes {
-                        file.writes_answered.set(file.writes_answered.get() + 1);
+                        file.writes.note_answered();
                     }
                     Ok(reply)
                 }
                 Err(error) => {
                     if error == BlockError::LostWrites {
-                        // All flushes that were under way then say so: that is one loss.
                         core.count_write_loss();
-                        file.losses.set(file.losses.get().max(losses + 1));
+                        file.writes.note_loss(losses);
                     }
                     Err(core.failed(&file, &used, &error, written))
                 }
@@ -99,7 +100,7 @@ impl Core {
             file.lease.end_io();
             file.check();
             if file.lease.in_flight() == 0 {
-                file.append_end.set(file.size.get());
+                file.writes.reset_appends(file.size.get());
                 core.leave_when_drained(&file);
                 core.drop_if_unused(&file);
             }
@@ -121,7 +122,7 @@ impl Core {
             self.fenced(file, volume);
         } else if let Some(write) = written {
             // Part of it may have arrived: past the end nothing but zeros may lie, or a later growth would show it.
-            for (offset, len) in file.left_past_end(write) {
+            for (offset, len) in file.writes.left_past_end(file.size(), write) {
                 volume.submit(BlockOp::Discard { offset, len }, Box::new(|_| ()));
             }
         }
@@ -167,7 +168,7 @@ impl Core {
 
     /// Remembers, where something was not flushed, that its lease is lost: the next flush asks what became of it.
     fn doubt(&self, file: &File) {
-        if file.writes_answered.get() > file.writes_flushed.get() {
+        if file.writes.needs_flush() {
             let mut doubtful = self.doubtful.borrow_mut();
             doubtful.insert(file.inode);
             if doubtful.len() > DOUBTFUL_MAX {
@@ -180,16 +181,16 @@ impl Core {
     /// through any handle counts, also one that is closed by now and whose lease was lost, or went back after its chunk
     /// was given up.
     pub fn flush_data(self: &Rc<Self>, file: &Rc<File>, done: Done<()>) {
-        let upto = file.writes_answered.get();
+        let upto = file.writes.answered();
         let (inode, volume) = (file.inode, VolumeId::of_inode(file.inode));
         let doubtful = self.backend.is_doubtful(volume) || self.doubtful.borrow().contains(&inode);
         let flushed = Rc::clone(file);
-        if !doubtful && file.writes_flushed.get() < upto && file.lease.is_leaving() {
+        if !doubtful && file.writes.needs_flush() && file.lease.is_leaving() {
             // That flushes; how it went is known when the lease is gone.
             file.lease.wait_for_release(Box::new(move |core| core.flush_data(&flushed, done)));
             return;
         }
-        if !doubtful && (file.writes_flushed.get() >= upto || !file.is_held()) {
+        if !doubtful && (!file.writes.needs_flush() || !file.is_held()) {
             done(Ok(()));
             return;
         }
@@ -197,7 +198,7 @@ impl Core {
         self.io(file, need, BlockOp::Flush, move |core, result| {
             if result.is_ok() {
                 core.doubtful.borrow_mut().remove(&flushed.inode);
-                flushed.writes_flushed.set(flushed.writes_flushed.get().max(upto));
+                flushed.writes.note_flushed(upto);
             }
             // Only the lease would tell what became of the writes in doubt.
             match result {

@@ -6,6 +6,7 @@ use crate::backend::{CloseDone, OpenFailure, Volume};
 use crate::convert::open_errno;
 use crate::core::{Core, Later};
 use crate::file::state::lease::Phase;
+use crate::file::state::writes::Tail;
 use crate::file::table::{Departure, File, Waiter};
 use crate::file::turns::YIELD_TIME;
 use crate::sharing::FORWARD;
@@ -54,8 +55,8 @@ impl Core {
 
     fn hold(self: &Rc<Self>, file: &Rc<File>, volume: Rc<dyn Volume>, mode: LeaseMode) {
         file.size.set(volume.size());
-        file.append_end.set(volume.size());
-        file.has_remains.set(volume.has_remains() && !planted!("remains_stay_past_the_end"));
+        let is_stale = volume.has_remains() && !planted!("remains_stay_past_the_end");
+        file.writes.note_new_lease(volume.size(), if is_stale { Tail::Stale } else { Tail::Settled });
         file.clearance.note_new_lease();
         // What was read without the lease may lack the changes of its last holder.
         file.attr_changing();
@@ -283,7 +284,6 @@ impl Core {
     pub(crate) fn leave_when_drained(self: &Rc<Self>, file: &Rc<File>) {
         let Some((volume, why)) = file.lease.begin_release() else { return };
         file.check();
-        assert!(file.writing.borrow().is_empty(), "F2: a write may still change the size of {}", file.inode);
         if file.pages.may_remain() {
             // From here on they may be older than the file (F1). They are forgotten under the next lease: now, the
             // kernel would wait for reads that themselves wait for that lease.
@@ -380,7 +380,7 @@ impl Core {
         let flushers = file.lease.end_release();
         self.disown(file);
         // Giving a lease back flushes.
-        file.writes_flushed.set(file.writes_answered.get());
+        file.writes.note_flushed(file.writes.answered());
         flushers.into_iter().for_each(|then| then(self));
         let readers_see_old_pages = file.handles.count() > 0 && !file.pages.is_valid();
         // A flush may have asked for the next lease already.

@@ -40,6 +40,7 @@ use crate::file::change_time::ChangeTime;
 use crate::file::state::handles::Handles;
 use crate::file::state::lease::{Lease, Phase};
 use crate::file::state::pages::PageCache;
+use crate::file::state::writes::Writes;
 use crate::file::turns;
 use crate::sharing::Holder;
 use crate::snapshots::content::SharedCut;
@@ -97,8 +98,6 @@ pub struct File {
     pub inode: InodeId,
     /// How often a lease of this file was lost to a fence.
     pub fences: Cell<u64>,
-    /// How often a flush said that writes are lost.
-    pub(crate) losses: Cell<u64>,
     /// The metadata servers keep it for this mount although its last name may go: that went, or the lease did, or the
     /// session, while it was open here. Already true while they are being asked to.
     pub orphan: Cell<bool>,
@@ -107,15 +106,6 @@ pub struct File {
     /// Changes of content that wait until `security.capability` is removed.
     pub(crate) capability_waiters: RefCell<Vec<Kept>>,
     pub(crate) size: Cell<u64>,
-    pub(crate) append_end: Cell<u64>,
-    /// The writes under way: offset and length.
-    pub(crate) writing: RefCell<Vec<(u64, u64)>>,
-    /// Number of truncations under way, the zeroing of remains among them, and changes of content that wait for their
-    /// end. Before a real truncation has ended the kernel lets none in, unless its caller was killed.
-    pub(crate) truncations: Cell<u32>,
-    pub(crate) after_truncations: RefCell<Vec<Later>>,
-    /// F6 has yet to be made true under the present lease.
-    pub(crate) has_remains: Cell<bool>,
     pub(crate) mtime_ns: Cell<u64>,
     /// When this mount last changed the content: a lower bound of the change time.
     modified_ns: Cell<u64>,
@@ -125,8 +115,6 @@ pub struct File {
     /// The change of attributes that is under way tells the size.
     pub(crate) size_under_way: Cell<bool>,
     pub(crate) mtime_dirty: Cell<bool>,
-    pub(crate) writes_answered: Cell<u64>,
-    pub(crate) writes_flushed: Cell<u64>,
     /// Size, time and allocation are this mount's word, not what the metadata servers said last (F2).
     pub(crate) owned: Cell<bool>,
     pub(crate) attr: RefCell<Option<(Attr, AttrAge)>>,
@@ -152,6 +140,7 @@ pub struct File {
     pub(crate) handles: Handles,
     pub(crate) lease: Lease,
     pub(crate) pages: PageCache,
+    pub(crate) writes: Writes,
     pub(crate) clearance: Clearance,
     pub(crate) shared_cut: SharedCut,
 }
@@ -162,22 +151,17 @@ impl File {
         self.handles.check(self.inode);
         self.lease.check(self.inode, &self.handles);
         self.pages.check(self.inode, &self.lease);
+        self.writes.check(self.inode, &self.lease);
     }
 
     fn new(inode: InodeId) -> Self {
         Self {
             inode,
             fences: Cell::new(0),
-            losses: Cell::new(0),
             orphan: Cell::new(false),
             capabilities: Cell::new(None),
             capability_waiters: RefCell::default(),
             size: Cell::new(0),
-            append_end: Cell::new(0),
-            writing: RefCell::default(),
-            truncations: Cell::new(0),
-            after_truncations: RefCell::default(),
-            has_remains: Cell::new(false),
             mtime_ns: Cell::new(0),
             modified_ns: Cell::new(0),
             change_time: ChangeTime::default(),
@@ -185,8 +169,6 @@ impl File {
             size_dirty: Cell::new(false),
             size_under_way: Cell::new(false),
             mtime_dirty: Cell::new(false),
-            writes_answered: Cell::new(0),
-            writes_flushed: Cell::new(0),
             owned: Cell::new(false),
             attr: RefCell::new(None),
             attr_changes: Cell::new(0),
@@ -204,6 +186,7 @@ impl File {
             handles: Handles::default(),
             lease: Lease::default(),
             pages: PageCache::default(),
+            writes: Writes::default(),
             clearance: Clearance::default(),
             shared_cut: SharedCut::default(),
         }
@@ -288,40 +271,12 @@ impl File {
 
     /// Where the file ends once the writes under way have ended. The kernel does not wait for those of killed callers.
     pub fn coming_end(&self) -> u64 {
-        self.writing.borrow().iter().map(|(offset, len)| offset + len).fold(self.size.get(), u64::max)
-    }
-
-    /// Notes that a write is not under way any more.
-    pub(crate) fn write_ended(&self, write: (u64, u64)) {
-        let mut writing = self.writing.borrow_mut();
-        let at = writing.iter().position(|other| *other == write).expect("it was under way");
-        writing.swap_remove(at);
-    }
-
-    /// Where a write that failed may have left something past the end, which nobody else is about to replace: offsets
-    /// and lengths. Others write there when its caller was killed: the kernel goes on before the write has ended.
-    pub(crate) fn left_past_end(&self, (offset, len): (u64, u64)) -> Vec<(u64, u64)> {
-        let end = offset + len;
-        let mut others = self.writing.borrow().clone();
-        others.sort_unstable();
-        others.push((end, 0));
-        let mut from = offset.max(self.size.get());
-        let mut left = Vec::new();
-        for (other, len) in others {
-            let to = other.min(end);
-            if from < to {
-                left.push((from, to - from));
-            }
-            from = from.max(other + len);
-        }
-        left
+        self.writes.coming_end(self.size())
     }
 
     /// Where an append that starts now has to write.
     pub fn append_offset(&self, len: u64) -> u64 {
-        let offset = self.append_end.get().max(self.size.get());
-        self.append_end.set(offset + len);
-        offset
+        self.writes.reserve_append(self.size(), len)
     }
 
     /// True when the file has holes, as far as this mount knows.
@@ -493,26 +448,5 @@ impl Core {
                 self.check_closed();
             }
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn what_a_failed_write_leaves_past_the_end_does_not_count_where_others_write() {
-        let file = File::new(InodeId(2));
-        file.size.set(100);
-        let left = |writing: &[(u64, u64)]| {
-            *file.writing.borrow_mut() = writing.to_vec();
-            file.left_past_end((50, 150))
-        };
-        assert_eq!(left(&[]), [(100, 100)]);
-        assert_eq!(left(&[(300, 10), (0, 80)]), [(100, 100)]);
-        assert_eq!(left(&[(155, 10), (90, 20), (150, 10)]), [(110, 40), (165, 35)]);
-        assert!(left(&[(0, 1000)]).is_empty());
-        file.size.set(200);
-        assert!(left(&[]).is_empty());
     }
 }

@@ -218,7 +218,7 @@ impl Core {
         let done = self.or_forward(&file, (FileAction::Truncate { size }, Buf::default()), done, finish, again);
         // It counts as a writer, so that the lease, and with it the size, stays until the new one is told.
         self.add_handle(&file, true);
-        file.truncations.set(file.truncations.get() + 1);
+        file.writes.begin_truncation();
         let (core, used) = (Rc::clone(self), Rc::clone(&file));
         let done: Done<Stat> = Box::new(move |result| {
             done(result);

@@ -308,8 +308,7 @@ impl Core {
         };
         let file = &handle.file;
         assert!(file.is_exclusive(), "F3: a write to {} would wait for the lease", file.inode);
-        assert_eq!(file.truncations.get(), 0, "F2: a write to {} overtakes a truncation", file.inode);
-        assert!(!file.has_remains.get(), "F6: {} is written before its end is zeroed", file.inode);
+        file.writes.check_writable(file.inode);
         let may_be_stale = write.from_cache && handle.writer && file.handles.new_writers() == 0;
         assert!(!may_be_stale, "F5: {} takes pages of a lost lease", file.inode);
         if !handle.direct {
@@ -411,7 +410,7 @@ impl Core {
             file.expect_overwrites(Overwrites::AfterSync);
         }
         let told = move |result: Result<(), Errno>| {
-            let losses = handle.file.losses.get();
+            let losses = handle.file.writes.losses();
             let is_news = handle.losses.replace(losses) != losses;
             done(if is_news { Err(Errno::EIO) } else { result });
         };

@@ -137,7 +137,7 @@ impl Core {
             FileAction::Write { offset } => ((offset, len), write(offset, 0).await.map(drop)),
             FileAction::Append => {
                 let size = file.size();
-                ((size, 0), write(file.append_end.get().max(size), libc::O_APPEND).await.map(drop))
+                ((size, 0), write(file.writes.next_append_offset(size), libc::O_APPEND).await.map(drop))
             }
             FileAction::Truncate { size } => {
                 let set = SetAttr { size: Some(size), ..SetAttr::default() };

@@ -5,3 +5,4 @@
 pub(crate) mod handles;
 pub(crate) mod lease;
 pub(crate) mod pages;
+pub(crate) mod writes;
