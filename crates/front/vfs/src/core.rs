@@ -437,7 +437,7 @@ impl Core {
                 // The change time is provisional until the write is reported. If the kernel cached it, the file would
                 // appear to change again long after it was closed.
                 ttl = Duration::ZERO;
-            } else if file.holder.get().is_some() {
+            } else if file.sharing.is_guest() {
                 ttl = Duration::ZERO;
             } else if file.is_exclusive() && !file.lease.is_departing() {
                 ttl = TTL_EXCLUSIVE;
@@ -566,7 +566,7 @@ impl Core {
     /// Ends [`Core::close_all`] when the last file has gone.
     pub fn check_closed(&self) {
         // A guest's request for the lease can outlast its use of the file. It ends with the client.
-        let only_asks = |file: &Rc<File>| file.holder.get().is_some() && !file.is_open();
+        let only_asks = |file: &Rc<File>| file.sharing.is_guest() && !file.is_open();
         if self.files.borrow().values().all(only_asks) {
             let done = self.closing.borrow_mut().take();
             if let Some(done) = done {

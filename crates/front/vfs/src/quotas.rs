@@ -187,7 +187,7 @@ pub(crate) fn admit<T: 'static>(
     done: Done<T>,
     write: impl FnOnce(&Rc<Core>, Done<T>) + 'static,
 ) {
-    let is_counted = file.owned.get() || file.size() == 0 || file.holder.get().is_some();
+    let is_counted = file.owned.get() || file.size() == 0 || file.sharing.is_guest();
     if !is_counted && core.quotas.is_in_use.get() && core.quotas.allocated_max(file.inode).is_none() {
         // Its lease may be older than its quota.
         core.quotas.set(file.inode, u64::MAX, None);
@@ -220,7 +220,7 @@ fn admit_counted<T: 'static>(
     let ((_, inside), beyond) = split(file, range);
     let added_max = beyond + if file.is_sparse() { inside } else { 0 };
     // A write that is forwarded is checked by the holder.
-    let Some(admitted) = core.quotas.admitted(file.inode).filter(|_| range.1 > 0 && file.holder.get().is_none()) else {
+    let Some(admitted) = core.quotas.admitted(file.inode).filter(|_| range.1 > 0 && !file.sharing.is_guest()) else {
         return write(core, done);
     };
     if core.quotas.allows(file, added_max, core.backend.is_served()) {

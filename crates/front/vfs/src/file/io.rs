@@ -204,7 +204,7 @@ impl Core {
             match result {
                 Err(FORWARD) if core.settings.is_stateless => {
                     // Its clients then send them again, and forwarded writes are durable.
-                    if !flushed.is_doubt_counted.replace(true) {
+                    if flushed.sharing.count_doubt() {
                         core.count_write_loss();
                     }
                     done(Ok(()));

@@ -60,8 +60,7 @@ impl Core {
         file.clearance.note_new_lease();
         // What was read without the lease may lack the changes of its last holder.
         file.attr_changing();
-        file.holder.set(None);
-        file.is_doubt_counted.set(false);
+        file.sharing.note_new_lease();
         file.knows_flags.set(false);
         file.owned.set(false);
         file.capabilities.set(None);
@@ -206,7 +205,7 @@ impl Core {
             Err(error) => {
                 file.lease.clear();
                 let errno = open_errno(&error);
-                let is_guest = errno == Errno::EBUSY && file.holder.get().is_some() && !file.lease.is_awaited();
+                let is_guest = errno == Errno::EBUSY && file.sharing.is_guest() && !file.lease.is_awaited();
                 // That this mount was revoked is in the log already.
                 if errno != Errno::ENOENT && errno != Errno::ESHUTDOWN && !is_guest {
                     self.log.line(format_args!("{}: cannot be opened: {error}", file.inode));

@@ -32,7 +32,7 @@ fn a_guest_counts_its_writes_in_doubt_as_one_loss_and_can_then_commit() {
         let core = server();
         let file = core.file(FILE);
         core.add_handle(&file, false);
-        file.holder.set(Some(Holder { mount: 1, addr: ([127, 0, 0, 1], 1).into(), accepts_writes: true }));
+        file.sharing.become_guest(Holder { mount: 1, addr: ([127, 0, 0, 1], 1).into(), accepts_writes: true });
         core.doubtful.borrow_mut().insert(FILE);
         for _ in 0..2 {
             assert_eq!(completion(|done| core.sync(FILE, done)).await, Ok(()));

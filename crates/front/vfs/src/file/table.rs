@@ -40,9 +40,9 @@ use crate::file::change_time::ChangeTime;
 use crate::file::state::handles::Handles;
 use crate::file::state::lease::{Lease, Phase};
 use crate::file::state::pages::PageCache;
+use crate::file::state::sharing::Sharing;
 use crate::file::state::writes::Writes;
 use crate::file::turns;
-use crate::sharing::Holder;
 use crate::snapshots::content::SharedCut;
 use crate::snapshots::gate::Clearance;
 use cairn_types::InodeId;
@@ -121,15 +121,6 @@ pub struct File {
     pub(crate) attr_changes: Cell<u64>,
     pub(crate) attr_busy: Cell<bool>,
     pub(crate) attr_queue: RefCell<VecDeque<Later>>,
-    /// The mount to which operations are forwarded while it has the lease.
-    pub(crate) holder: Cell<Option<Holder>>,
-    /// Its writes in doubt were counted in [`Core::write_losses`], for want of the lease.
-    pub(crate) is_doubt_counted: Cell<bool>,
-    pub(crate) is_searching: Cell<bool>,
-    /// Other mounts have been told that this one is the holder.
-    pub(crate) is_announced: Cell<bool>,
-    /// Those of `writers` that are requests of other mounts.
-    pub(crate) guests: Cell<u32>,
     /// The flags of chattr(1) as they were last read, and whether they are still current.
     pub(crate) flags: Cell<u32>,
     pub(crate) knows_flags: Cell<bool>,
@@ -141,6 +132,7 @@ pub struct File {
     pub(crate) lease: Lease,
     pub(crate) pages: PageCache,
     pub(crate) writes: Writes,
+    pub(crate) sharing: Sharing,
     pub(crate) clearance: Clearance,
     pub(crate) shared_cut: SharedCut,
 }
@@ -152,6 +144,7 @@ impl File {
         self.lease.check(self.inode, &self.handles);
         self.pages.check(self.inode, &self.lease);
         self.writes.check(self.inode, &self.lease);
+        self.sharing.check(self.inode, &self.lease);
     }
 
     fn new(inode: InodeId) -> Self {
@@ -174,11 +167,6 @@ impl File {
             attr_changes: Cell::new(0),
             attr_busy: Cell::new(false),
             attr_queue: RefCell::default(),
-            holder: Cell::new(None),
-            is_doubt_counted: Cell::new(false),
-            is_searching: Cell::new(false),
-            is_announced: Cell::new(false),
-            guests: Cell::new(0),
             flags: Cell::new(0),
             knows_flags: Cell::new(false),
             is_estimated: Cell::new(false),
@@ -187,6 +175,7 @@ impl File {
             lease: Lease::default(),
             pages: PageCache::default(),
             writes: Writes::default(),
+            sharing: Sharing::default(),
             clearance: Clearance::default(),
             shared_cut: SharedCut::default(),
         }

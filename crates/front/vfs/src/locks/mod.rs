@@ -111,7 +111,7 @@ impl Core {
     /// Lets the new holder of a lock see what the previous one wrote on another mount.
     async fn revalidate(self: &Rc<Self>, inode: InodeId) -> Result<(), Errno> {
         let Some(file) = self.file_if_known(inode).filter(|file| !file.is_held()) else { return Ok(()) };
-        if file.holder.get().is_some() {
+        if file.sharing.is_guest() {
             completion(|done| self.with_valid_pages(&file, Box::new(|_| done(Ok(()))))).await?;
         }
         completion(|done| self.notify(inode, false, Box::new(|_| done(Ok(()))))).await

@@ -49,19 +49,19 @@ impl Core {
 
     pub(crate) fn is_forwarded(&self, file: &File, need: LeaseMode) -> bool {
         let accepts = |holder: Holder| need == LeaseMode::Shared || (self.settings.shared && holder.accepts_writes);
-        file.holder.get().is_some_and(accepts)
+        file.sharing.holder().is_some_and(accepts)
     }
 
     /// Looks for a holder for as long as the file waits for its lease.
     pub(crate) fn search_holder(self: &Rc<Self>, file: &Rc<File>) {
-        if !self.can_forward() || file.is_searching.replace(true) {
+        if !self.can_forward() || !file.sharing.begin_search() {
             return;
         }
         let (core, file) = (Rc::clone(self), Rc::clone(file));
         cairn_env_real::runtime::spawn(async move {
             let is_wanted = || {
                 let is_used = file.is_open() || file.lease.is_awaited();
-                is_used && file.holder.get().is_none() && file.lease.phase() == Phase::Opening
+                is_used && !file.sharing.is_guest() && file.lease.phase() == Phase::Opening
             };
             let mut pause = SEARCH_PAUSE_MIN;
             let found = loop {
@@ -74,7 +74,7 @@ impl Core {
                     break Some(holder).filter(|_| is_wanted());
                 }
             };
-            file.is_searching.set(false);
+            file.sharing.end_search();
             if let Some(holder) = found {
                 core.found_holder(&file, holder);
             }
@@ -104,7 +104,7 @@ impl Core {
     }
 
     fn found_holder(self: &Rc<Self>, file: &Rc<File>, holder: Holder) {
-        file.holder.set(Some(holder));
+        file.sharing.become_guest(holder);
         let forwarded = file.lease.take_waiters(&|waiter| self.is_forwarded(file, waiter.need));
         forwarded.into_iter().for_each(|waiter| (waiter.then)(self, Err(FORWARD)));
         self.clean_pages(file);
@@ -152,7 +152,7 @@ impl Core {
             let answer = completion(|done| self.call_done(MdsRequest::GetAttr { inode }, done)).await;
             return answer.err().filter(|errno| *errno != Errno::EIO).map(Err);
         }
-        let (holder, peers, store) = (file.holder.get()?, self.peers.get()?, self.backend.store()?);
+        let (holder, peers, store) = (file.sharing.holder()?, self.peers.get()?, self.backend.store()?);
         // The holder cannot see how long a change waits here. Its writer keeps its locks for as long as the session is
         // seen to stand, without a pause in which another could have taken its place.
         let served = Cell::new(Some(monotonic()));
@@ -176,10 +176,8 @@ impl Core {
                 Err(Lost::Unknown)
             }
         };
-        if !matches!(answer, Ok((FileAnswer::Done { .. } | FileAnswer::Failed(_), _)))
-            && file.holder.get() == Some(holder)
-        {
-            file.holder.set(None);
+        if !matches!(answer, Ok((FileAnswer::Done { .. } | FileAnswer::Failed(_), _))) {
+            file.sharing.forget_holder(holder);
         }
         match answer {
             Ok((FileAnswer::Done { number, checksum }, data)) if checksum == crc32c(&data) => Some(Ok((number, data))),
@@ -192,7 +190,7 @@ impl Core {
 
     /// Wraps the completion of `getattr`, so that it has the size that the holder knows.
     pub(crate) fn with_holders_size(self: &Rc<Self>, file: Option<Rc<File>>, done: Done<Stat>) -> Done<Stat> {
-        let Some(file) = file.filter(|file| file.holder.get().is_some()) else { return done };
+        let Some(file) = file.filter(|file| file.sharing.is_guest()) else { return done };
         let core = Rc::clone(self);
         Box::new(move |result| {
             let Ok(mut stat) = result else { return done(result) };

@@ -23,7 +23,7 @@ impl Core {
     /// Tells whoever wants the lease where to forward instead.
     pub(crate) fn announce(self: &Rc<Self>, file: &Rc<File>) {
         let Some(store) = self.backend.store().filter(|_| self.backend.can_listen()) else { return };
-        if file.is_announced.replace(true) {
+        if !file.sharing.announce() {
             return;
         }
         let (core, file) = (Rc::clone(self), Rc::clone(file));
@@ -36,7 +36,7 @@ impl Core {
             };
             let has_no_port = matches!(peers, Ok(None));
             let outcome = match peers {
-                Ok(Some(peers)) if file.is_announced.get() => {
+                Ok(Some(peers)) if file.sharing.is_announced() => {
                     let holder = Holder { mount: core.id, addr: peers.links.addr, accepts_writes: !core.writeback };
                     store.commit(Batch::new().put_ephemeral(key, &holder)).await.map(drop)
                 }
@@ -44,14 +44,14 @@ impl Core {
             };
             if has_no_port || outcome.is_err_and(|error| error.is_unavailable()) {
                 // The next recall tries again.
-                file.is_announced.set(false);
+                file.sharing.withdraw();
             }
         });
     }
 
     /// Deletes the record after the lease has gone. One that stays behind only costs a guest a request.
     pub(crate) fn withdraw(&self, file: &File) {
-        if file.is_announced.take()
+        if file.sharing.withdraw()
             && let Some(store) = self.backend.store()
         {
             let batch = Batch::new().delete(key(file.inode, self.id));
@@ -81,7 +81,7 @@ impl Core {
     async fn answer(self: &Rc<Self>, request: FileRequest, data: Buf) -> (FileAnswer, Buf) {
         // Guests alone do not keep the lease here.
         let is_served = |file: &Rc<File>| {
-            file.is_exclusive() && !file.lease.is_departing() && file.handles.writers() > file.guests.get()
+            file.is_exclusive() && !file.lease.is_departing() && file.handles.writers() > file.sharing.guest_requests()
         };
         let Some(file) = self.file_if_known(request.inode).filter(is_served) else {
             return (FileAnswer::NotHolder, Buf::default());
@@ -93,9 +93,9 @@ impl Core {
         // The guest has removed the file's privileges, which a direct handle would do again.
         self.add_handle(&file, true);
         let handle = self.enter_handle(&file, libc::O_RDWR | if action.changes() { 0 } else { libc::O_DIRECT });
-        file.guests.set(file.guests.get() + 1);
+        file.sharing.begin_guest_request();
         let outcome = self.carry_out(&file, handle, action, data).await;
-        file.guests.set(file.guests.get() - 1);
+        file.sharing.end_guest_request();
         self.release(handle);
         match outcome {
             Ok((number, data)) => (FileAnswer::Done { number, checksum: crc32c(&data) }, data),

@@ -177,7 +177,7 @@ async fn read_live(
     (file, handle): (&Rc<File>, u64),
     query: Query,
 ) -> Result<BlockReply, Errno> {
-    let is_at_hand = || file.is_held() || file.holder.get().is_some();
+    let is_at_hand = || file.is_held() || file.sharing.is_guest();
     let writer = if is_at_hand() { None } else { other_writer(core, place).await? };
     if writer.is_some() {
         preserve_once(core, file).await;

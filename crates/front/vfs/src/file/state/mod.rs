@@ -5,4 +5,5 @@
 pub(crate) mod handles;
 pub(crate) mod lease;
 pub(crate) mod pages;
+pub(crate) mod sharing;
 pub(crate) mod writes;

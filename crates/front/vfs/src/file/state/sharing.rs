@@ -1,0 +1,111 @@
+//! The role of this mount in the [sharing](crate::sharing) of one file.
+
+use super::lease::Lease;
+use crate::sharing::Holder;
+use cairn_types::InodeId;
+use std::cell::Cell;
+
+#[derive(Clone, Copy, Default, PartialEq)]
+enum Role {
+    #[default]
+    Alone,
+    /// Operations are forwarded to the mount that has the lease.
+    Guest(Holder),
+    /// Other mounts have been told to forward to this one.
+    Announced,
+}
+
+#[derive(Default)]
+pub(crate) struct Sharing {
+    role: Cell<Role>,
+    /// A task looks for the holder. It notices a change of role only when it wakes.
+    is_searching: Cell<bool>,
+    /// The writes in doubt were counted as lost, for want of the lease.
+    is_doubt_counted: Cell<bool>,
+    guest_requests: Cell<u32>,
+}
+
+impl Sharing {
+    pub fn check(&self, inode: InodeId, lease: &Lease) {
+        let has_lease = lease.is_held() || lease.is_leaving();
+        match self.role.get() {
+            Role::Alone => {}
+            Role::Guest(_) => assert!(!has_lease, "F2: {inode} is forwarded although its lease is here"),
+            Role::Announced => assert!(has_lease, "S1: {inode} is announced without its lease"),
+        }
+    }
+
+    pub fn note_new_lease(&self) {
+        if let Some(holder) = self.holder() {
+            self.forget_holder(holder);
+        }
+        self.is_doubt_counted.set(false);
+    }
+
+    pub fn holder(&self) -> Option<Holder> {
+        match self.role.get() {
+            Role::Guest(holder) => Some(holder),
+            Role::Alone | Role::Announced => None,
+        }
+    }
+
+    pub fn is_guest(&self) -> bool {
+        self.holder().is_some()
+    }
+
+    pub fn become_guest(&self, holder: Holder) {
+        self.role.set(Role::Guest(holder));
+    }
+
+    /// Does nothing if another holder was found since.
+    pub fn forget_holder(&self, holder: Holder) {
+        if self.holder() == Some(holder) {
+            self.role.set(Role::Alone);
+        }
+    }
+
+    /// Returns false if a search runs already.
+    pub fn begin_search(&self) -> bool {
+        !self.is_searching.replace(true)
+    }
+
+    pub fn end_search(&self) {
+        self.is_searching.set(false);
+    }
+
+    /// Returns true once between two leases.
+    pub fn count_doubt(&self) -> bool {
+        !self.is_doubt_counted.replace(true)
+    }
+
+    pub fn is_announced(&self) -> bool {
+        self.role.get() == Role::Announced
+    }
+
+    /// Returns false if the file is announced already.
+    pub fn announce(&self) -> bool {
+        self.role.replace(Role::Announced) != Role::Announced
+    }
+
+    /// Returns true if the file was announced.
+    pub fn withdraw(&self) -> bool {
+        let was_announced = self.is_announced();
+        if was_announced {
+            self.role.set(Role::Alone);
+        }
+        was_announced
+    }
+
+    /// Requests of other mounts in progress. Each counts as a writable handle.
+    pub fn guest_requests(&self) -> u32 {
+        self.guest_requests.get()
+    }
+
+    pub fn begin_guest_request(&self) {
+        self.guest_requests.update(|count| count + 1);
+    }
+
+    pub fn end_guest_request(&self) {
+        self.guest_requests.update(|count| count - 1);
+    }
+}
