@@ -429,7 +429,7 @@ impl Core {
             file.overlay(&mut attr);
             if self.settings.is_stateless {
                 file.change_time.observe(stored_ctime_ns);
-                if file.owned.get() || file.change_time.is_unreported() {
+                if file.attributes.is_owned() || file.change_time.is_unreported() {
                     attr.ctime_ns = file.change_time.get();
                 }
             }
@@ -522,7 +522,7 @@ impl Core {
         let dirty: Vec<InodeId> = self.dirty.borrow().iter().copied().collect();
         for inode in dirty {
             // One after the other: while no metadata server answers they would only pile up.
-            if let Some(file) = self.file_if_known(inode).filter(|file| !file.attr_busy.get()) {
+            if let Some(file) = self.file_if_known(inode).filter(|file| !file.attributes.is_updating()) {
                 self.report(&file, Box::new(|_| ()));
             }
         }

@@ -168,7 +168,7 @@ fn blocks_end(file: &File) -> u64 {
 
 /// Until a file is written, its count of blocks may not have been read. It is then taken to have no holes.
 fn allocated(file: &File) -> u64 {
-    if file.owned.get() { file.allocated.get() } else { blocks_end(file) }
+    if file.attributes.is_owned() { file.attributes.allocated() } else { blocks_end(file) }
 }
 
 /// The blocks of a range that lie within the file, as offset and length, and the bytes of those beyond its end.
@@ -187,7 +187,7 @@ pub(crate) fn admit<T: 'static>(
     done: Done<T>,
     write: impl FnOnce(&Rc<Core>, Done<T>) + 'static,
 ) {
-    let is_counted = file.owned.get() || file.size() == 0 || file.sharing.is_guest();
+    let is_counted = file.attributes.is_owned() || file.size() == 0 || file.sharing.is_guest();
     if !is_counted && core.quotas.is_in_use.get() && core.quotas.allocated_max(file.inode).is_none() {
         // Its lease may be older than its quota.
         core.quotas.set(file.inode, u64::MAX, None);
@@ -200,9 +200,7 @@ pub(crate) fn admit<T: 'static>(
     let inode = file.inode;
     let then = move |stat: Result<Stat, Errno>| match stat {
         Ok(stat) => {
-            if !file.owned.get() {
-                file.allocated.set(stat.attr.allocated.min(blocks_end(&file)));
-            }
+            file.attributes.learn_allocated(stat.attr.allocated.min(blocks_end(&file)));
             admit_counted(&owner, &file, range, done, write);
         }
         Err(errno) => done(Err(errno)),
@@ -218,7 +216,7 @@ fn admit_counted<T: 'static>(
     write: impl FnOnce(&Rc<Core>, Done<T>) + 'static,
 ) {
     let ((_, inside), beyond) = split(file, range);
-    let added_max = beyond + if file.is_sparse() { inside } else { 0 };
+    let added_max = beyond + if file.attributes.is_sparse() { inside } else { 0 };
     // A write that is forwarded is checked by the holder.
     let Some(admitted) = core.quotas.admitted(file.inode).filter(|_| range.1 > 0 && !file.sharing.is_guest()) else {
         return write(core, done);
@@ -273,7 +271,7 @@ async fn fits(core: &Rc<Core>, file: &Rc<File>, range: (u64, u64)) -> Result<boo
     if added == 0 {
         return Ok(true);
     }
-    if file.is_estimated.get() {
+    if file.attributes.is_estimated() {
         core.count_blocks(file, CLOSE_ROUNDS_MAX).await?;
     }
     completion(|done| core.report(file, done)).await?;
@@ -288,7 +286,7 @@ async fn fits(core: &Rc<Core>, file: &Rc<File>, range: (u64, u64)) -> Result<boo
 
 /// The bytes of holes in whole blocks of a file.
 async fn holes(core: &Rc<Core>, file: &Rc<File>, (offset, len): (u64, u64)) -> Result<u64, Errno> {
-    if len == 0 || !file.is_sparse() || !file.is_exclusive() {
+    if len == 0 || !file.attributes.is_sparse() || !file.is_exclusive() {
         return Ok(0);
     }
     let op = BlockOp::Extents { offset, len: len.min(file.size().saturating_sub(offset)) };

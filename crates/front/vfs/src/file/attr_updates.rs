@@ -13,24 +13,16 @@ use std::rc::Rc;
 impl Core {
     /// Runs `job` alone among the changes of this file's attributes; `job` ends with [`Core::leave_attr`].
     pub fn enter_attr(self: &Rc<Self>, file: &Rc<File>, job: Later) {
-        if file.attr_busy.replace(true) {
-            file.attr_queue.borrow_mut().push_back(job);
-        } else {
+        if let Some(job) = file.attributes.begin_update(job) {
             job(self);
         }
     }
 
     /// Lets the next change of this file's attributes go.
     pub fn leave_attr(self: &Rc<Self>, file: &Rc<File>) {
-        assert!(file.attr_busy.get(), "F2: a change of the attributes of {} ends twice", file.inode);
-        file.size_under_way.set(false);
-        let next = file.attr_queue.borrow_mut().pop_front();
-        match next {
+        match file.attributes.end_update(file.inode) {
             Some(job) => job(self),
-            None => {
-                file.attr_busy.set(false);
-                self.drop_if_unused(file);
-            }
+            None => self.drop_if_unused(file),
         }
     }
 
@@ -38,7 +30,7 @@ impl Core {
     /// changed was lost before they knew.
     pub fn report(self: &Rc<Self>, file: &Rc<File>, done: Done<()>) {
         let done = self.then_commit(file, Commit::Report, done);
-        if !file.is_dirty() && !file.attr_busy.get() {
+        if !file.attributes.is_dirty() && !file.attributes.is_updating() {
             self.dirty.borrow_mut().remove(&file.inode);
             done(Ok(()));
             return;
@@ -71,7 +63,7 @@ impl Core {
     /// overwriting goes on while no metadata server answers.
     pub fn report_for_sync(self: &Rc<Self>, file: &Rc<File>, data_only: bool, done: Done<()>) {
         let done = self.then_commit(file, if data_only { Commit::Data } else { Commit::All }, done);
-        let is_size_known = !file.size_dirty.get() && !file.size_under_way.get();
+        let is_size_known = file.attributes.is_size_stored();
         // Nobody sends a durable write again, so its change time must outlast a stateless front end.
         if data_only && is_size_known && !self.settings.is_stateless { done(Ok(())) } else { self.report(file, done) }
     }
@@ -83,16 +75,8 @@ impl Core {
 
     /// What is to be reported; from here on it counts as reported. Call inside [`Core::enter_attr`].
     pub fn take_dirty(&self, file: &File) -> SetAttr {
-        assert!(file.attr_busy.get(), "F2: the size of {} could overtake a truncation", file.inode);
         self.dirty.borrow_mut().remove(&file.inode);
-        let (size, mtime) = (file.size_dirty.replace(false), file.mtime_dirty.replace(false));
-        file.size_under_way.set(size);
-        SetAttr {
-            grow_to: size.then(|| file.size.get()),
-            allocated: (size || mtime).then(|| file.allocated.get()),
-            mtime_ns: mtime.then(|| file.mtime_ns.get()),
-            ..SetAttr::default()
-        }
+        file.attributes.take_dirty(file.inode)
     }
 
     fn reported(
@@ -124,26 +108,20 @@ impl Core {
         if file.fences.get() != fences {
             return;
         }
-        file.size_dirty.set(file.size_dirty.get() || set.grow_to.is_some());
-        file.mtime_dirty.set(file.mtime_dirty.get() || set.mtime_ns.is_some());
+        file.attributes.restore_dirty(set);
         self.dirty.borrow_mut().insert(file.inode);
     }
 
     /// Takes over a size that a truncation has set at the metadata servers.
     pub fn truncated(&self, file: &File, size: u64, attr: &Attr) {
-        if size > 0 && size < file.size() && attr.allocated > 0 && file.is_sparse() {
+        if size > 0 && size < file.size() && attr.allocated > 0 && file.attributes.is_sparse() {
             self.note_estimate(file);
         }
-        file.size.set(size);
+        file.attributes.note_truncated(size, attr);
         file.writes.reset_appends(size);
-        file.size_dirty.set(false);
-        file.mtime_dirty.set(false);
-        file.owned.set(true);
-        file.allocated.set(attr.allocated.min(size.next_multiple_of(4096)));
-        file.mtime_ns.set(attr.mtime_ns);
-        if self.settings.counts_blocks && file.allocated.get() != attr.allocated {
+        if self.settings.counts_blocks && file.attributes.allocated() != attr.allocated {
             // The metadata servers still have the old count. The next report carries the new one.
-            file.mtime_dirty.set(true);
+            file.attributes.mark_mtime_dirty();
             self.dirty.borrow_mut().insert(file.inode);
         }
         if let Some(volume) = file.held(LeaseMode::Shared) {
@@ -157,10 +135,7 @@ impl Core {
 
     /// Grows a file whose content beyond the old end reads as zeros: `fallocate` and writes of zeros past the end.
     pub fn grown(&self, file: &File, size: u64) {
-        if size > file.size.get() {
-            file.size.set(size);
-            file.size_dirty.set(true);
-        }
+        file.attributes.grow_to(size);
         self.kernel_inodes.extended(file.inode, size);
         file.touch(self.backend.wall_ns());
         self.dirty.borrow_mut().insert(file.inode);

@@ -4,6 +4,7 @@
 //! an estimate, and replaces it by a count at `close`, or in the background if the file is large or stays open.
 
 use crate::core::Core;
+use crate::file::state::attributes::Accuracy;
 use crate::file::table::File;
 use crate::{Errno, completion};
 use cairn_env::block::{BlockOp, BlockReply};
@@ -20,7 +21,7 @@ const PAUSE_TICKS: u64 = 5;
 impl Core {
     /// Runs `then` after the file has been counted, if that is needed and does not take long.
     pub(crate) fn count_at_close(self: &Rc<Self>, file: &Rc<File>, then: impl FnOnce(&Rc<Self>) + 'static) {
-        if !self.settings.counts_blocks || !file.is_estimated.get() {
+        if !self.settings.counts_blocks || !file.attributes.is_estimated() {
             return then(self);
         }
         let (core, file) = (Rc::clone(self), Rc::clone(file));
@@ -32,7 +33,7 @@ impl Core {
 
     /// Notes that the number of allocated blocks is no longer exact.
     pub(crate) fn note_estimate(&self, file: &File) {
-        if self.settings.counts_blocks && !file.is_estimated.replace(true) {
+        if self.settings.counts_blocks && file.attributes.mark_estimated() {
             self.estimated.borrow_mut().insert(file.inode);
         }
     }
@@ -40,14 +41,14 @@ impl Core {
     /// Once a second.
     pub(crate) fn count_in_background(self: &Rc<Self>, now: u64) {
         for inode in self.estimated.take() {
-            let Some(file) = self.file_if_known(inode).filter(|file| file.is_estimated.get()) else { continue };
+            let Some(file) = self.file_if_known(inode).filter(|file| file.attributes.is_estimated()) else { continue };
             self.estimated.borrow_mut().insert(inode);
-            if now >= file.count_after.get() {
-                file.count_after.set(u64::MAX);
+            if file.attributes.is_count_due(now) {
+                file.attributes.defer_count_until(u64::MAX);
                 let core = Rc::clone(self);
                 cairn_env_real::runtime::spawn(async move {
                     let rounds = core.count_blocks(&file, u64::MAX).await.unwrap_or(0);
-                    file.count_after.set(core.now_tick.get() + PAUSE_TICKS + rounds);
+                    file.attributes.defer_count_until(core.now_tick.get() + PAUSE_TICKS + rounds);
                 });
             }
         }
@@ -57,7 +58,7 @@ impl Core {
     pub(crate) async fn count_blocks(self: &Rc<Self>, file: &Rc<File>, rounds_max: u64) -> Result<u64, Errno> {
         let version = || (file.writes.answered(), file.size());
         let (before, size, was_quiet) = (version(), file.size(), file.writes.is_idle());
-        let estimate_before = file.allocated.get();
+        let estimate_before = file.attributes.allocated();
         let (mut offset, mut allocated, mut rounds) = (0, 0, 0);
         while offset < size {
             if rounds == rounds_max || !file.is_exclusive() {
@@ -70,17 +71,17 @@ impl Core {
             offset = extents.last().map_or(size, |last| last.offset + last.len);
             rounds += 1;
         }
-        if file.is_exclusive() && file.is_estimated.get() {
+        if file.is_exclusive() && file.attributes.is_estimated() {
             let is_exact = was_quiet && version() == before;
-            file.is_estimated.set(!is_exact);
+            let accuracy = if is_exact { Accuracy::Exact } else { Accuracy::Estimated };
             // The listings may have missed what was written meanwhile, which a quota must not.
-            let missed = file.allocated.get().saturating_sub(estimate_before);
+            let missed = file.attributes.allocated().saturating_sub(estimate_before);
             let estimate = (allocated + missed).min(file.size().next_multiple_of(4096));
             // Programs take "no blocks" for "all zeros".
             let allocated = if is_exact { allocated } else { estimate.max(4096) };
-            if file.allocated.replace(allocated) != allocated {
+            if file.attributes.note_counted(allocated, accuracy) {
                 // This waits for no `fdatasync`: the report carries the count along with the unchanged time.
-                file.mtime_dirty.set(true);
+                file.attributes.mark_mtime_dirty();
                 self.dirty.borrow_mut().insert(file.inode);
                 self.notify(file.inode, false, Box::new(|_| ()));
             }

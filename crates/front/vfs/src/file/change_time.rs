@@ -93,8 +93,8 @@ pub(crate) fn send(
         core.backend.date_updates(inode, None);
         if let Ok(MdsReply::Attr(attr)) = &result {
             file.change_time.confirm(attr.ctime_ns);
-            if file.change_time.is_unreported() && file.owned.get() {
-                file.mtime_dirty.set(true);
+            if file.change_time.is_unreported() && file.attributes.is_owned() {
+                file.attributes.mark_mtime_dirty();
                 core.dirty.borrow_mut().insert(inode);
             }
         }
@@ -118,7 +118,7 @@ fn raise(core: &Rc<Core>, file: Rc<File>) {
             return raise(core, file);
         }
         // After any other failure, the file is gone or the next change raises the time.
-        if !file.owned.get() {
+        if !file.attributes.is_owned() {
             file.change_time.local_ns.set(0);
         }
         file.attr_changing();

@@ -70,7 +70,7 @@ impl Core {
     /// Zeroes the remains, durably, once per lease. `then` runs also when that fails: the next lease tries again (F6).
     /// Call inside [`Core::enter_attr`], so that no greater size is told meanwhile.
     pub fn zero_remains(self: &Rc<Self>, file: Rc<File>, then: impl FnOnce(&Rc<Self>, Rc<File>) + 'static) {
-        assert!(file.attr_busy.get(), "F6: {} could grow while its end is zeroed", file.inode);
+        assert!(file.attributes.is_updating(), "F6: {} could grow while its end is zeroed", file.inode);
         // Under another lease the file may end elsewhere, so this never waits for one.
         if file.held(LeaseMode::Exclusive).is_none() || !file.writes.take_stale_tail() {
             return then(self, file);

@@ -72,10 +72,11 @@ impl Core {
                 Ok(reply) => {
                     if let Some((offset, len)) = written {
                         // Before the first write under a lease, the stored number may not have been read.
-                        if (offset < file.size() || !file.owned.get()) && file.is_sparse() {
+                        if (offset < file.size() || !file.attributes.is_owned()) && file.attributes.is_sparse() {
                             core.note_estimate(&file);
                         }
-                        file.range_written(offset, len, core.backend.wall_ns());
+                        file.attributes.note_written(offset, len);
+                        file.touch(core.backend.wall_ns());
                         core.kernel_inodes.extended(file.inode, offset + len);
                         core.dirty.borrow_mut().insert(file.inode);
                     }
@@ -100,7 +101,7 @@ impl Core {
             file.lease.end_io();
             file.check();
             if file.lease.in_flight() == 0 {
-                file.writes.reset_appends(file.size.get());
+                file.writes.reset_appends(file.size());
                 core.leave_when_drained(&file);
                 core.drop_if_unused(&file);
             }
@@ -157,11 +158,7 @@ impl Core {
     /// Without the lease this mount's word of size and times counts no more (F2).
     pub(crate) fn disown(self: &Rc<Self>, file: &Rc<File>) {
         self.withdraw(file);
-        file.is_estimated.set(false);
-        file.size_dirty.set(false);
-        file.mtime_dirty.set(false);
-        file.owned.set(false);
-        file.attr_changing();
+        file.attributes.note_lease_gone();
         self.dirty.borrow_mut().remove(&file.inode);
         change_time::settle(self, file);
     }

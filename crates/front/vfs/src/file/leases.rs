@@ -50,19 +50,16 @@ impl Core {
     pub fn adopt(self: &Rc<Self>, file: &Rc<File>, volume: Rc<dyn Volume>) {
         self.hold(file, volume, LeaseMode::Exclusive);
         file.capabilities.set(Some(false));
-        file.knows_flags.set(true);
+        file.protection.confirm_flags();
     }
 
     fn hold(self: &Rc<Self>, file: &Rc<File>, volume: Rc<dyn Volume>, mode: LeaseMode) {
-        file.size.set(volume.size());
+        file.attributes.note_new_lease(volume.size());
         let is_stale = volume.has_remains() && !planted!("remains_stay_past_the_end");
         file.writes.note_new_lease(volume.size(), if is_stale { Tail::Stale } else { Tail::Settled });
         file.clearance.note_new_lease();
-        // What was read without the lease may lack the changes of its last holder.
-        file.attr_changing();
         file.sharing.note_new_lease();
-        file.knows_flags.set(false);
-        file.owned.set(false);
+        file.protection.expire_flags();
         file.capabilities.set(None);
         file.lease.grant(Rc::clone(&volume), mode);
         file.check();
@@ -289,7 +286,7 @@ impl Core {
             file.pages.mark_stale();
         }
         // Whoever opens the volume next from this client may get it without a question to the metadata servers.
-        volume.set_size(file.size.get());
+        volume.set_size(file.size());
         let leaving = Rc::clone(file);
         let core = Rc::clone(self);
         let gone = Box::new(move || core.left(&leaving));

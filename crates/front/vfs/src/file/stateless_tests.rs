@@ -65,6 +65,6 @@ fn unreported_writes_raise_the_change_time_in_the_next_session() {
         *world.refusal.borrow_mut() = Some(MdsError::NotSent(ClientId(1)));
         core.disown(&file);
         assert_eq!(world.steps.take(), ["report"]);
-        assert!(!file.attr_busy.get());
+        assert!(!file.attributes.is_updating());
     });
 }

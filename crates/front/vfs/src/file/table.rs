@@ -35,11 +35,13 @@
 
 use crate::Errno;
 use crate::backend::{Overwrites, Volume};
-use crate::core::{Core, Later};
+use crate::core::Core;
 use crate::file::change_time::ChangeTime;
+use crate::file::state::attributes::Attributes;
 use crate::file::state::handles::Handles;
 use crate::file::state::lease::{Lease, Phase};
 use crate::file::state::pages::PageCache;
+use crate::file::state::protection::Protection;
 use crate::file::state::sharing::Sharing;
 use crate::file::state::writes::Writes;
 use crate::file::turns;
@@ -47,8 +49,7 @@ use crate::snapshots::content::SharedCut;
 use crate::snapshots::gate::Clearance;
 use cairn_types::InodeId;
 use cairn_wire::mds::{Attr, LeaseMode, MdsRequest};
-use std::cell::{Cell, RefCell};
-use std::collections::VecDeque;
+use std::cell::Cell;
 use std::rc::Rc;
 
 /// Seconds a lease is kept after the last close.
@@ -103,36 +104,14 @@ pub struct File {
     pub orphan: Cell<bool>,
     /// `Some(false)` once it is known that the file has no `security.capability`.
     pub capabilities: Cell<Option<bool>>,
-    /// Changes of content that wait until `security.capability` is removed.
-    pub(crate) capability_waiters: RefCell<Vec<Kept>>,
-    pub(crate) size: Cell<u64>,
-    pub(crate) mtime_ns: Cell<u64>,
-    /// When this mount last changed the content: a lower bound of the change time.
-    modified_ns: Cell<u64>,
     pub(crate) change_time: ChangeTime,
-    pub(crate) allocated: Cell<u64>,
-    pub(crate) size_dirty: Cell<bool>,
-    /// The change of attributes that is under way tells the size.
-    pub(crate) size_under_way: Cell<bool>,
-    pub(crate) mtime_dirty: Cell<bool>,
-    /// Size, time and allocation are this mount's word, not what the metadata servers said last (F2).
-    pub(crate) owned: Cell<bool>,
-    pub(crate) attr: RefCell<Option<(Attr, AttrAge)>>,
-    pub(crate) attr_changes: Cell<u64>,
-    pub(crate) attr_busy: Cell<bool>,
-    pub(crate) attr_queue: RefCell<VecDeque<Later>>,
-    /// The flags of chattr(1) as they were last read, and whether they are still current.
-    pub(crate) flags: Cell<u32>,
-    pub(crate) knows_flags: Cell<bool>,
-    /// `allocated` is not exact.
-    pub(crate) is_estimated: Cell<bool>,
-    /// The tick from which the blocks may be counted in the background again.
-    pub(crate) count_after: Cell<u64>,
     pub(crate) handles: Handles,
     pub(crate) lease: Lease,
     pub(crate) pages: PageCache,
     pub(crate) writes: Writes,
     pub(crate) sharing: Sharing,
+    pub(crate) attributes: Attributes,
+    pub(crate) protection: Protection,
     pub(crate) clearance: Clearance,
     pub(crate) shared_cut: SharedCut,
 }
@@ -145,6 +124,7 @@ impl File {
         self.pages.check(self.inode, &self.lease);
         self.writes.check(self.inode, &self.lease);
         self.sharing.check(self.inode, &self.lease);
+        self.attributes.check(self.inode);
     }
 
     fn new(inode: InodeId) -> Self {
@@ -153,29 +133,14 @@ impl File {
             fences: Cell::new(0),
             orphan: Cell::new(false),
             capabilities: Cell::new(None),
-            capability_waiters: RefCell::default(),
-            size: Cell::new(0),
-            mtime_ns: Cell::new(0),
-            modified_ns: Cell::new(0),
             change_time: ChangeTime::default(),
-            allocated: Cell::new(0),
-            size_dirty: Cell::new(false),
-            size_under_way: Cell::new(false),
-            mtime_dirty: Cell::new(false),
-            owned: Cell::new(false),
-            attr: RefCell::new(None),
-            attr_changes: Cell::new(0),
-            attr_busy: Cell::new(false),
-            attr_queue: RefCell::default(),
-            flags: Cell::new(0),
-            knows_flags: Cell::new(false),
-            is_estimated: Cell::new(false),
-            count_after: Cell::new(0),
             handles: Handles::default(),
             lease: Lease::default(),
             pages: PageCache::default(),
             writes: Writes::default(),
             sharing: Sharing::default(),
+            attributes: Attributes::default(),
+            protection: Protection::default(),
             clearance: Clearance::default(),
             shared_cut: SharedCut::default(),
         }
@@ -205,39 +170,30 @@ impl File {
 
     /// The size as this mount knows it; meaningful under a lease.
     pub fn size(&self) -> u64 {
-        self.size.get()
+        self.attributes.size()
     }
 
     /// Number of attribute changes begun or ended from here; an answer asked for before a change may be older than it.
     pub fn attr_changes(&self) -> u64 {
-        self.attr_changes.get()
+        self.attributes.invalidations()
     }
 
     /// Notes that an attribute change begins or ends.
     pub fn attr_changing(&self) {
-        self.attr_changes.set(self.attr_changes.get() + 1);
-        *self.attr.borrow_mut() = None;
+        self.attributes.invalidate();
     }
 
     /// Takes over what the metadata servers say, except for what this mount knows better.
     pub fn learn(&self, attr: &Attr, age: AttrAge) {
-        if !self.owned.get() {
-            self.allocated.set(attr.allocated);
-            self.mtime_ns.set(attr.mtime_ns);
-        }
-        *self.attr.borrow_mut() = Some((attr.clone(), age));
+        self.attributes.learn(attr, age);
     }
 
     /// Puts what this mount knows better over `attr` (F2).
     pub fn overlay(&self, attr: &mut Attr) {
         if self.is_held() {
-            attr.size = self.size.get();
+            attr.size = self.attributes.size();
         }
-        if self.owned.get() {
-            attr.allocated = self.allocated.get();
-            attr.mtime_ns = self.mtime_ns.get();
-            attr.ctime_ns = attr.ctime_ns.max(self.modified_ns.get());
-        }
+        self.attributes.overlay(attr);
     }
 
     /// Attributes that need no call, under an exclusive lease. Of a file with several names not: one of them may go by
@@ -247,7 +203,7 @@ impl File {
         if !self.is_exclusive() {
             return None;
         }
-        let known = self.attr.borrow();
+        let known = self.attributes.cached();
         let (attr, since) = known.as_ref()?;
         let ticks = if briefly { 0 } else { ATTR_TICKS };
         (now.tick - since.tick <= ticks && now.renames == since.renames && attr.nlink == 1).then(|| attr.clone())
@@ -255,7 +211,7 @@ impl File {
 
     /// Permission bits, if known.
     pub fn mode(&self) -> Option<u32> {
-        self.attr.borrow().as_ref().map(|(attr, _)| attr.mode)
+        self.attributes.cached().as_ref().map(|(attr, _)| attr.mode)
     }
 
     /// Where the file ends once the writes under way have ended. The kernel does not wait for those of killed callers.
@@ -268,52 +224,20 @@ impl File {
         self.writes.reserve_append(self.size(), len)
     }
 
-    /// True when the file has holes, as far as this mount knows.
-    pub(crate) fn is_sparse(&self) -> bool {
-        self.allocated.get() < self.size.get().next_multiple_of(4096)
-    }
-
-    pub(crate) fn range_written(&self, offset: u64, len: u64, now_ns: u64) {
-        // An estimate between 0 and the size: bytes past the end are new, bytes inside count only while holes are left.
-        let blocks = |bytes: u64| bytes.next_multiple_of(4096);
-        let (size, end) = (self.size.get(), offset + len);
-        let inside = size.min(end).saturating_sub(offset);
-        let beyond = blocks(end).saturating_sub(blocks(size).max(offset & !4095));
-        let filled = if self.allocated.get() < blocks(size) { blocks(inside) } else { 0 };
-        let size = size.max(end);
-        let allocated = self.allocated.replace((self.allocated.get() + beyond + filled).min(blocks(size)));
-        // That there are data at all counts like the size: programs take "no blocks" for "all zeros".
-        if size != self.size.get() || allocated == 0 {
-            self.size.set(size);
-            self.size_dirty.set(true);
-        }
-        self.touch(now_ns);
-    }
-
     pub(crate) fn touch(&self, now_ns: u64) {
-        self.owned.set(true);
-        self.mtime_ns.set(now_ns);
-        self.modified_ns.set(now_ns);
+        self.attributes.touch(now_ns);
         self.change_time.note_change(now_ns);
-        self.mtime_dirty.set(true);
     }
 
     /// The modification time was set by hand: nothing older is to be reported.
     pub fn mtime_set(&self, mtime_ns: u64) {
-        self.mtime_ns.set(mtime_ns);
+        self.attributes.set_mtime(mtime_ns);
     }
 
     /// Notes that a range was given up: the estimate of what is allocated shrinks.
     pub fn range_punched(&self, len: u64, now_ns: u64) {
-        let left = self.allocated.get().saturating_sub(len);
-        // Something that holds data never reports nothing: programs take "no blocks" for "all zeros".
-        self.allocated.set(if self.size.get() > 0 { left.max(4096) } else { 0 });
-        self.size_dirty.set(true);
+        self.attributes.note_punched(len);
         self.touch(now_ns);
-    }
-
-    pub(crate) fn is_dirty(&self) -> bool {
-        self.size_dirty.get() || self.mtime_dirty.get()
     }
 }
 
@@ -330,10 +254,10 @@ impl Core {
 
     /// Drops the cached attributes if `attr`, from the metadata servers, shows that the inode has changed since.
     pub fn observe(self: &Rc<Self>, file: &File, attr: &Attr) {
-        let cached_ctime_ns = file.attr.borrow().as_ref().map(|(cached, _)| cached.ctime_ns);
+        let cached_ctime_ns = file.attributes.cached().as_ref().map(|(cached, _)| cached.ctime_ns);
         if cached_ctime_ns != Some(attr.ctime_ns) {
             file.capabilities.set(None);
-            file.knows_flags.set(false);
+            file.protection.expire_flags();
             if cached_ctime_ns.is_some() {
                 file.attr_changing();
             }
@@ -417,7 +341,7 @@ impl Core {
     pub(crate) fn drop_if_unused(self: &Rc<Self>, file: &Rc<File>) {
         let unused = file.handles.count() == 0
             && !file.lease.is_awaited()
-            && !file.attr_busy.get()
+            && !file.attributes.is_updating()
             && !file.handles.is_keep_pending()
             && file.lease.in_flight() == 0
             && file.lease.phase() == Phase::None;

@@ -181,7 +181,8 @@ impl Core {
 
     /// True when a difference between `attr` and the kernel's view cannot come from this mount's own changes.
     fn is_current(&self, known: &KernelInode, attr: &Attr) -> bool {
-        let is_ours = self.file_if_known(attr.inode).is_some_and(|file| file.owned.get() || file.handles.writers() > 0);
+        let is_ours =
+            self.file_if_known(attr.inode).is_some_and(|file| file.attributes.is_owned() || file.handles.writers() > 0);
         !is_ours && known.updates == 0 && attr.ctime_ns >= known.ctime_ns
     }
 
@@ -295,7 +296,7 @@ impl Core {
     /// a link, which would undo the time of a newer write on another mount.
     pub fn repeats_cached_mtime(&self, inode: InodeId, set: &SetAttr) -> bool {
         let Some(known) = self.kernel_inodes.get(inode).filter(|known| known.updates == 0) else { return false };
-        let is_ours = self.file_if_known(inode).is_some_and(|file| file.owned.get());
+        let is_ours = self.file_if_known(inode).is_some_and(|file| file.attributes.is_owned());
         !is_ours && *set == SetAttr { mtime_ns: Some(known.mtime_ns), ..SetAttr::default() }
     }
 }

@@ -270,7 +270,7 @@ impl Core {
         }
         let appends = write.flags & libc::O_APPEND != 0 && !write.from_cache;
         let forbidden = if appends { IMMUTABLE } else { IMMUTABLE | APPEND_ONLY };
-        if !write.from_cache && handle.file.flags.get() & forbidden != 0 {
+        if !write.from_cache && handle.file.protection.flags() & forbidden != 0 {
             return done(Err(Errno::EPERM));
         }
         let action = if appends { FileAction::Append } else { FileAction::Write { offset: write.offset } };

@@ -25,8 +25,8 @@ impl Core {
     pub fn flags(self: &Rc<Self>, inode: InodeId, done: Done<u32>) {
         let file = self.file_if_known(inode);
         let is_alone = |file: &File| file.is_exclusive() && !file.lease.is_recalled();
-        if let Some(file) = file.as_ref().filter(|file| file.knows_flags.get() && is_alone(file)) {
-            return done(Ok(file.flags.get()));
+        if let Some(file) = file.as_ref().filter(|file| file.protection.are_flags_current() && is_alone(file)) {
+            return done(Ok(file.protection.flags()));
         }
         let asked_at = file.as_ref().map(|file| file.attr_changes());
         let listed = file.clone().filter(|file| file.is_exclusive() && file.capabilities.get().is_none());
@@ -37,8 +37,12 @@ impl Core {
                 Err(errno) => Err(of_inode(errno)),
             };
             if let (Some(file), Ok(flags)) = (file, flags) {
-                file.flags.set(flags);
-                file.knows_flags.set(Some(file.attr_changes()) == asked_at);
+                file.protection.set_flags(flags);
+                if Some(file.attr_changes()) == asked_at {
+                    file.protection.confirm_flags();
+                } else {
+                    file.protection.expire_flags();
+                }
             }
             done(flags);
         };
@@ -70,7 +74,9 @@ impl Core {
                 }
             };
             match completion(|done| core.change_xattr(inode, request, done)).await {
-                Ok(()) | Err(Errno::ENODATA) => core.file_if_known(inode).iter().for_each(|file| file.flags.set(flags)),
+                Ok(()) | Err(Errno::ENODATA) => {
+                    core.file_if_known(inode).iter().for_each(|file| file.protection.set_flags(flags))
+                }
                 Err(errno) => return Err(errno),
             }
             Ok(())

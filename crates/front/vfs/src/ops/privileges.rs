@@ -104,18 +104,18 @@ impl Core {
         file: &Rc<File>,
         then: impl FnOnce(&Rc<Self>, Result<(), Errno>) + 'static,
     ) {
-        let is_first = file.capability_waiters.borrow().is_empty();
+        let is_first = !file.protection.is_removing_capabilities();
         if is_first && file.capabilities.get() == Some(false) {
             return then(self, Ok(()));
         }
-        file.capability_waiters.borrow_mut().push(Box::new(then));
+        file.protection.wait_for_removal(Box::new(then));
         if !is_first {
             return;
         }
         let (core, inode, waiting) = (Rc::clone(self), file.inode, Rc::clone(file));
         let removed: Done<()> = Box::new(move |result| {
             let result = result.or_else(|errno| if errno == Errno::ENODATA { Ok(()) } else { Err(errno) });
-            waiting.capability_waiters.take().into_iter().for_each(|then| then(&core, result));
+            waiting.protection.end_removal().into_iter().for_each(|then| then(&core, result));
         });
         let core = Rc::clone(self);
         let found = move |result: Result<Vec<u8>, Errno>| match result {

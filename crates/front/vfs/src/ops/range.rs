@@ -44,7 +44,7 @@ impl Core {
     /// `fallocate(2)`. Volumes are thin, so mode 0 only grows the file: it does not reserve space.
     pub fn fallocate(self: &Rc<Self>, number: u64, offset: u64, len: u64, mode: i32, done: Done<()>) {
         match self.live_handle(number) {
-            Ok(handle) if handle.file.flags.get() != 0 => done(Err(Errno::EPERM)),
+            Ok(handle) if handle.file.protection.flags() != 0 => done(Err(Errno::EPERM)),
             Ok(handle) => {
                 let request = (FileAction::Allocate { offset, len, mode }, Buf::default());
                 let again = move |core: &Rc<Self>, done| core.fallocate(number, offset, len, mode, done);
@@ -164,7 +164,7 @@ impl Core {
         let done: Done<u32> =
             Box::new(|result| done(result.map_err(|it| if it == FORWARD { Errno::EXDEV } else { it })));
         match (self.live_handle(from.handle), self.live_handle(to.handle)) {
-            (Ok(_), Ok(target)) if target.file.flags.get() != 0 => done(Err(Errno::EPERM)),
+            (Ok(_), Ok(target)) if target.file.protection.flags() != 0 => done(Err(Errno::EPERM)),
             (Ok(source), Ok(target)) => {
                 // Callers ask for more than there is.
                 let range = (to.offset, len.min(COPY_MAX).min(source.file.size().saturating_sub(from.offset)));

@@ -56,7 +56,7 @@ pub(crate) fn open(core: &Rc<Core>, inode: InodeId, flags: i32, done: Done<Opene
             return Err(if attr.kind == InodeKind::Directory { Errno::EISDIR } else { Errno::EINVAL });
         }
         let file = core.file(inode);
-        file.size.set(attr.size);
+        file.attributes.set_frozen_size(attr.size);
         core.add_handle(&file, false);
         Ok(Opened { handle: core.enter_handle(&file, flags), flags })
     });

@@ -132,7 +132,8 @@ async fn abort(core: &Core, attempt: SnapshotId, reason: String) {
 
 /// Makes all answered changes durable, and known to the metadata servers. The error is a reason to abort.
 async fn flush(core: &Rc<Core>) -> Result<(), String> {
-    let is_unsettled = |file: &File| file.writes.needs_flush() || file.is_dirty() || file.attr_busy.get();
+    let is_unsettled =
+        |file: &File| file.writes.needs_flush() || file.attributes.is_dirty() || file.attributes.is_updating();
     let files: Vec<Rc<File>> = core.files.borrow().values().filter(|file| is_unsettled(file)).cloned().collect();
     let mut outcomes = Vec::new();
     for file in files {

@@ -2,8 +2,10 @@
 //!
 //! A part calls neither the backend nor a completion. It returns the waiters that may go on, and the caller runs them.
 
+pub(crate) mod attributes;
 pub(crate) mod handles;
 pub(crate) mod lease;
 pub(crate) mod pages;
+pub(crate) mod protection;
 pub(crate) mod sharing;
 pub(crate) mod writes;
