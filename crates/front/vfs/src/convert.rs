@@ -8,9 +8,9 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// How long the kernel may believe names and attributes that another mount can change.
 pub const TTL_SHARED: Duration = Duration::from_secs(1);
-/// And attributes of a directory that are up to a second old when it asks for them.
+/// And attributes that are up to a second old when it asks for them.
 pub const TTL_CREATED_IN: Duration = Duration::from_millis(50);
-/// How long it may believe the attributes of a file while this mount holds its exclusive lease.
+/// How long it may believe attributes that no other mount can change.
 pub const TTL_EXCLUSIVE: Duration = Duration::from_secs(30);
 /// A file ends below this offset: the range in which client volumes keep files.
 pub const FILE_SIZE_MAX: u64 = 1 << 62;

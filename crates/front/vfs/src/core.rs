@@ -7,7 +7,7 @@
 
 use crate::Errno;
 use crate::backend::{Backend, Commit, Overwrites};
-use crate::convert::{TTL_EXCLUSIVE, TTL_SHARED, mds_errno};
+use crate::convert::{TTL_SHARED, mds_errno};
 use crate::file::out_of_space::Waiting;
 use crate::file::table::{AttrAge, File};
 use crate::kernel::interrupts::Waits;
@@ -177,6 +177,7 @@ pub struct Core {
     /// Random; names this mount in the records that other mounts read.
     pub(crate) id: u64,
     pub(crate) locks: Locks,
+    pub(crate) has_local_locks: Cell<bool>,
     pub(crate) acls: AclCache,
     pub(crate) quotas: Rc<Quotas>,
     pub(crate) snapshots: Snapshots,
@@ -255,6 +256,7 @@ impl Core {
             settings: options,
             id: u64::from_le_bytes(cairn_env_real::random_bytes()),
             locks: Locks::default(),
+            has_local_locks: Cell::new(false),
             acls: AclCache::default(),
             quotas: Rc::default(),
             snapshots: Snapshots::default(),
@@ -439,8 +441,6 @@ impl Core {
                 ttl = Duration::ZERO;
             } else if file.sharing.is_guest() {
                 ttl = Duration::ZERO;
-            } else if file.is_exclusive() && !file.lease.is_departing() {
-                ttl = TTL_EXCLUSIVE;
             }
         }
         self.tell(&attr);
@@ -478,7 +478,17 @@ impl Core {
 
     /// As [`Core::notify`], of the content only this range: offset and length.
     pub fn forget(self: &Rc<Self>, inode: InodeId, content: Option<(u64, u64)>, then: Later) {
-        self.send_notice(inode, content, None, then);
+        let is_written_through =
+            |file: &Rc<File>| content.is_some() && !self.writeback && file.handles.new_writers() > 0;
+        let Some(file) = self.file_if_known(inode).filter(is_written_through) else {
+            return self.send_notice(inode, content, None, then);
+        };
+        file.pages.begin_live_invalidation();
+        let ended = move |core: &Rc<Self>| {
+            file.pages.end_live_invalidation();
+            then(core);
+        };
+        self.send_notice(inode, content, None, Box::new(ended));
     }
 
     /// Stores a byte in the page cache, which raises the kernel's size to include it; `then` runs when that is done.

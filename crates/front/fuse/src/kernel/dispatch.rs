@@ -17,6 +17,7 @@ use cairn_vfs::convert::TTL_EXCLUSIVE;
 use cairn_vfs::core::{Core, Done, Stat, with_core};
 use cairn_vfs::file::concat::join;
 use cairn_vfs::kernel::credentials::Credentials;
+use cairn_vfs::kernel::dirty_pages;
 use cairn_vfs::kernel::interrupts::{Caller, process_of};
 use cairn_vfs::locks::{Lock, Unlock};
 use cairn_vfs::log::Log;
@@ -59,6 +60,7 @@ pub(crate) struct Kernel {
     cluster: String,
     subdir: String,
     writeback: bool,
+    shared: bool,
     /// The kernel keeps its page cache in line with direct I/O that goes past it (since Linux 6.6).
     coherent: bool,
     local_locks: bool,
@@ -80,6 +82,7 @@ impl Kernel {
             cluster,
             subdir: options.subdir.clone(),
             writeback,
+            shared: options.shared,
             coherent: false,
             local_locks: options.local_locks,
             has_record_locks: AtomicBool::new(false),
@@ -133,6 +136,7 @@ impl Kernel {
             let reply = move |result: Result<(Stat, Opened), Errno>| match result {
                 Ok((stat, opened)) => {
                     owner.opened_by(opened.handle, opener);
+                    dirty_pages::note_open(&owner, &opened);
                     // One time to live covers name and attributes here; the shorter is right for both.
                     let ttl = owner.name_ttl(id(&owner, parent), &name, Some((stat.attr.inode, InodeKind::File)));
                     let entry = owner.entry(stat, false);
@@ -263,7 +267,16 @@ impl Filesystem for Kernel {
             self.log.line(format_args!("this kernel lacks {missing:?}; continuing without it"));
             let _ = config.add_capabilities(wanted & !missing);
         }
-        self.coherent = config.add_capabilities(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP).is_ok();
+        if !wanted.contains(InitFlags::FUSE_FLOCK_LOCKS) {
+            self.run(|core| dirty_pages::note_local_locks(core));
+        }
+        self.coherent = config.capabilities().contains(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP);
+        // A guest's files are opened for direct I/O. Without this flag the kernel refuses to map them shared, which is
+        // the only way to keep a second host from writing to a page cache of its own.
+        let writes_as_guest = self.shared && !self.writeback;
+        if !writes_as_guest {
+            let _ = config.add_capabilities(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP);
+        }
         let _ = config.set_max_write(WRITE_SIZE_MAX);
         let _ = config.set_max_background(BACKGROUND_MAX);
         // The kernel offers what the mount's backing device is set to; the mount raises that afterwards.
@@ -482,6 +495,7 @@ impl Filesystem for Kernel {
             let reply = move |result: Result<Opened, Errno>| match result {
                 Ok(opened) => {
                     owner.opened_by(opened.handle, opener);
+                    dirty_pages::note_open(&owner, &opened);
                     reply.opened(FileHandle(opened.handle), open_flags(opened.flags, reports_close));
                 }
                 Err(errno) => reply.error(code(errno)),
@@ -574,7 +588,8 @@ impl Filesystem for Kernel {
                 Ok(written) => reply.written(written),
                 Err(errno) => reply.error(code(errno)),
             };
-            core.write(handle.0, write, core.answer_to(caller, Box::new(reply)));
+            let done = dirty_pages::guard_write(core, handle.0, &write, core.answer_to(caller, Box::new(reply)));
+            core.write(handle.0, write, done);
         });
     }
 

@@ -19,9 +19,10 @@
 //!   updates are never reordered with a truncation.
 //! - F3: the mount requests `Exclusive` whenever a handle is writable. So a write, during which the kernel holds page
 //!   locks, never waits for the kernel to invalidate those pages.
-//! - F4: pages are invalidated only while the file is not open for writing. The kernel copies written data into the
-//!   cache before it sends the write. A page that was invalidated and read again in between would hold the old data. So
-//!   no open invalidates pages, and an open for writing waits until a release in progress has finished.
+//! - F4: no page outlives a write to it. The kernel copies written data into the cache before it sends the write, so a
+//!   page that is invalidated and read again in between holds the old data. So no open invalidates pages, and an open
+//!   for writing waits until a release in progress has finished. Guests and unlocks must invalidate beside writers. A
+//!   write whose page may have been read again after that is followed by another invalidation.
 //! - F5: data written to cached pages before their lease was lost never reaches the file. Data that an old handle
 //!   writes to them later may reach it while a newer handle is open for writing, because a page does not record its
 //!   writer. The kernel writes pages back at any time, through any writable handle. So writeback is accepted only while
@@ -190,7 +191,8 @@ impl File {
 
     /// Puts what this mount knows better over `attr` (F2).
     pub fn overlay(&self, attr: &mut Attr) {
-        if self.is_held() {
+        // A lease that is leaving may not have reported its size yet.
+        if self.is_held() || self.attributes.is_owned() {
             attr.size = self.attributes.size();
         }
         self.attributes.overlay(attr);
@@ -254,6 +256,7 @@ impl Core {
 
     /// Drops the cached attributes if `attr`, from the metadata servers, shows that the inode has changed since.
     pub fn observe(self: &Rc<Self>, file: &File, attr: &Attr) {
+        file.attributes.observe(attr);
         let cached_ctime_ns = file.attributes.cached().as_ref().map(|(cached, _)| cached.ctime_ns);
         if cached_ctime_ns != Some(attr.ctime_ns) {
             file.capabilities.set(None);

@@ -1,5 +1,6 @@
 //! What the file logic knows about the local kernel: its callers and its caches.
 
 pub mod credentials;
+pub mod dirty_pages;
 pub mod interrupts;
 pub mod writeback;

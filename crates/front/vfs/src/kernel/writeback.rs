@@ -50,6 +50,8 @@ struct KernelInode {
     is_refreshing: bool,
     /// The size is wrong and cannot be corrected in place; the next lookup replaces the inode.
     must_replace: bool,
+    /// This mount has stored a time for a guest, so the kernel has another one than `mtime_ns`.
+    has_old_mtime: bool,
     /// Until this tick, or the next entry reply, the kernel may still use the inode of the previous generation. A
     /// lookup that revalidates a name only drops the name; the inode is discarded by the lookup that follows.
     replacing_until: u64,
@@ -111,6 +113,10 @@ impl KernelInodes {
         self.update(inode, |known| known.must_replace = true);
     }
 
+    pub(crate) fn note_foreign_mtime(&self, inode: InodeId) {
+        self.update(inode, |known| known.has_old_mtime = true);
+    }
+
     /// Sends the delayed replies that are due at tick `now`.
     pub fn send_due_replies(&self, now: u64) {
         let due: Vec<_> = self.delayed.borrow_mut().extract_if(.., |(at, _)| *at <= now).collect();
@@ -142,7 +148,7 @@ impl Core {
         let is_open = file.as_ref().is_some_and(|file| file.is_open());
         let has_writer = file.as_ref().is_some_and(|file| file.handles.new_writers() > 0);
         let differs = (stat.attr.size, stat.attr.mtime_ns) != (known.size, known.mtime_ns);
-        let is_outdated = differs && self.is_current(&known, &stat.attr);
+        let is_outdated = known.has_old_mtime || (differs && self.is_current(&known, &stat.attr));
         // A replacement is completed before the next begins, or a file that keeps changing could not be opened.
         let is_busy = is_open || self.is_replacing(&known);
         if may_replace && !has_writer && (known.must_replace || (is_outdated && !is_busy)) {
@@ -171,6 +177,7 @@ impl Core {
             known.size = if known.extensions > 0 { known.size.max(attr.size) } else { attr.size };
             (known.mtime_ns, known.ctime_ns) = (attr.mtime_ns, attr.ctime_ns);
             (known.generation, known.must_replace) = (*generation, false);
+            known.has_old_mtime = false;
         }
         known.lookups += 1;
     }

@@ -10,6 +10,7 @@ pub use cluster::{GUARD_COUNT, PREFIX, commit_guarded, guard_key, prefix};
 pub use table::{Lock, LockRecord, Span, Table};
 
 use crate::core::{Core, Done};
+use crate::kernel::dirty_pages;
 use crate::kernel::interrupts::Signals;
 use crate::{Errno, completion};
 use cairn_types::InodeId;
@@ -197,6 +198,7 @@ impl Core {
         }
         self.on_locks(inode, done, async move |core: &Rc<Self>, locks: &FileLocks| {
             let mut table = locks.table.lock().await;
+            dirty_pages::before_unlock(core, inode, &table, &without(&table, which)).await;
             if let Some(file) = core.file_if_known(inode).filter(|_| without(&table, which) != *table) {
                 // A failure is reported by `close` and `fsync`.
                 let _ = completion(|done| core.report(&file, done)).await;

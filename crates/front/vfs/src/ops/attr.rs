@@ -9,6 +9,7 @@ use crate::file::table::{File, Waiter};
 use crate::kernel::credentials::{Capability, Credentials};
 use crate::ops::flags::FLAGS_ATTRIBUTE;
 use crate::ops::privileges::CAPABILITY;
+use crate::ops::times;
 use crate::sharing::message::FileAction;
 use crate::snapshots::{self, gate};
 use cairn_env::Buf;
@@ -42,12 +43,24 @@ impl Core {
         }
         let file = self.file_if_known(inode);
         let now = self.attr_age();
-        if let Some(attr) = file.as_ref().and_then(|file| file.known_attr(now, self.settings.checks_permissions)) {
-            return done(Ok(self.stat(attr)));
+        // Writers go on during an outage of the metadata servers. Everyone else must see changes within a second.
+        let has_writer = file.as_ref().is_some_and(|file| file.handles.writers() > 0);
+        let briefly = self.settings.checks_permissions || !has_writer;
+        if let Some(attr) = file.as_ref().and_then(|file| file.known_attr(now, briefly)) {
+            let mut stat = self.stat(attr);
+            if briefly {
+                stat.ttl = stat.ttl.min(TTL_CREATED_IN);
+            }
+            return done(Ok(stat));
         }
+        let was_owned = file.as_ref().is_some_and(|file| file.attributes.is_owned());
         let asked_at = file.as_ref().map(|file| file.attr_changes());
         let done = self.with_holders_size(file.clone(), done);
         self.call_attr(MdsRequest::GetAttr { inode }, move |core, result| {
+            if was_owned && file.as_ref().is_some_and(|file| !file.attributes.is_owned()) {
+                // The lease has gone meanwhile, and this answer may be older than its last report.
+                return core.getattr(inode, done);
+            }
             let result = result.and_then(|attr| snapshots::unless_removed(core, attr));
             done(result.map_err(of_inode).map(|attr| {
                 if let Some(file) = file.filter(|file| Some(file.attr_changes()) == asked_at) {
@@ -72,6 +85,10 @@ impl Core {
         if set.size.is_some_and(|size| size > FILE_SIZE_MAX) {
             return done(Err(Errno::EFBIG));
         }
+        times::set_after_writes(self, inode, set, by, done);
+    }
+
+    pub(super) fn setattr_now(self: &Rc<Self>, inode: InodeId, set: SetAttr, by: ChangedBy, done: Done<Stat>) {
         let done = match by.handle.filter(|_| set.size.is_some()) {
             Some(handle) => match self.live_handle(handle) {
                 Ok(_) => done,

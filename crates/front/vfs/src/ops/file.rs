@@ -48,6 +48,11 @@ pub struct WriteArgs {
     pub kill_privileges: bool,
 }
 
+/// A whole page from a guest's cache would undo what the holder has written to it. `fsync` reports the refusal.
+fn never_forwarded(done: Done<u32>) -> Done<u32> {
+    Box::new(move |result| done(if result == Err(FORWARD) { Err(Errno::EIO) } else { result }))
+}
+
 impl Core {
     /// Opens a file and acquires its lease, so that a conflict with another mount shows here and not at some later
     /// read.
@@ -178,7 +183,7 @@ impl Core {
         let again = move |core: &Rc<Self>, done| core.read(number, offset, len, done);
         let done = self.or_forward(&file, (FileAction::Read { offset, len }, Buf::default()), done, finish, again);
         if cached {
-            file.pages.begin_cached_read();
+            file.pages.begin_cached_read(offset..offset.saturating_add(len.into()));
         }
         let then = move |result: Result<Vec<Buf>, Errno>| {
             if cached {
@@ -283,7 +288,7 @@ impl Core {
         };
         let again = move |core: &Rc<Self>, done| core.begin_write(number, repeated, done);
         let done = self.or_forward(&handle.file, (action, write.data.clone()), done, finish, again);
-        let done = if write.from_cache { done } else { handle.unless_locks_are_lost(done) };
+        let done = if write.from_cache { never_forwarded(done) } else { handle.unless_locks_are_lost(done) };
         self.begin_change(&handle.file, Some(write.caller), done, move |core, done| {
             core.write_now(number, write, done)
         });
@@ -368,7 +373,8 @@ impl Core {
         if durable {
             file.expect_overwrites(Overwrites::AfterSync);
         }
-        let op = BlockOp::Write { offset, data: write.data, fua: durable };
+        let data = if write.from_cache { file.sharing.merge_guest_writes(offset, write.data) } else { write.data };
+        let op = BlockOp::Write { offset, data, fua: durable };
         let written = Rc::clone(file);
         self.io_with_room(file, op, write.caller, move |core, result| match result {
             Ok(_) if durable => {
@@ -448,6 +454,7 @@ impl Core {
             let file = &handle.file;
             self.unlock(file.inode, Unlock::Handle(number), Box::new(|_| ()));
             file.handles.note_released(&handle);
+            file.pages.remove_handle(number);
             self.drop_handle(&handle.file, handle.writer);
         }
     }

@@ -11,4 +11,5 @@ pub mod range;
 pub mod space;
 pub mod stale_lookup;
 pub mod subdirectory;
+pub(crate) mod times;
 pub mod unnamed;

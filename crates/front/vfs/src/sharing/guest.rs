@@ -88,7 +88,7 @@ impl Core {
     }
 
     /// The first of the recorded holders that carries out `action`.
-    async fn ask_holders(self: &Rc<Self>, inode: InodeId, action: FileAction) -> Option<Holder> {
+    pub(crate) async fn ask_holders(self: &Rc<Self>, inode: InodeId, action: FileAction) -> Option<Holder> {
         for record in self.backend.store()?.list::<Holder>(&prefix(inode)).await.ok()? {
             let (peers, request) = (self.listen().await?, FileRequest { inode, action, checksum: crc32c(&[]) });
             let answer = cairn_env_real::runtime::timeout(

@@ -7,9 +7,11 @@ use crate::core::Core;
 use crate::file::concat::join;
 use crate::file::table::File;
 use crate::kernel::credentials::Credentials;
+use crate::kernel::dirty_pages;
 use crate::kernel::interrupts::Caller;
 use crate::ops::attr::ChangedBy;
 use crate::ops::file::WriteArgs;
+use crate::ops::times;
 use crate::{Errno, completion};
 use cairn_env::Buf;
 use cairn_service::Batch;
@@ -87,14 +89,16 @@ impl Core {
             return (FileAnswer::NotHolder, Buf::default());
         };
         let (action, fences) = (request.action, file.fences.get());
-        if action.changes() && self.writeback {
+        if action.changes_content() && self.writeback {
             return (FileAnswer::Failed(libc::EBUSY), Buf::default());
         }
         // The guest has removed the file's privileges, which a direct handle would do again.
         self.add_handle(&file, true);
         let handle = self.enter_handle(&file, libc::O_RDWR | if action.changes() { 0 } else { libc::O_DIRECT });
         file.sharing.begin_guest_request();
-        let outcome = self.carry_out(&file, handle, action, data).await;
+        dirty_pages::before_guest(self, &file, action).await;
+        let has_same_lease = file.fences.get() == fences && file.is_exclusive();
+        let outcome = if has_same_lease { self.carry_out(&file, handle, action, data).await } else { Err(Errno::EIO) };
         file.sharing.end_guest_request();
         self.release(handle);
         match outcome {
@@ -114,8 +118,16 @@ impl Core {
         data: Buf,
     ) -> Result<(u64, Buf), Errno> {
         assert!(file.is_exclusive(), "S1: {} serves a guest without the exclusive lease", file.inode);
-        assert!(!self.writeback || !action.changes(), "S2: the kernel could keep a dirty page of {}", file.inode);
+        assert!(
+            !self.writeback || !action.changes_content(),
+            "S2: the kernel could keep a dirty page of {}",
+            file.inode
+        );
         let (inode, caller, len) = (file.inode, Caller::Thread(0), data.len() as u64);
+        let _protected = match action {
+            FileAction::Write { offset } => Some(file.sharing.protect_guest_write(offset, data.clone())),
+            _ => None,
+        };
         let write = |offset: u64, flags: i32| {
             let flags = flags | libc::O_DSYNC;
             let write = WriteArgs { offset, data, flags, from_cache: false, caller, kill_privileges: false };
@@ -126,6 +138,9 @@ impl Core {
             FileAction::Size => return Ok((file.size(), Buf::default())),
             FileAction::Report => {
                 return completion(|done| self.report(file, done)).await.map(|()| (0, Buf::default()));
+            }
+            FileAction::SetTimes { atime_ns, mtime_ns } => {
+                return times::set_for_guest(self, file, atime_ns, mtime_ns).await.map(|()| (0, Buf::default()));
             }
             FileAction::Read { len, .. } if len as usize > FRAME_PAYLOAD_MAX => return Err(Errno::EINVAL),
             FileAction::Read { offset, len } => {

@@ -34,9 +34,15 @@ pub enum FileAction {
     Allocate { offset: u64, len: u64, mode: i32 },
     /// Has the holder send the size and the times to the metadata servers.
     Report,
+    /// utimensat(2), after all writes that the holder has answered or cached.
+    SetTimes { atime_ns: Option<u64>, mtime_ns: u64 },
 }
 
 impl FileAction {
+    pub(crate) fn changes_content(self) -> bool {
+        self.changes() && !matches!(self, Self::SetTimes { .. })
+    }
+
     pub(crate) fn changes(self) -> bool {
         !matches!(self, Self::Size | Self::Report | Self::Read { .. } | Self::Seek { .. })
     }

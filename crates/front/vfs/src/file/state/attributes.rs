@@ -45,6 +45,10 @@ pub(crate) struct Attributes {
     mtime_ns: Cell<u64>,
     /// When this mount last changed the content: a lower bound of the change time.
     modified_ns: Cell<u64>,
+    /// The highest change time that the metadata servers were seen to have.
+    stored_ctime_ns: Cell<u64>,
+    /// When another mount last set the times through this one, by this host's clock.
+    times_set_at_ns: Cell<Option<u64>>,
     allocated: Cell<u64>,
     accuracy: Cell<Accuracy>,
     next_count_tick: Cell<u64>,
@@ -108,7 +112,24 @@ impl Attributes {
         self.cached.take();
     }
 
+    /// Takes over a modification time that was stored after the last report.
+    pub fn observe(&self, attr: &Attr) {
+        if attr.ctime_ns > self.stored_ctime_ns.get() && !self.is_dirty() && !self.is_updating() {
+            self.stored_ctime_ns.set(attr.ctime_ns);
+            self.mtime_ns.set(attr.mtime_ns);
+        }
+    }
+
+    pub fn note_times_set(&self, now_ns: u64) {
+        self.times_set_at_ns.set(Some(now_ns));
+    }
+
+    pub fn were_times_set_since(&self, time_ns: u64) -> bool {
+        self.times_set_at_ns.get().is_some_and(|set_at_ns| time_ns <= set_at_ns)
+    }
+
     pub fn learn(&self, attr: &Attr, age: AttrAge) {
+        self.stored_ctime_ns.update(|stored_ns| stored_ns.max(attr.ctime_ns));
         if !self.is_owned() {
             self.allocated.set(attr.allocated);
             self.mtime_ns.set(attr.mtime_ns);

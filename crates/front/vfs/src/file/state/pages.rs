@@ -4,6 +4,8 @@ use super::lease::Lease;
 use crate::core::Later;
 use cairn_types::InodeId;
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
+use std::ops::Range;
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 enum Validity {
@@ -14,6 +16,19 @@ enum Validity {
     Invalidating,
     /// Pages became stale during the invalidation, so it has to be repeated.
     Overtaken,
+}
+
+/// Whether the next write through the cache may have lost its page to an invalidation (F4).
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum Exposure {
+    #[default]
+    None,
+    Dropped,
+    /// Pages were dropped, and some in this range of bytes were read again.
+    Refilled {
+        start: u64,
+        end: u64,
+    },
 }
 
 #[derive(Default)]
@@ -29,6 +44,14 @@ pub(crate) struct PageCache {
     /// Unanswered reads through the page cache, including those that wait for the lease.
     cached_reads: Cell<u32>,
     last_cached_read_tick: Cell<Option<u64>>,
+    /// Invalidations in progress that began while the file was open for writing.
+    live_invalidations: Cell<u32>,
+    exposure: Cell<Exposure>,
+    /// Handles through which the kernel can make pages dirty, by a map or by its writeback cache.
+    dirtying_handles: RefCell<BTreeSet<u64>>,
+    /// Unlocks that have left pages for the next guest to write back, and how many of them are settled.
+    deferred: Cell<u64>,
+    deferred_settled: Cell<u64>,
 }
 
 impl PageCache {
@@ -36,6 +59,8 @@ impl PageCache {
         assert!(self.reads_in_flight.get() <= lease.in_flight(), "F1: a read of {inode} could outlast its lease");
         assert!(self.fills_dropped.get() <= self.fills(), "F1: {inode} counts pages as dropped before they are read");
         assert!(!self.is_valid() || self.waiters.borrow().is_empty(), "F1: an open of {inode} waits for valid pages");
+        let is_watched = self.exposure.get() != Exposure::None;
+        assert!(is_watched || self.live_invalidations.get() == 0, "F4: {inode} could keep a page from before a write");
     }
 
     pub fn is_valid(&self) -> bool {
@@ -104,7 +129,59 @@ impl PageCache {
         self.reads_in_flight.update(|count| count - u32::from(is_read));
     }
 
-    pub fn begin_cached_read(&self) {
+    pub fn add_dirtying_handle(&self, number: u64) {
+        self.dirtying_handles.borrow_mut().insert(number);
+    }
+
+    pub fn remove_handle(&self, number: u64) {
+        self.dirtying_handles.borrow_mut().remove(&number);
+    }
+
+    pub fn may_be_dirty(&self) -> bool {
+        !self.dirtying_handles.borrow().is_empty()
+    }
+
+    pub fn defer_write_back(&self) {
+        self.deferred.update(|count| count + 1);
+    }
+
+    /// The count to pass to [`Self::note_written_back`], if a write-back is due.
+    pub fn deferred_write_backs(&self) -> Option<u64> {
+        Some(self.deferred.get()).filter(|count| *count > self.deferred_settled.get())
+    }
+
+    pub fn note_written_back(&self, count: u64) {
+        self.deferred_settled.update(|settled| settled.max(count));
+    }
+
+    pub fn begin_live_invalidation(&self) {
+        self.live_invalidations.update(|count| count + 1);
+        if self.exposure.get() == Exposure::None {
+            self.exposure.set(Exposure::Dropped);
+        }
+    }
+
+    pub fn end_live_invalidation(&self) {
+        self.live_invalidations.update(|count| count - 1);
+    }
+
+    /// Returns true if the cache may hold what the write has replaced. The kernel sends such writes one at a time.
+    pub fn end_cached_write(&self, written: Range<u64>) -> bool {
+        let next = if self.live_invalidations.get() > 0 { Exposure::Dropped } else { Exposure::None };
+        match self.exposure.replace(next) {
+            Exposure::Refilled { start, end } => start < written.end && written.start < end,
+            Exposure::None | Exposure::Dropped => false,
+        }
+    }
+
+    pub fn begin_cached_read(&self, read: Range<u64>) {
+        self.exposure.update(|exposure| match exposure {
+            Exposure::None => Exposure::None,
+            Exposure::Dropped => Exposure::Refilled { start: read.start, end: read.end },
+            Exposure::Refilled { start, end } => {
+                Exposure::Refilled { start: start.min(read.start), end: end.max(read.end) }
+            }
+        });
         self.cached_reads.update(|count| count + 1);
     }
 
@@ -115,5 +192,25 @@ impl PageCache {
 
     pub fn has_cached_read_since(&self, tick: u64) -> bool {
         self.cached_reads.get() > 0 || self.last_cached_read_tick.get().is_some_and(|last| last >= tick)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_write_is_suspect_only_if_its_page_was_dropped_and_read_since_the_previous_write() {
+        let pages = PageCache::default();
+        pages.begin_cached_read(0..4096);
+        assert!(!pages.end_cached_write(0..10));
+        pages.begin_live_invalidation();
+        pages.begin_cached_read(0..4096);
+        assert!(!pages.end_cached_write(4096..4100));
+        pages.end_live_invalidation();
+        pages.begin_cached_read(0..4096);
+        assert!(pages.end_cached_write(0..10));
+        pages.begin_cached_read(0..4096);
+        assert!(!pages.end_cached_write(0..10));
     }
 }

@@ -2,8 +2,10 @@
 
 use super::lease::Lease;
 use crate::sharing::Holder;
+use cairn_env::Buf;
 use cairn_types::InodeId;
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
+use std::rc::{Rc, Weak};
 
 #[derive(Clone, Copy, Default, PartialEq)]
 enum Role {
@@ -15,6 +17,12 @@ enum Role {
     Announced,
 }
 
+/// A guest's write that the pages of this mount's kernel may still lack.
+pub(crate) struct GuestWrite {
+    offset: u64,
+    data: Buf,
+}
+
 #[derive(Default)]
 pub(crate) struct Sharing {
     role: Cell<Role>,
@@ -23,6 +31,7 @@ pub(crate) struct Sharing {
     /// The writes in doubt were counted as lost, for want of the lease.
     is_doubt_counted: Cell<bool>,
     guest_requests: Cell<u32>,
+    guest_writes: RefCell<Vec<Weak<GuestWrite>>>,
 }
 
 impl Sharing {
@@ -99,6 +108,30 @@ impl Sharing {
     /// Requests of other mounts in progress. Each counts as a writable handle.
     pub fn guest_requests(&self) -> u32 {
         self.guest_requests.get()
+    }
+
+    /// The write is merged into pages that are written back, until the result is dropped.
+    pub fn protect_guest_write(&self, offset: u64, data: Buf) -> Rc<GuestWrite> {
+        let write = Rc::new(GuestWrite { offset, data });
+        let mut writes = self.guest_writes.borrow_mut();
+        writes.retain(|other| other.strong_count() > 0);
+        writes.push(Rc::downgrade(&write));
+        write
+    }
+
+    /// A dirty page is written back as a whole, and would undo what a guest has written beside the changed bytes.
+    pub fn merge_guest_writes(&self, offset: u64, mut pages: Buf) -> Buf {
+        for write in self.guest_writes.borrow().iter().filter_map(Weak::upgrade) {
+            let start = offset.max(write.offset);
+            let end = (offset + pages.len() as u64).min(write.offset.saturating_add(write.data.len() as u64));
+            if start < end {
+                let source = &write.data[(start - write.offset) as usize..(end - write.offset) as usize];
+                let mut merged = pages.to_vec();
+                merged[(start - offset) as usize..(end - offset) as usize].copy_from_slice(source);
+                pages = Buf::copy_from(&merged);
+            }
+        }
+        pages
     }
 
     pub fn begin_guest_request(&self) {
