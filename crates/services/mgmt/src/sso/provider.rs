@@ -6,10 +6,11 @@ use super::identity;
 use super::token::{self, KeySet, Verifier};
 use axum::http::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE};
 use axum::http::{Request, Response, StatusCode, request};
-use base64::prelude::{BASE64_STANDARD, BASE64_URL_SAFE_NO_PAD, Engine};
+use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use cairn_admin::access::hex;
 use cairn_admin::access::sso::{Provider, Sso};
 use cairn_admin::{Error, Result, outbound};
+use credentials::Credentials;
 use ring::digest::{SHA256, digest};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -18,6 +19,7 @@ use std::io;
 use std::time::Duration;
 use url::{Url, form_urlencoded};
 
+mod credentials;
 #[cfg(test)]
 mod tests;
 
@@ -227,24 +229,19 @@ impl Connection {
     fn redeem(&self, returned: &SsoReturn) -> Result<Tokens, ExchangeError> {
         let url = self.token_endpoint.as_ref();
         let url = url.ok_or_else(|| ExchangeError::Response("it has no token endpoint".to_owned()))?;
-        let mut request = Request::builder().method("POST").header(CONTENT_TYPE, "application/x-www-form-urlencoded");
-        let mut form = form_urlencoded::Serializer::new(String::new());
-        form.append_pair("grant_type", "authorization_code").append_pair("code", &returned.code);
-        form.append_pair("code_verifier", &derived("verifier", &returned.secret));
         let Verifier { client_id, client_secret, .. } = &self.verifier;
-        match client_secret {
-            Some(secret) if self.has_basic_authentication => {
-                // Section 2.3.1 has both parts form-encoded first, unlike plain HTTP.
-                let encoded = |text: &str| form_urlencoded::byte_serialize(text.as_bytes()).collect::<String>();
-                let credentials = BASE64_STANDARD.encode(format!("{}:{}", encoded(client_id), encoded(secret)));
-                request = request.header(AUTHORIZATION, format!("Basic {credentials}"));
+        let forms = Credentials::forms(client_id, client_secret.as_deref(), self.has_basic_authentication);
+        let mut response = self.request_tokens(url, returned, &forms[0])?;
+        // A provider authenticates the client before it uses up the code.
+        for credentials in &forms[1..] {
+            if !credentials::may_be_refused(&response) {
+                break;
             }
-            Some(secret) => _ = form.append_pair("client_id", client_id).append_pair("client_secret", secret),
-            None => _ = form.append_pair("client_id", client_id),
+            let next = self.request_tokens(url, returned, credentials)?;
+            if !credentials::may_be_refused(&next) {
+                response = next;
+            }
         }
-        let body = form.append_pair("redirect_uri", &returned.redirect_uri).finish();
-
-        let response = exchange(&self.transport, url, request, body.into_bytes())?;
         if response.status() != StatusCode::OK
             && let Ok(Refusal { error, error_description, error_uri }) = serde_json::from_slice(response.body())
         {
@@ -254,6 +251,24 @@ impl Connection {
         }
         check_response(url, &response, &[JSON])?;
         parse(url, &response)
+    }
+
+    fn request_tokens(
+        &self,
+        url: &Url,
+        returned: &SsoReturn,
+        credentials: &Credentials<'_>,
+    ) -> io::Result<Response<Vec<u8>>> {
+        let mut request = Request::builder().method("POST").header(CONTENT_TYPE, "application/x-www-form-urlencoded");
+        let mut form = form_urlencoded::Serializer::new(String::new());
+        form.append_pair("grant_type", "authorization_code").append_pair("code", &returned.code);
+        form.append_pair("code_verifier", &derived("verifier", &returned.secret));
+        match credentials {
+            Credentials::Header(value) => request = request.header(AUTHORIZATION, value),
+            Credentials::Fields(fields) => _ = form.extend_pairs(fields),
+        }
+        let body = form.append_pair("redirect_uri", &returned.redirect_uri).finish();
+        exchange(&self.transport, url, request, body.into_bytes())
     }
 
     /// OpenID Connect Core, section 5.3.

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::sso::token::tests::{SECRET, samples, sign, with};
+use base64::prelude::BASE64_STANDARD;
 use serde_json::json;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -182,6 +183,31 @@ fn the_client_authenticates_in_the_way_that_the_provider_offers() {
     let request = &public.requests.borrow()[2];
     assert_eq!(request.headers().get(AUTHORIZATION), None);
     assert_eq!(request.body(), form("&client_id=cairn").as_bytes());
+}
+
+#[test]
+fn a_refused_secret_is_sent_without_encoding_and_then_in_the_form() {
+    for accepted in [BASE64_STANDARD.encode("cairn:s3:cr t"), "client_secret=s3%3Acr+t".to_owned()] {
+        let mut connection = Mock::new().connect().unwrap();
+        let provider = connection.transport;
+        connection.transport = Box::new(move |request| {
+            let sent = request.headers().get(AUTHORIZATION).map_or(&request.body()[..], |value| value.as_bytes());
+            if String::from_utf8_lossy(sent).contains(&accepted) {
+                return provider(request);
+            }
+            Ok(Response::builder().status(403).body(Vec::new()).unwrap())
+        });
+        assert_eq!(connection.redeem(&returned()).unwrap().access_token, "at");
+    }
+}
+
+#[test]
+fn only_a_refusal_of_the_client_is_tried_again() {
+    for (status, error, attempts) in [(401, "invalid_client", 3), (400, "invalid_grant", 1), (500, "server_error", 1)] {
+        let mock = Mock::new().change("/token", json!({"error": error})).head("/token", status, Some(JSON));
+        mock.refuses(error);
+        assert_eq!(mock.requests.borrow().len(), 2 + attempts);
+    }
 }
 
 #[test]
