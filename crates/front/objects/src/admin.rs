@@ -424,7 +424,8 @@ impl Catalog {
                 created: bucket.created_ms / 1000,
                 versioning: bucket.versioning,
                 grants: bucket.grants.iter().map(grant).collect(),
-                configured: bucket.documents.keys().cloned().collect(),
+                // A name with a dot is a detail of another document.
+                configured: bucket.documents.keys().filter(|name| !name.contains('.')).cloned().collect(),
                 usage: usage.get(&bucket.id).copied().unwrap_or_default(),
                 quota: bucket.quota,
             }

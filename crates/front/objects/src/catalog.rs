@@ -369,7 +369,8 @@ impl Catalog {
         Ok(self.is_finalized.load(Ordering::Relaxed))
     }
 
-    async fn has_level(&self, level: Level) -> Result<bool, Error> {
+    /// Whether the cluster has reached a level.
+    pub async fn has_level(&self, level: Level) -> Result<bool, Error> {
         let reply = self.handle.call(MdsRequest::Levels).await?;
         Ok(matches!(reply, MdsReply::Levels { cluster, .. } if cluster >= level))
     }

@@ -2,7 +2,7 @@
 
 use crate::catalog::{Bucket, SHARDS_MAX};
 use crate::index::Index;
-use crate::model::{Attributes, Object, Which};
+use crate::model::{Object, Which};
 use crate::protocol::{Reply, Request, Scan};
 use crate::shard::versions;
 use crate::shard_map::{ShardMap, Share};
@@ -111,7 +111,7 @@ pub(crate) fn scan(index: &Index, scan: &Scan, share: Option<Share>) -> Result<R
                 entries.push((keys::prefix(table, bucket, &common), Entry { key: common, object: None, is_latest }));
             }
             None => {
-                let attributes = Attributes { owner: object.attributes.owner.clone(), ..Attributes::default() };
+                let attributes = object.attributes.listed();
                 entries.push((position, Entry { key, object: Some(Object { attributes, ..object }), is_latest }));
             }
         }

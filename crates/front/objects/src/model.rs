@@ -95,6 +95,23 @@ pub struct Attributes {
 }
 
 impl Attributes {
+    /// The stored header of a storage class other than `STANDARD`.
+    pub const STORAGE_CLASS: &str = "x-amz-storage-class";
+
+    /// The class that the writer named. It does not affect how the object is stored.
+    pub fn storage_class(&self) -> &str {
+        self.property(Self::STORAGE_CLASS).and_then(|class| std::str::from_utf8(class).ok()).unwrap_or("STANDARD")
+    }
+
+    /// The id of the user who created an upload that the bucket's owner owns.
+    pub const INITIATOR: &str = ":initiator";
+
+    /// The part that listings show.
+    pub(crate) fn listed(&self) -> Self {
+        let headers = self.headers.iter().filter(|(name, _)| name == Self::STORAGE_CLASS || name == Self::INITIATOR);
+        Self { owner: self.owner.clone(), headers: headers.cloned().collect(), ..Self::default() }
+    }
+
     /// The headers without the properties.
     pub fn visible_headers(&self) -> impl Iterator<Item = &(String, Vec<u8>)> {
         self.headers.iter().filter(|(name, _)| !name.starts_with(':'))

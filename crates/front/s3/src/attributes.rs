@@ -12,6 +12,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 pub const DAY_MS: u64 = 86_400_000;
 pub const OBJECT_TAGS_MAX: usize = 10;
+pub const REDIRECT: &str = "x-amz-website-redirect-location";
 const METADATA: &str = "x-amz-meta-";
 /// Amazon's limit for user metadata is 2 KiB; some backup tools need more.
 const HEADERS_SIZE_MAX: usize = 16 << 10;
@@ -70,9 +71,7 @@ pub fn requested_tags(headers: &HeaderMap, is_form: bool) -> Result<Vec<(String,
 
 fn stored_headers(headers: &HeaderMap) -> Result<Vec<(String, Vec<u8>)>> {
     let mut stored = Vec::new();
-    let is_stored = |name: &&str| {
-        STANDARD_HEADERS.contains(name) || name.starts_with(METADATA) || *name == "x-amz-website-redirect-location"
-    };
+    let is_stored = |name: &&str| STANDARD_HEADERS.contains(name) || name.starts_with(METADATA) || *name == REDIRECT;
     for name in headers.keys().map(|name| name.as_str()).filter(is_stored) {
         let mut value = crate::signatures::joined(headers, name);
         if name == "content-encoding" {
@@ -87,6 +86,9 @@ fn stored_headers(headers: &HeaderMap) -> Result<Vec<(String, Vec<u8>)>> {
     }
     if stored.iter().map(|(name, value)| name.len() + value.len()).sum::<usize>() > HEADERS_SIZE_MAX {
         return Err(fail!(MetadataTooLarge, "the metadata is larger than {HEADERS_SIZE_MAX} bytes"));
+    }
+    if let Some(class) = header(headers, Attributes::STORAGE_CLASS).filter(|class| !["STANDARD", ""].contains(class)) {
+        stored.push((Attributes::STORAGE_CLASS.to_owned(), class.into()));
     }
     Ok(stored)
 }

@@ -3,6 +3,7 @@
 use crate::error::Result;
 use crate::keepalive::EarlyHeaders;
 use crate::request::body::Payload;
+use crate::request::elements::NewElements;
 use crate::signatures::Sender;
 use crate::{attributes, digests};
 use cairn_objects::Objects;
@@ -80,6 +81,7 @@ pub struct Call {
     pub headers: HeaderMap,
     /// The object data, until an operation takes it.
     pub payload: Option<Box<Payload>>,
+    pub elements: NewElements,
     pub is_form: bool,
     /// The request adds to an upload whose settings were checked when the same user created it.
     pub continues_upload: bool,
@@ -120,6 +122,7 @@ impl Call {
             tags: attributes::requested_tags(&headers, is_form)?,
             headers,
             payload: None,
+            elements: NewElements::default(),
             is_form,
             continues_upload: false,
             uri: request.uri,

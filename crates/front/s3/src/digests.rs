@@ -2,11 +2,12 @@
 
 use crate::call::header;
 use crate::error::Result;
-use cairn_objects::model::{Algorithm, Checksum, Part};
+use cairn_objects::model::{Algorithm, Checksum, Object, Part};
 pub use cairn_types::hex::encode as hex;
 use crc_fast::CrcAlgorithm;
 use hyper::HeaderMap;
 use s3s::crypto::{Checksum as _, Md5, Sha1, Sha256};
+use s3s::dto::{ChecksumAlgorithm, ChecksumType};
 
 const PREFIX: &str = "x-amz-checksum-";
 const ALGORITHMS: [(Algorithm, &str, &str); 5] = [
@@ -53,6 +54,14 @@ pub fn header_name(algorithm: Algorithm) -> &'static str {
 
 pub fn type_name(checksum: &Checksum) -> &'static str {
     if checksum.is_composite { "COMPOSITE" } else { "FULL_OBJECT" }
+}
+
+pub fn type_of(object: &Object) -> Option<ChecksumType> {
+    object.checksum.as_ref().map(|checksum| ChecksumType::from_static(type_name(checksum)))
+}
+
+pub fn algorithm_of(object: &Object) -> Option<ChecksumAlgorithm> {
+    object.checksum.as_ref().map(|checksum| ChecksumAlgorithm::from_static(name(checksum.algorithm)))
 }
 
 pub fn parse_algorithm(text: &str) -> Result<Algorithm> {
@@ -142,7 +151,8 @@ impl Digests {
             ALGORITHMS.iter().filter(|(.., name)| headers.contains_key(*name) || trailer.as_deref() == Some(name));
         let (first, second) = (sent.next().map(|it| it.0), sent.next());
         let named = header(headers, "x-amz-sdk-checksum-algorithm").map(parse_algorithm).transpose()?;
-        let algorithm = first.or(named).or(required);
+        let in_form = header(headers, "x-amz-checksum-algorithm").and_then(|text| parse_algorithm(text).ok());
+        let algorithm = first.or(named).or(required).or(in_form);
         if second.is_some()
             || required.is_some_and(|it| Some(it) != algorithm)
             || (trailer.is_some() && trailer.as_deref() != first.map(header_name))

@@ -12,6 +12,12 @@ use s3s::xml;
 pub const POLICY: &str = "policy";
 /// The name of the bucket's region, which is plain text.
 pub const LOCATION: &str = "location";
+/// The header `x-amz-transition-default-minimum-object-size` of the lifecycle rules, unless it has its default.
+pub const TRANSITION_MINIMUM_SIZE: &str = "lifecycle.minimum-size";
+/// `Disabled`, if the versioning configuration has said so.
+pub const MFA_DELETE: &str = "versioning.mfa-delete";
+/// `SSE-C` or `NONE`.
+pub const BLOCKED_ENCRYPTION: &str = "encryption.blocked";
 /// The metadata servers hold all documents, so they must stay small.
 const SIZE_MAX: usize = 64 << 10;
 
@@ -49,6 +55,11 @@ impl Document for Tagging {
 
 pub fn has<T: Document>(bucket: &Bucket) -> bool {
     bucket.documents.contains_key(T::NAME)
+}
+
+/// Removes a document with its details, whose names go on after a dot.
+pub fn remove(bucket: &mut Bucket, document: &str) {
+    bucket.documents.retain(|name, _| name.split('.').next() != Some(document));
 }
 
 pub fn parse<T: Document>(text: &[u8]) -> xml::DeResult<T> {

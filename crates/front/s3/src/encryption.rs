@@ -1,5 +1,6 @@
 //! The headers of server-side encryption: which key a request asks for, and what the response says about it.
 
+use crate::blocked_encryption::BlockedEncryption;
 use crate::call::Call;
 use crate::documents;
 use crate::error::{Failure, Result};
@@ -14,6 +15,10 @@ use s3s::dto::{ServerSideEncryptionByDefault, ServerSideEncryptionConfiguration}
 
 const ALGORITHM: &str = "x-amz-server-side-encryption";
 const KEY_ID: &str = "x-amz-server-side-encryption-aws-kms-key-id";
+const CONTEXT: &str = "x-amz-server-side-encryption-context";
+const BUCKET_KEY: &str = "x-amz-server-side-encryption-bucket-key-enabled";
+/// Marks an object whose writer asked for a bucket key. That only saves calls of Amazon's key service.
+const BUCKET_KEY_PROPERTY: &str = ":bucket-key";
 /// The algorithm, the key and its digest.
 type CustomerHeaders = [&'static str; 3];
 const CUSTOMER: CustomerHeaders = [
@@ -79,12 +84,15 @@ async fn key_of(call: &Call, source: &KeySource, customer: Option<MasterKey>) ->
     }
 }
 
-fn describe(call: &mut Call, source: &KeySource) {
+fn describe(call: &mut Call, source: &KeySource, attributes: &Attributes) {
     match source {
         KeySource::Store => call.set(ALGORITHM, "AES256"),
         KeySource::Named(_, name) => {
             call.set(ALGORITHM, "aws:kms");
             call.set(KEY_ID, name);
+            if attributes.property(BUCKET_KEY_PROPERTY).is_some() {
+                call.set(BUCKET_KEY, "true");
+            }
         }
         KeySource::Customer => {
             call.set(CUSTOMER[0], "AES256");
@@ -96,6 +104,9 @@ fn describe(call: &mut Call, source: &KeySource) {
 /// Encrypts a new object or upload as the request asks, or else as its bucket does.
 pub async fn create(call: &mut Call, bucket: &Bucket, attributes: &mut Attributes) -> Result<Option<Cipher>> {
     let (customer, default) = (customer_key(call, CUSTOMER)?, documents::get(bucket)?);
+    if customer.is_some() && BlockedEncryption::of(bucket) == Some(BlockedEncryption::CustomerKeys) {
+        return Err(fail!(AccessDenied, "the bucket blocks encryption with customer keys"));
+    }
     let source = match (customer.is_some(), call.header(ALGORITHM), call.header(KEY_ID), &default) {
         (true, None, None, _) => KeySource::Customer,
         (true, ..) => return Err(fail!(InvalidArgument, "a customer key cannot be combined with {ALGORITHM}")),
@@ -109,8 +120,23 @@ pub async fn create(call: &mut Call, bucket: &Bucket, attributes: &mut Attribute
     let key = key_of(call, &source, customer).await?;
     let (envelope, cipher) = Envelope::create(source, &key);
     envelope.attach(attributes);
-    describe(call, &envelope.source);
+    if matches!(envelope.source, KeySource::Named(..)) {
+        if wants_bucket_key(call, default.as_ref()) {
+            attributes.add_property(BUCKET_KEY_PROPERTY, Vec::new());
+        }
+        if let Some(context) = call.headers.get(CONTEXT).cloned() {
+            call.set(CONTEXT, context);
+        }
+    }
+    describe(call, &envelope.source, attributes);
     Ok(Some(cipher))
+}
+
+fn wants_bucket_key(call: &Call, default: Option<&ServerSideEncryptionConfiguration>) -> bool {
+    match call.header(BUCKET_KEY) {
+        Some(value) => value.eq_ignore_ascii_case("true"),
+        None => default.is_some_and(|default| default.rules.iter().any(|rule| rule.bucket_key_enabled == Some(true))),
+    }
 }
 
 async fn open_with(call: &Call, object: &Object, names: CustomerHeaders) -> Result<Option<Cipher>> {
@@ -129,7 +155,7 @@ async fn open_with(call: &Call, object: &Object, names: CustomerHeaders) -> Resu
 /// The cipher of the object or upload that the request is addressed to.
 pub async fn open(call: &mut Call, object: &Object) -> Result<Option<Cipher>> {
     let cipher = open_with(call, object, CUSTOMER).await?;
-    Envelope::of(&object.attributes)?.iter().for_each(|it| describe(call, &it.source));
+    Envelope::of(&object.attributes)?.iter().for_each(|it| describe(call, &it.source, &object.attributes));
     Ok(cipher)
 }
 
@@ -150,6 +176,6 @@ pub async fn check_completion(call: &mut Call, upload: &Object) -> Result {
     if customer_key(call, CUSTOMER)?.is_some() {
         return open(call, upload).await.map(drop);
     }
-    Envelope::of(&upload.attributes)?.iter().for_each(|it| describe(call, &it.source));
+    Envelope::of(&upload.attributes)?.iter().for_each(|it| describe(call, &it.source, &upload.attributes));
     Ok(())
 }

@@ -10,6 +10,7 @@ mod error;
 mod acl;
 pub mod admission;
 mod attributes;
+mod blocked_encryption;
 mod call;
 mod controls;
 mod cors;

@@ -2,17 +2,21 @@
 //! applies them to its own shards. Every deletion is conditional, so a concurrent write is never lost to one.
 
 use crate::attributes::{DAY_MS, format_time, millis};
+use crate::call::set;
 use crate::documents;
 use crate::error::Result;
 use cairn_objects::catalog::Bucket;
 use cairn_objects::model::{Condition, Grantee, Object, Which};
 use cairn_objects::{After, Entry, Error, Kind, Listing, Objects, clock};
 use cairn_service::{Backoff, Duty};
+use hyper::HeaderMap;
 use s3s::dto::{BucketLifecycleConfiguration, LifecycleRule, Tag, TimestampFormat};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 const RULES_MAX: usize = 1000;
+/// The end of the last year that a date can be written for.
+const DATE_MS_MAX: u64 = 253_402_300_799_000;
 const PASSES_PER_DAY: u32 = 24;
 /// The first pause after a pass has failed.
 const RETRY_PAUSE: Duration = Duration::from_secs(30);
@@ -40,10 +44,12 @@ impl<'a> Filter<'a> {
                 .collect(),
             larger_than: filter
                 .and_then(|it| it.object_size_greater_than)
-                .or(and.and_then(|it| it.object_size_greater_than)),
+                .max(and.and_then(|it| it.object_size_greater_than)),
             smaller_than: filter
                 .and_then(|it| it.object_size_less_than)
-                .or(and.and_then(|it| it.object_size_less_than)),
+                .into_iter()
+                .chain(and.and_then(|it| it.object_size_less_than))
+                .min(),
         }
     }
 
@@ -168,8 +174,23 @@ enum Age {
 /// The header `x-amz-expiration` of the latest version of a key.
 pub fn expiration_header(bucket: &Bucket, key: &str, object: &Object) -> Option<String> {
     let rules = Rules::of(bucket, DAY_MS).ok()?;
-    let (time, id) = rules.expiry(key, object).filter(|(time, _)| *time < 253_402_300_799_000)?;
+    let (time, id) = rules.expiry(key, object).filter(|(time, _)| *time < DATE_MS_MAX)?;
     Some(format!("expiry-date=\"{}\", rule-id=\"{id}\"", format_time(time, TimestampFormat::HttpDate)))
+}
+
+/// Sets the headers that say when a rule aborts an upload.
+pub fn announce_abort(reply: &mut HeaderMap, bucket: &Bucket, key: &str, initiated_ms: u64) {
+    let Ok(rules) = Rules::of(bucket, DAY_MS) else { return };
+    // A pass sees an upload without a size or tags.
+    let upload = Object::default();
+    let aborts = rules.selecting(key, &upload).filter_map(|rule| {
+        let days = rule.abort_incomplete_multipart_upload.as_ref()?.days_after_initiation?;
+        Some((rules.after(initiated_ms, days), rule.id.as_deref().unwrap_or_default()))
+    });
+    if let Some((time, id)) = aborts.min().filter(|(time, _)| *time < DATE_MS_MAX) {
+        set(reply, "x-amz-abort-date", format_time(time, TimestampFormat::HttpDate));
+        set(reply, "x-amz-abort-rule-id", id);
+    }
 }
 
 struct Pass<'a> {

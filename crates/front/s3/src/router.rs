@@ -4,8 +4,10 @@
 //! operation gets those from its [`Call`].
 
 use crate::attributes::STANDARD_HEADERS;
+use crate::blocked_encryption::BlockedEncryption;
 use crate::call::{Call, parameter, set};
 use crate::error::Result;
+use crate::request::elements::NewElements;
 use crate::service::text_of;
 use crate::{keepalive, ops};
 use hyper::http::Extensions;
@@ -78,7 +80,8 @@ impl Router {
         Self(builder.build())
     }
 
-    pub async fn run(&self, method: Method, call: Call, document: String) -> Result<Response<Body>> {
+    pub async fn run(&self, method: Method, mut call: Call, mut document: String) -> Result<Response<Body>> {
+        call.elements = NewElements::extract(&call.uri, &mut document)?;
         let mut request = Request::new(Body::from(document));
         (*request.method_mut(), *request.uri_mut()) = (method, plain_target(&call.uri)?);
         for (name, value) in call.headers.iter().filter(|(name, _)| !is_hidden(name.as_str())) {
@@ -104,6 +107,7 @@ impl Router {
                 text_of(&response).replace("&quot;", "").replace("<ETag>\"", "<ETag>").replace("\"</ETag>", "</ETag>");
             *response.body_mut() = text.into();
         }
+        BlockedEncryption::add_to(&mut response);
         Ok(response)
     }
 }

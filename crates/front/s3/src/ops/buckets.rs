@@ -3,8 +3,9 @@
 use crate::attributes::{tags_from_xml, tags_to_xml, timestamp};
 use crate::call::Call;
 use crate::controls::{self, Ownership};
-use crate::documents::{self, Document, LOCATION, POLICY};
+use crate::documents::{self, Document, LOCATION, MFA_DELETE, POLICY, TRANSITION_MINIMUM_SIZE};
 use crate::error::{Failure, Result};
+use crate::request::subresources;
 use crate::{REGION, acl, cors, lifecycle};
 use cairn_objects::Error;
 use cairn_objects::catalog::{Bucket, check_bucket_name};
@@ -17,6 +18,8 @@ use s3s::dto::*;
 const BUCKET_TAGS_MAX: usize = 50;
 const REGION_SIZE_MAX: usize = 128;
 const RETENTION_DAYS_MAX: i32 = 36_500;
+const MINIMUM_SIZE_DEFAULT: &str = TransitionDefaultMinimumObjectSize::ALL_STORAGE_CLASSES_128K;
+const MINIMUM_SIZE_BY_CLASS: &str = TransitionDefaultMinimumObjectSize::VARIES_BY_STORAGE_CLASS;
 
 pub async fn update(call: &Call, bucket: &Bucket, change: impl Fn(&mut Bucket) -> Result) -> Result {
     // The permission was checked for this owner.
@@ -31,22 +34,31 @@ pub async fn document<T: Document>(call: &Call, name: &str, action: &str) -> Res
 
 pub async fn remove_document<T: Default>(call: &Call, name: &str, action: &str, document: &str) -> Result<T> {
     let remove = |it: &mut Bucket| {
-        it.documents.remove(document);
+        documents::remove(it, document);
         Ok(())
     };
     update(call, &*call.bucket(name, action, None).await?, remove).await.map(|()| T::default())
 }
 
+fn region_of(bucket: &Bucket) -> &str {
+    bucket.documents.get(LOCATION).map_or(REGION, String::as_str)
+}
+
 pub async fn list_buckets(call: &mut Call, input: ListBucketsInput) -> Result<ListBucketsOutput> {
+    subresources::refuse_in_read(&call.uri)?;
+    let region = input.bucket_region.as_deref().filter(|region| !region.is_empty());
+    let has_parameters =
+        region.is_some() || input.prefix.is_some() || input.max_buckets.is_some() || input.continuation_token.is_some();
     let (user, all) = (call.signed_in()?, call.view.buckets().await?);
     let (prefix, after) = (input.prefix.as_deref().unwrap_or_default(), input.continuation_token.unwrap_or_default());
     let sees_all = call.require_of_key("*", "ListAllMyBuckets").is_ok();
     let visible = all.iter().filter(|it| it.owner == user.id && (sees_all || call.reaches(&it.name)));
+    let visible = visible.filter(|bucket| region.is_none_or(|region| region == region_of(bucket)));
     let mut owned = visible.filter(|it| it.name.starts_with(prefix) && it.name > after);
     let describe = |bucket: &Bucket| s3s::dto::Bucket {
         name: Some(bucket.name.clone()),
         creation_date: Some(timestamp(bucket.created_ms)),
-        bucket_region: None,
+        bucket_region: has_parameters.then(|| region_of(bucket).to_owned()),
     };
     let buckets: Vec<_> =
         owned.by_ref().take(input.max_buckets.unwrap_or(i32::MAX).max(1) as usize).map(describe).collect();
@@ -102,6 +114,11 @@ pub async fn create_bucket(call: &mut Call, input: CreateBucketInput) -> Result<
         }
         bucket.documents.insert(LOCATION.to_owned(), region.to_owned());
     }
+    if !call.elements.bucket_tags.is_empty() {
+        let tag_set = tags_to_xml(tags_from_xml(&call.elements.bucket_tags, BUCKET_TAGS_MAX)?);
+        documents::set(&mut bucket, &Tagging { tag_set })?;
+        is_plain &= existing.is_some_and(|old| old.documents.get(Tagging::NAME) == bucket.documents.get(Tagging::NAME));
+    }
     call.objects.create_store().await?;
     match call.objects.catalog().create_bucket(bucket).await {
         Ok(Some(existing)) if existing.owner != owner => {
@@ -116,8 +133,9 @@ pub async fn create_bucket(call: &mut Call, input: CreateBucketInput) -> Result<
 }
 
 pub async fn head_bucket(call: &mut Call, input: HeadBucketInput) -> Result<HeadBucketOutput> {
-    let region = call.probed_bucket(&input.bucket).await?.documents.get(LOCATION).cloned();
-    Ok(HeadBucketOutput { bucket_region: Some(region.unwrap_or_else(|| REGION.to_owned())), ..Default::default() })
+    subresources::refuse_in_read(&call.uri)?;
+    let bucket = call.probed_bucket(&input.bucket).await?;
+    Ok(HeadBucketOutput { bucket_region: Some(region_of(&bucket).to_owned()), ..Default::default() })
 }
 
 pub async fn delete_bucket(call: &mut Call, input: DeleteBucketInput) -> Result<DeleteBucketOutput> {
@@ -153,12 +171,14 @@ pub async fn get_bucket_versioning(
     call: &mut Call,
     input: GetBucketVersioningInput,
 ) -> Result<GetBucketVersioningOutput> {
-    let status = match call.bucket(&input.bucket, "GetBucketVersioning", None).await?.versioning {
+    let bucket = call.bucket(&input.bucket, "GetBucketVersioning", None).await?;
+    let mfa_delete = bucket.documents.get(MFA_DELETE).cloned().map(Into::into);
+    let status = match bucket.versioning {
         Versioning::Off => None,
         Versioning::Enabled => Some(BucketVersioningStatus::ENABLED),
         Versioning::Suspended => Some(BucketVersioningStatus::SUSPENDED),
     };
-    Ok(GetBucketVersioningOutput { status: status.map(BucketVersioningStatus::from_static), mfa_delete: None })
+    Ok(GetBucketVersioningOutput { status: status.map(BucketVersioningStatus::from_static), mfa_delete })
 }
 
 pub async fn put_bucket_versioning(
@@ -167,7 +187,7 @@ pub async fn put_bucket_versioning(
 ) -> Result<PutBucketVersioningOutput> {
     let bucket = call.bucket(&input.bucket, "PutBucketVersioning", None).await?;
     let VersioningConfiguration { mfa_delete, status } = input.versioning_configuration;
-    if mfa_delete.is_some_and(|it| it.as_str() == MFADelete::ENABLED) {
+    if mfa_delete.as_ref().is_some_and(|it| it.as_str() == MFADelete::ENABLED) {
         return Err(fail!(NotImplemented, "MFA delete is not supported"));
     }
     let versioning = match status.as_ref().map(BucketVersioningStatus::as_str) {
@@ -180,6 +200,9 @@ pub async fn put_bucket_versioning(
             return Err(fail!(InvalidBucketState, "versioning cannot be suspended in a bucket with object lock"));
         }
         it.versioning = versioning;
+        if mfa_delete.is_some() {
+            it.documents.insert(MFA_DELETE.to_owned(), MFADelete::DISABLED.to_owned());
+        }
         Ok(())
     };
     update(call, &bucket, change).await.map(|()| Default::default())
@@ -257,10 +280,15 @@ pub async fn get_bucket_lifecycle_configuration(
     call: &mut Call,
     input: GetBucketLifecycleConfigurationInput,
 ) -> Result<GetBucketLifecycleConfigurationOutput> {
-    let found = document::<BucketLifecycleConfiguration>(call, &input.bucket, "GetLifecycleConfiguration").await?;
+    let bucket = call.bucket(&input.bucket, "GetLifecycleConfiguration", None).await?;
+    let minimum_size = bucket.documents.get(TRANSITION_MINIMUM_SIZE).map_or(MINIMUM_SIZE_DEFAULT, String::as_str);
+    let found = documents::get::<BucketLifecycleConfiguration>(&bucket)?;
     let found =
         found.ok_or_else(|| fail!(NoSuchLifecycleConfiguration, "the bucket has no lifecycle configuration"))?;
-    Ok(GetBucketLifecycleConfigurationOutput { rules: Some(found.rules), ..Default::default() })
+    Ok(GetBucketLifecycleConfigurationOutput {
+        rules: Some(found.rules),
+        transition_default_minimum_object_size: Some(minimum_size.to_owned().into()),
+    })
 }
 
 pub async fn put_bucket_lifecycle_configuration(
@@ -270,7 +298,27 @@ pub async fn put_bucket_lifecycle_configuration(
     let bucket = call.bucket(&input.bucket, "PutLifecycleConfiguration", None).await?;
     let mut configuration = input.lifecycle_configuration.unwrap_or_default();
     lifecycle::validate(&mut configuration.rules)?;
-    update(call, &bucket, |it| documents::set(it, &configuration)).await.map(|()| Default::default())
+    let minimum_size = match input.transition_default_minimum_object_size.as_ref().map(|size| size.as_str()) {
+        None | Some("" | MINIMUM_SIZE_DEFAULT) => MINIMUM_SIZE_DEFAULT,
+        Some(MINIMUM_SIZE_BY_CLASS) => MINIMUM_SIZE_BY_CLASS,
+        Some(_) => {
+            return Err(fail!(
+                InvalidArgument,
+                "the minimum size is {MINIMUM_SIZE_DEFAULT} or {MINIMUM_SIZE_BY_CLASS}"
+            ));
+        }
+    };
+    let change = |bucket: &mut Bucket| {
+        documents::remove(bucket, BucketLifecycleConfiguration::NAME);
+        if minimum_size != MINIMUM_SIZE_DEFAULT {
+            bucket.documents.insert(TRANSITION_MINIMUM_SIZE.to_owned(), minimum_size.to_owned());
+        }
+        documents::set(bucket, &configuration)
+    };
+    update(call, &bucket, change).await?;
+    Ok(PutBucketLifecycleConfigurationOutput {
+        transition_default_minimum_object_size: Some(minimum_size.to_owned().into()),
+    })
 }
 
 pub async fn delete_bucket_lifecycle(

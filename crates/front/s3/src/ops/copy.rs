@@ -4,7 +4,7 @@ use super::etag;
 use super::read::{is_wanted, shown_version};
 use super::source::{Source, admit};
 use super::write::{announce, commit, condition};
-use crate::attributes::{self, modified};
+use crate::attributes::{self, REDIRECT, modified};
 use crate::call::Call;
 use crate::digests::{self, with_checksum};
 use crate::encryption;
@@ -13,7 +13,7 @@ use crate::keepalive::SILENCE_MAX;
 use crate::permissions::Access;
 use cairn_objects::catalog::Bucket;
 use cairn_objects::encryption::Cipher;
-use cairn_objects::model::{Condition, Object, Usage, Versioning};
+use cairn_objects::model::{Attributes, Condition, Object, Usage, Versioning};
 use cairn_objects::{Error, Found, now_ms};
 use s3s::dto::*;
 use std::pin::pin;
@@ -77,7 +77,10 @@ pub async fn copy_object(call: &mut Call, input: CopyObjectInput) -> Result<Copy
     let (found, old_cipher) = open_source(call).await?;
     let (old, mut attributes) = (&found.object, attributes::from_request(call, &bucket, key).await?);
     if !replaces_headers {
-        attributes.headers = old.attributes.visible_headers().cloned().collect();
+        // These two are never copied, and are set whatever the directive says.
+        let is_from_request = |name: &str| name == REDIRECT || name == Attributes::STORAGE_CLASS;
+        attributes.headers.retain(|(name, _)| is_from_request(name));
+        attributes.headers.extend(old.attributes.visible_headers().filter(|(name, _)| !is_from_request(name)).cloned());
     }
     if !replaces_tags {
         attributes.tags.clone_from(&old.attributes.tags);
@@ -86,7 +89,7 @@ pub async fn copy_object(call: &mut Call, input: CopyObjectInput) -> Result<Copy
     let algorithm = input.checksum_algorithm.map(|it| digests::parse_algorithm(it.as_str())).transpose()?;
     let is_onto_itself = source_name(call)? == (input.bucket, key.clone(), None);
     let changes_body = cipher.is_some() || old_cipher.is_some() || algorithm.is_some() || input.storage_class.is_some();
-    if is_onto_itself && !replaces_headers && !changes_body {
+    if is_onto_itself && !replaces_headers && !changes_body && call.header(REDIRECT).is_none() {
         return Err(fail!(InvalidRequest, "a copy of an object onto itself must change its metadata or encryption"));
     }
     let algorithm = algorithm.or(old.checksum.as_ref().map(|it| it.algorithm));
@@ -112,6 +115,7 @@ pub async fn copy_object(call: &mut Call, input: CopyObjectInput) -> Result<Copy
     let object = commit(call, &bucket, key, stored, object, unchanged).await?;
     let result = CopyObjectResult {
         e_tag: etag(&object.etag),
+        checksum_type: digests::type_of(&object),
         last_modified: modified(object.modified_ms),
         ..Default::default()
     };

@@ -1,11 +1,12 @@
 //! Listings of objects, versions and uploads.
 
 use super::{etag, format_id, parse_id, version_id, which};
-use crate::acl;
 use crate::attributes::{modified, timestamp};
 use crate::call::Call;
 use crate::error::Result;
 use crate::history::{Entry, History};
+use crate::request::subresources;
+use crate::{acl, digests};
 use cairn_objects::catalog::Bucket;
 use cairn_objects::model::{Object, Permission, Which};
 use cairn_objects::{After, Error, Kind, Listing};
@@ -94,7 +95,9 @@ async fn contents(
             e_tag: etag(&object.etag),
             last_modified: modified(object.modified_ms),
             size: Some(object.size.cast_signed()),
-            storage_class: Some(ObjectStorageClass::from_static(ObjectStorageClass::STANDARD)),
+            storage_class: Some(object.attributes.storage_class().to_owned().into()),
+            checksum_algorithm: digests::algorithm_of(&object).map(|algorithm| vec![algorithm]),
+            checksum_type: digests::type_of(&object),
             owner: if with_owner { Some(acl::owner(call, bucket, &object.attributes.owner).await?) } else { None },
             ..Default::default()
         });
@@ -103,6 +106,7 @@ async fn contents(
 }
 
 pub async fn list_objects(call: &mut Call, input: ListObjectsInput) -> Result<ListObjectsOutput> {
+    subresources::refuse_in_read(&call.uri)?;
     let bucket = call.bucket(&input.bucket, "ListBucket", Some(Permission::Read)).await?;
     let query = Query::new(input.prefix, input.delimiter, input.max_keys, &input.encoding_type)?;
     let listed = query.run(call, &bucket, Kind::Latest, after(input.marker.as_deref(), None)).await?;
@@ -123,6 +127,7 @@ pub async fn list_objects(call: &mut Call, input: ListObjectsInput) -> Result<Li
 }
 
 pub async fn list_objects_v2(call: &mut Call, input: ListObjectsV2Input) -> Result<ListObjectsV2Output> {
+    subresources::refuse_in_read(&call.uri)?;
     let bucket = call.bucket(&input.bucket, "ListBucket", Some(Permission::Read)).await?;
     let query = Query::new(input.prefix, input.delimiter, input.max_keys, &input.encoding_type)?;
     let decode = |token: &str| {
@@ -183,7 +188,9 @@ pub async fn list_object_versions(call: &mut Call, input: ListObjectVersionsInpu
             version_id,
             e_tag: etag(&object.etag),
             size: Some(object.size.cast_signed()),
-            storage_class: Some(ObjectVersionStorageClass::from_static(ObjectVersionStorageClass::STANDARD)),
+            storage_class: Some(object.attributes.storage_class().to_owned().into()),
+            checksum_algorithm: digests::algorithm_of(&object).map(|algorithm| vec![algorithm]),
+            checksum_type: digests::type_of(&object),
             ..Default::default()
         });
     }
@@ -219,10 +226,11 @@ pub async fn list_multipart_uploads(
             key,
             upload_id: Some(format_id(upload.sequence)),
             initiated: Some(timestamp(upload.modified_ms)),
-            initiator: Some(Initiator { id: owner.id.clone(), display_name: owner.display_name.clone() }),
+            initiator: Some(super::multipart::initiator(call, &upload, &owner).await?),
             owner: Some(owner),
-            storage_class: Some(StorageClass::from_static(StorageClass::STANDARD)),
-            ..Default::default()
+            storage_class: Some(upload.attributes.storage_class().to_owned().into()),
+            checksum_algorithm: digests::algorithm_of(&upload),
+            checksum_type: digests::type_of(&upload),
         });
     }
     Ok(ListMultipartUploadsOutput {

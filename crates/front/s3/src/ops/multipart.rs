@@ -8,16 +8,14 @@ use crate::attributes::{self, modified};
 use crate::call::Call;
 use crate::digests::{self, checksum_field, with_checksum};
 use crate::error::Result;
-use crate::{acl, encryption};
+use crate::{acl, encryption, lifecycle};
 use cairn_objects::catalog::Bucket;
-use cairn_objects::model::{Algorithm, Checksum, Object, Part, Permission, Usage, Which};
+use cairn_objects::model::{Algorithm, Attributes, Checksum, Object, Part, Permission, Usage, Which};
 use cairn_objects::{Error, Found, now_ms};
 use s3s::dto::*;
 use std::sync::Arc;
 
 const PARTS_MAX: i32 = 10_000;
-/// The id of the user who created an upload that the bucket's owner owns.
-const INITIATOR: &str = ":initiator";
 /// Of every part but the last.
 const PART_SIZE_MIN: u64 = 5 << 20;
 
@@ -45,7 +43,7 @@ impl Upload {
         let attributes = &found.object.attributes;
         call.continues_upload = call.user.as_ref().is_some_and(|user| {
             attributes
-                .property(INITIATOR)
+                .property(Attributes::INITIATOR)
                 .map_or(call.creator(&bucket) == attributes.owner, |id| id == user.id.as_bytes())
         });
         call.require(&bucket, action, Some(key), call.continues_upload || call.has(&bucket, None))?;
@@ -72,6 +70,15 @@ impl Upload {
     }
 }
 
+pub async fn initiator(call: &Call, upload: &Object, owner: &Owner) -> Result<Initiator> {
+    let Some(id) = upload.attributes.property(Attributes::INITIATOR) else {
+        return Ok(Initiator { id: owner.id.clone(), display_name: owner.display_name.clone() });
+    };
+    let id = String::from_utf8_lossy(id).into_owned();
+    let display_name = call.view.user(&id).await?.map(|user| user.name.clone());
+    Ok(Initiator { id: Some(id), display_name })
+}
+
 pub async fn create_multipart_upload(
     call: &mut Call,
     input: CreateMultipartUploadInput,
@@ -82,7 +89,7 @@ pub async fn create_multipart_upload(
     let mut attributes = attributes::from_request(call, &bucket, &input.key).await?;
     encryption::create(call, &bucket, &mut attributes).await?;
     if let Some(user) = call.user.as_ref().filter(|_| call.creator(&bucket) != attributes.owner) {
-        attributes.add_property(INITIATOR, user.id.clone().into_bytes());
+        attributes.add_property(Attributes::INITIATOR, user.id.clone().into_bytes());
     }
     // The default retention starts when the upload is completed.
     attributes.retention.take_if(|_| call.header("x-amz-object-lock-mode").is_none());
@@ -98,6 +105,7 @@ pub async fn create_multipart_upload(
     admit(call, &bucket, Usage { objects: 1, bytes: 0 }).await?;
     let id =
         call.objects.create_upload(&bucket, &input.key, Object { attributes, checksum, ..Object::default() }).await?;
+    lifecycle::announce_abort(&mut call.reply, &bucket, &input.key, now_ms());
     Ok(CreateMultipartUploadOutput {
         bucket: Some(input.bucket),
         key: Some(input.key),
@@ -154,19 +162,23 @@ pub async fn list_parts(call: &mut Call, input: ListPartsInput) -> Result<ListPa
     };
     let mut rest = upload.found.parts.iter().filter(|part| part.number.cast_signed() > marker);
     let parts: Vec<_> = rest.by_ref().take(limit).map(describe).collect();
+    let object = &upload.found.object;
+    lifecycle::announce_abort(&mut call.reply, &upload.bucket, &upload.key, object.modified_ms);
+    let initiator = initiator(call, object, &owner).await?;
     Ok(ListPartsOutput {
         bucket: Some(input.bucket),
         key: Some(input.key),
         upload_id: Some(input.upload_id),
         checksum_algorithm: upload.algorithm().map(|it| ChecksumAlgorithm::from_static(digests::name(it))),
-        initiator: Some(Initiator { id: owner.id.clone(), display_name: owner.display_name.clone() }),
+        checksum_type: digests::type_of(object),
+        initiator: Some(initiator),
         owner: Some(owner),
         is_truncated: Some(rest.next().is_some()),
         max_parts: Some(limit as i32),
         part_number_marker: Some(marker),
         next_part_number_marker: parts.last().and_then(|part| part.part_number),
         parts: Some(parts),
-        storage_class: Some(StorageClass::from_static(StorageClass::STANDARD)),
+        storage_class: Some(object.attributes.storage_class().to_owned().into()),
         ..Default::default()
     })
 }
@@ -195,7 +207,9 @@ fn chosen_parts(stored: &[Part], listed: &mut [CompletedPart]) -> Result<Vec<Par
 }
 
 /// Verifies the checksums that a request gives for the whole object, whether or not its upload announced them.
-fn verify_whole(call: &Call, parts: &[Part]) -> Result {
+/// Returns one of them.
+fn verify_whole(call: &Call, parts: &[Part]) -> Result<Option<Checksum>> {
+    let mut verified = None;
     for algorithm in digests::algorithms() {
         let name = digests::header_name(algorithm);
         let Some(sent) = call.header(name).filter(|it| !it.is_empty()) else { continue };
@@ -204,12 +218,13 @@ fn verify_whole(call: &Call, parts: &[Part]) -> Result {
         }
         let of_type =
             |is_composite| digests::of_parts(parts, Some(&Checksum { algorithm, is_composite, digest: vec![] })).1;
-        let is_sent = |sum: Checksum| [0, parts.len() as u32].iter().any(|count| sent == digests::text(&sum, *count));
-        if ![true, false].into_iter().filter_map(of_type).any(is_sent) {
+        let is_sent = |sum: &Checksum| [0, parts.len() as u32].iter().any(|count| sent == digests::text(sum, *count));
+        verified = [true, false].into_iter().filter_map(of_type).find(is_sent);
+        if verified.is_none() {
             return Err(fail!(BadDigest, "the parts do not match {name}"));
         }
     }
-    Ok(())
+    Ok(verified)
 }
 
 async fn complete(call: &mut Call, upload: Upload, input: &mut CompleteMultipartUploadInput) -> Result<Object> {
@@ -220,7 +235,13 @@ async fn complete(call: &mut Call, upload: Upload, input: &mut CompleteMultipart
         return Err(fail!(InvalidRequest, "the parts do not add up to x-amz-mp-object-size"));
     }
     let (etag, checksum) = digests::of_parts(&parts, upload.found.object.checksum.as_ref());
-    verify_whole(call, &parts)?;
+    if let (Some(sent), Some(created)) = (&input.checksum_type, digests::type_of(&upload.found.object))
+        && !sent.as_str().eq_ignore_ascii_case(created.as_str())
+    {
+        return Err(fail!(BadDigest, "the upload was created with the checksum type {}", created.as_str()));
+    }
+    let verified = verify_whole(call, &parts)?;
+    let checksum = checksum.or(verified);
     let (id, derived) =
         (upload.found.object.sequence, (etag, checksum, attributes::default_retention(&upload.bucket)?));
     Ok(call.objects.complete(&upload.bucket, &upload.key, id, &parts, derived, condition(call)).await?)
@@ -264,6 +285,10 @@ pub async fn abort_multipart_upload(
 ) -> Result<AbortMultipartUploadOutput> {
     let upload =
         Upload::open(call, (&input.bucket, &input.key, &input.upload_id), "AbortMultipartUpload", false).await?;
+    let initiated_seconds = upload.found.object.modified_ms / 1000;
+    if input.if_match_initiated_time.is_some_and(|time| attributes::millis(&time) / 1000 != initiated_seconds) {
+        return Err(Error::PreconditionFailed.into());
+    }
     call.objects.abort(&upload.bucket, &upload.key, upload.found.object.sequence).await?;
     Ok(Default::default())
 }

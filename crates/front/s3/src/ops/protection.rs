@@ -1,11 +1,13 @@
 //! The settings that protect a bucket: object ownership, the public access block and default encryption.
 
 use super::buckets::{document, remove_document, update};
+use crate::blocked_encryption::BlockedEncryption;
 use crate::call::Call;
 use crate::controls::{self, Ownership};
 use crate::documents::{self, Document};
 use crate::encryption;
 use crate::error::{Failure, Result};
+use cairn_objects::catalog::Bucket;
 use hyper::StatusCode;
 use s3s::dto::*;
 
@@ -74,7 +76,11 @@ pub async fn get_bucket_encryption(
     call: &mut Call,
     input: GetBucketEncryptionInput,
 ) -> Result<GetBucketEncryptionOutput> {
-    let found = document(call, &input.bucket, "GetEncryptionConfiguration").await?;
+    let bucket = call.bucket(&input.bucket, "GetEncryptionConfiguration", None).await?;
+    let found = documents::get(&bucket)?;
+    if let Some(blocked) = BlockedEncryption::of(&bucket) {
+        call.reply_extensions.insert(blocked);
+    }
     let found = found.ok_or_else(|| not_set("ServerSideEncryptionConfigurationNotFoundError"))?;
     Ok(GetBucketEncryptionOutput { server_side_encryption_configuration: Some(found) })
 }
@@ -85,9 +91,24 @@ pub async fn put_bucket_encryption(
 ) -> Result<PutBucketEncryptionOutput> {
     let bucket = call.bucket(&input.bucket, "PutEncryptionConfiguration", None).await?;
     call.require_finalized("server-side encryption").await?;
-    let configuration = input.server_side_encryption_configuration;
+    let mut configuration = input.server_side_encryption_configuration;
+    let blocked = BlockedEncryption::requested(call).await?;
+    let lacks_default =
+        matches!(&configuration.rules[..], [rule] if rule.apply_server_side_encryption_by_default.is_none());
+    // Amazon encrypts every object, so there such a rule means AES256.
+    if blocked.is_some() && lacks_default {
+        let sse_algorithm = ServerSideEncryption::from_static(ServerSideEncryption::AES256);
+        let default = ServerSideEncryptionByDefault { sse_algorithm, kms_master_key_id: None };
+        configuration.rules[0].apply_server_side_encryption_by_default = Some(default);
+    }
     encryption::default_source(call.objects.catalog(), &bucket, &configuration).await?;
-    update(call, &bucket, |it| documents::set(it, &configuration)).await.map(|()| Default::default())
+    let change = |bucket: &mut Bucket| {
+        if let Some(blocked) = blocked {
+            blocked.set(bucket);
+        }
+        documents::set(bucket, &configuration)
+    };
+    update(call, &bucket, change).await.map(|()| Default::default())
 }
 
 pub async fn delete_bucket_encryption(

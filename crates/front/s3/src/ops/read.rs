@@ -6,7 +6,7 @@ use crate::call::{Call, parameter};
 use crate::digests::{self, with_checksum};
 use crate::error::Result;
 use crate::permissions::Access;
-use crate::request::syntax;
+use crate::request::{subresources, syntax};
 use crate::{encryption, keepalive, lifecycle};
 use cairn_objects::catalog::Bucket;
 use cairn_objects::encryption::Cipher;
@@ -103,6 +103,7 @@ async fn open(
     (name, key, version): (&str, &str, Option<&str>),
     part: Option<i32>,
 ) -> Result<(Found, std::ops::Range<u64>, Option<Cipher>)> {
+    subresources::refuse_in_read(&call.uri)?;
     let bucket = call.addressed_bucket(name).await?;
     let found = call.object(&bucket, key, version, Access::READ).await?;
     let object = &found.object;
@@ -110,6 +111,12 @@ async fn open(
     call.set("last-modified", format_time(object.modified_ms, TimestampFormat::HttpDate));
     shown_version(&bucket, object).into_iter().for_each(|id| call.set("x-amz-version-id", id));
     if !is_wanted(call, "", object)? {
+        // RFC 9110, section 15.4.5: a cache renews its copy with these.
+        for name in ["cache-control", "expires"] {
+            if let Some(value) = object.attributes.property(name) {
+                call.set(name, value);
+            }
+        }
         return Err(fail!(NotModified, "Not Modified"));
     }
     let is_stale = call.header("if-range").is_some_and(|wanted| {
@@ -186,7 +193,7 @@ pub async fn get_object_attributes(
         last_modified: modified(object.modified_ms),
         object_parts: (object.parts > 0 && wants("ObjectParts")).then_some(object_parts),
         object_size: wants("ObjectSize").then_some(object.size.cast_signed()),
-        storage_class: wants("StorageClass").then(|| StorageClass::from_static(StorageClass::STANDARD)),
+        storage_class: wants("StorageClass").then(|| object.attributes.storage_class().to_owned().into()),
         version_id: shown_version(&bucket, &object),
         ..Default::default()
     })

@@ -3,7 +3,9 @@
 pub(crate) mod body;
 pub mod chunks;
 pub(crate) mod document;
+pub(crate) mod elements;
 pub mod form;
 pub(crate) mod form_policy;
 pub(crate) mod shares;
+pub(crate) mod subresources;
 pub mod syntax;
