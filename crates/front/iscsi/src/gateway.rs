@@ -1,11 +1,12 @@
 //! A gateway process: follows the configuration, opens the volumes, and reports its sessions.
 
 use crate::config::Configuration;
-use crate::config::records::{Account, GATEWAYS, GatewayStatus, Offline, REVISION_KEY, Secret, Target};
+use crate::config::records::{Account, GatewayStatus, Offline, REVISION_KEY, Secret, Target};
+use crate::report;
 use crate::server::{Limits, LunSpec, PortSpec, Rules, Server, TargetSpec};
 use cairn_client::ClientConfig;
 use cairn_iscsi_proto::Credentials;
-use cairn_service::{Backoff, Batch, Duty, Error, Handle, Local, Store, Subscription, VolumeThreads};
+use cairn_service::{Backoff, Duty, Error, Handle, Local, Store, Subscription, VolumeThreads};
 use cairn_target::{Gateway, GatewayOptions, Unit};
 use cairn_types::VolumeId;
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,9 +24,6 @@ const OPEN_WAIT: Duration = Duration::from_secs(4);
 const REACH_WAIT: Duration = Duration::from_secs(2);
 /// Between attempts to open a volume or to read the configuration.
 const RETRY_PAUSE: Duration = Duration::from_secs(2);
-/// Reports are at least this far apart. The stored one is checked this often, because it ends with the session.
-const REPORT_PAUSE: Duration = Duration::from_millis(100);
-const REPORT_CHECK: Duration = Duration::from_secs(10);
 /// Commands in progress get this long to end when the gateway stops.
 const STOP_GRACE: Duration = Duration::from_secs(2);
 
@@ -61,7 +59,7 @@ pub async fn serve(
         offered: BTreeSet::new(),
         status,
     };
-    let (store, key) = (handle.store(), format!("{GATEWAYS}{}", gateway.port()));
+    let store = handle.store();
     let run = async {
         let changes = handle.subscribe_keys(&[REVISION_KEY]).await?;
         follower.apply(Configuration::load(&store).await?).await;
@@ -75,35 +73,12 @@ pub async fn serve(
     let outcome = tokio::select! {
         () = stop => Ok(()),
         outcome = run => outcome,
-        () = report(&store, &key, &server, applied) => Ok(()),
+        () = report::run(&store, gateway.port(), &server, applied) => Ok(()),
     };
     // The volumes stay open until the gateway has flushed them and handed them on.
     let _ = timeout(STOP_GRACE, server.shutdown()).await;
     gateway.stop().await;
     outcome
-}
-
-/// Keeps the gateway's status record current.
-async fn report(store: &Store, key: &str, server: &Server, mut applied: watch::Receiver<GatewayStatus>) {
-    let duty = Duty::new("iscsi-sessions", "could not store the sessions", Backoff::fixed(RETRY_PAUSE));
-    let mut stored = None;
-    loop {
-        let status = GatewayStatus { sessions: server.sessions(), ..applied.borrow_and_update().clone() };
-        if stored.as_ref() != Some(&status) {
-            if let Err(error) = duty.step(store.commit(Batch::new().put_ephemeral(key, &status))).await {
-                sleep(duty.note_failure("", &error)).await;
-                continue;
-            }
-            stored = Some(status);
-        }
-        duty.note_success("");
-        sleep(REPORT_PAUSE).await;
-        tokio::select! {
-            () = server.sessions_changed() => {}
-            Ok(()) = applied.changed() => {}
-            () = sleep(REPORT_CHECK) => stored = store.get(key).await.ok().flatten().map(|it| it.value),
-        }
-    }
 }
 
 /// A volume's id, and whether it is opened read-only.
@@ -163,6 +138,10 @@ impl Follower {
                 changed = changes.key_changed(REVISION_KEY) => is_stale = changed.map(|()| true)?,
                 Some(Ok(opened)) = self.opening.join_next() => {
                     self.take(opened);
+                    // Each offer goes through all targets and sessions.
+                    while let Some(Ok(opened)) = self.opening.try_join_next() {
+                        self.take(opened);
+                    }
                     self.offer(true);
                 }
                 () = sleep(RETRY_PAUSE), if is_stale || has_failed => self.open_missing(),

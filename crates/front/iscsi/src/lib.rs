@@ -12,6 +12,7 @@
 
 pub mod config;
 mod gateway;
+mod report;
 pub mod server;
 
 pub use gateway::serve;

@@ -42,6 +42,9 @@ pub(crate) fn connect(connection: &Rc<Connection>, Request { ticket, command, da
 
 /// True while an ended queue of the same host has operations in progress, which could overtake the new queue's.
 fn has_old_operations(connection: &Connection, connect: &Connect) -> bool {
+    if connection.server.draining_operations.get() == 0 {
+        return false;
+    }
     let is_same = |it: &Controller| it.host_nqn == connect.host_nqn && it.subsystem.nqn == connect.subsystem_nqn;
     let connections = connection.server.connections.borrow();
     connections.values().any(|old| old.is_draining() && old.queue().is_some_and(|queue| is_same(&queue.controller)))

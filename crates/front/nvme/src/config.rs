@@ -244,13 +244,18 @@ pub async fn get(handle: &Handle, name: &str) -> Result<Subsystem, Error> {
     describe(handle, find(handle, name).await?.value).await
 }
 
-/// All gateways that ever ran, by port id.
+/// The gateways that run or are expected back, by port id.
 pub async fn gateways(handle: &Handle) -> Result<Vec<Gateway>, Error> {
     let gateway = |port: cairn_target::Port| {
         let addresses = port.portals.iter().map(ToString::to_string).collect();
         Gateway { port: port.id, host: port.host, addresses, up: port.is_up }
     };
-    Ok(cairn_target::ports(&handle.store(), "nvme").await?.into_iter().map(gateway).collect())
+    Ok(cairn_target::ports_in_service(&handle.store(), "nvme").await?.into_iter().map(gateway).collect())
+}
+
+/// Removes a stopped gateway and its portals from all listings, until it starts again.
+pub async fn delete_gateway(handle: &Handle, port: u16) -> Result<(), Error> {
+    cairn_target::retire_port(&handle.store(), "nvme", port).await
 }
 
 /// The names of the running subsystems, if no gateway runs.
@@ -341,8 +346,8 @@ pub async fn add_namespace(handle: &Handle, name: &str, new: &NewNamespace) -> R
     let info = volume(handle, new.volume.clone()).await?;
     cairn_records::volumes::check_not_internal(&info.name, "exported")?;
     // A host refuses one namespace identity in two subsystems.
-    for other in list(handle).await? {
-        if let Some(old) = other.namespaces.iter().find(|it| it.volume_id == info.volume.0) {
+    for Stored { value: other, .. } in handle.store().list::<SubsystemRecord>(PREFIX).await? {
+        if let Some(old) = other.namespaces.iter().find(|it| it.volume == info.volume.0) {
             let text = format!("volume `{}` is namespace {} of `{}` already", info.name, old.id, other.name);
             return Err(MdsError::Refused(text).into());
         }

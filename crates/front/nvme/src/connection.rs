@@ -125,9 +125,6 @@ impl Connection {
     pub fn join(self: &Rc<Self>, controller: Rc<Controller>, connect: &Connect) {
         let state = &mut *self.state.borrow_mut();
         state.session.connected(connect.queue_id, connect.entries);
-        if connect.queue_id != 0 {
-            state.input.enlarge();
-        }
         controller.queues.borrow_mut().insert(connect.queue_id, Rc::downgrade(self));
         assert!(self.queue.set(Queue { id: connect.queue_id, controller }).is_ok(), "a connection joins once");
         self.waker.borrow().wake_by_ref();
@@ -139,6 +136,7 @@ impl Connection {
             return;
         }
         self.abort.abort();
+        self.server.draining_operations.update(|count| count + self.operations.get());
         match (self.queue(), ending) {
             // A host closes its I/O queues first, and then shuts the controller down through the admin queue.
             (Some(Queue { id: 1.., .. }), Ending::Closed | Ending::Reset) => {}
@@ -161,12 +159,14 @@ impl Connection {
     pub fn begin_operation(&self, controller: &Controller) {
         self.operations.set(self.operations.get() + 1);
         controller.operations.set(controller.operations.get() + 1);
+        self.server.draining_operations.update(|count| count + usize::from(self.has_ended()));
     }
 
     pub fn complete_operation(&self, ticket: Ticket, reply: &Reply) {
         let controller = &self.queue().expect("operations come from queues").controller;
         self.operations.set(self.operations.get() - 1);
         controller.operations.set(controller.operations.get() - 1);
+        self.server.draining_operations.update(|count| count - usize::from(self.has_ended()));
         self.complete(ticket, reply);
         if self.has_ended() {
             self.server.progress.notify_waiters();
@@ -244,6 +244,9 @@ impl Connection {
     /// One turn of the task: read, submit and send until the socket has no more to give or take.
     fn turn(self: &Rc<Self>, cx: &mut Context<'_>) {
         self.in_turn.set(true);
+        if self.queue().is_some_and(|queue| queue.id != 0) {
+            self.state.borrow_mut().input.enlarge(&self.server.spare_buffer);
+        }
         let is_idle = (0..ROUNDS_MAX).any(|_| match self.round(cx) {
             Ok(progressed) => !progressed,
             Err(ending) => {
@@ -251,6 +254,7 @@ impl Connection {
                 true
             }
         });
+        self.state.borrow_mut().input.shrink(&self.server.spare_buffer);
         self.in_turn.set(false);
         if !is_idle {
             cx.waker().wake_by_ref();

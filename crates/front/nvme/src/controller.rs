@@ -1,9 +1,9 @@
 //! A controller: the association of one host with one subsystem, over an admin queue and its I/O queues.
 
 use crate::connection::{Connection, Ending};
-use crate::reservations;
 use crate::server::Shared;
 use crate::subsystem::Subsystem;
+use crate::{capacity, reservations};
 use cairn_env::block::BlockOp;
 use cairn_nvme_proto::{self as proto, Connect, ControllerInfo, DiscoveryEntry, Event, Inventory, NamespaceInfo};
 use cairn_nvme_proto::{Outcome, Reply, Request, Ticket};
@@ -36,6 +36,9 @@ impl Controller {
     pub fn new(server: Rc<Shared>, subsystem: Rc<Subsystem>, id: u16, connect: &Connect) -> Rc<Self> {
         let (nqn, serial, host_id) = (subsystem.nqn.clone(), subsystem.serial.clone(), connect.host_id);
         let state = proto::Controller::new(ControllerInfo { id, nqn, serial, host_id }, connect.keep_alive_ms);
+        let state = state
+            .with_io_queues_max(capacity::io_queues_max(server.config.connections_max, server.controller_count.get()));
+        server.controller_count.update(|count| count + 1);
         let controller = Rc::new(Self {
             id,
             subsystem,
@@ -85,6 +88,7 @@ impl Controller {
         if self.has_ended.replace(true) {
             return;
         }
+        self.server.controller_count.update(|count| count - 1);
         self.subsystem.controllers.borrow_mut().remove(&self.id);
         let (id, host, nqn) = (self.id, &self.host_nqn, &self.subsystem.nqn);
         match ending {

@@ -11,6 +11,7 @@
 //! - An I/O queue belongs to the host and the subsystem of its controller.
 
 mod admission;
+mod capacity;
 pub mod config;
 mod connection;
 mod controller;

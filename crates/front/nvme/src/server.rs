@@ -1,6 +1,7 @@
 //! Listeners, the table of subsystems, and the life of a server.
 
 use crate::connection::{Connection, Ending};
+use crate::input::SpareBuffer;
 use crate::subsystem::{Access, NamespaceSettings, Subsystem};
 use cairn_nvme_proto::{DISCOVERY_NQN, Event, MemoryPool};
 use cairn_target::Unit;
@@ -35,7 +36,12 @@ pub struct ServerConfig {
 
 impl Default for ServerConfig {
     fn default() -> Self {
-        Self { port: 1, connections_max: 2048, connect_timeout: Duration::from_secs(30), memory_size: 256 << 20 }
+        Self {
+            port: 1,
+            connections_max: crate::capacity::connections_max(),
+            connect_timeout: Duration::from_secs(30),
+            memory_size: 256 << 20,
+        }
     }
 }
 
@@ -53,6 +59,10 @@ pub(crate) struct Shared {
     pub portals: RefCell<Vec<(u16, SocketAddr)>>,
     /// By age. A connection stays here until its operations have completed.
     pub connections: RefCell<BTreeMap<u64, Rc<Connection>>>,
+    pub controller_count: Cell<usize>,
+    /// Operations in progress whose connection has ended.
+    pub draining_operations: Cell<usize>,
+    pub spare_buffer: SpareBuffer,
     connection_next: Cell<u64>,
     is_stopping: Cell<bool>,
     /// Signals that a connection ended or is gone, or that an aborted operation completed.
@@ -93,6 +103,9 @@ impl Server {
             discovery_generation: Cell::new(0),
             portals: RefCell::default(),
             connections: RefCell::default(),
+            controller_count: Cell::new(0),
+            draining_operations: Cell::new(0),
+            spare_buffer: SpareBuffer::default(),
             connection_next: Cell::new(0),
             is_stopping: Cell::new(false),
             progress: Notify::new(),

@@ -71,6 +71,7 @@ pub struct Controller {
     is_quiescing: bool,
     keep_alive_ms: u32,
     io_queues: u16,
+    io_queues_max: u16,
     write_cache: bool,
     inert_features: BTreeMap<u8, u32>,
     event_requests: u8,
@@ -87,11 +88,19 @@ impl Controller {
             is_quiescing: false,
             keep_alive_ms,
             io_queues: IO_QUEUES_MAX,
+            io_queues_max: IO_QUEUES_MAX,
             write_cache: true,
             inert_features: BTreeMap::new(),
             event_requests: 0,
             events: Events::default(),
         }
+    }
+
+    /// Grants its host at most `count` I/O queues, and at least one.
+    #[must_use]
+    pub fn with_io_queues_max(self, count: u16) -> Self {
+        let count = count.clamp(1, IO_QUEUES_MAX);
+        Self { io_queues: count, io_queues_max: count, ..self }
     }
 
     /// How long the host may go without an admin command.
@@ -258,7 +267,7 @@ impl Controller {
                 if submission.max(completion) == u16::MAX {
                     return Err(Status::INVALID_FIELD);
                 }
-                self.io_queues = IO_QUEUES_MAX.min(submission.min(completion) + 1);
+                self.io_queues = self.io_queues_max.min(submission.min(completion) + 1);
                 return Ok(self.queue_counts());
             }
             feature::EVENTS => self.events.enabled = value,

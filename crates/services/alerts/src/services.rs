@@ -9,6 +9,7 @@ pub use port_start::PortStart;
 
 use crate::records::{Presence, by_name};
 use cairn_admin::nodes::records::{self as hosts, KnownHost, Renames};
+pub(crate) use cairn_records::ports::Forgotten;
 use cairn_records::ports::PortRecord;
 use cairn_service::{Backoff, Batch, Changes, Duty, Error, Record, Store};
 use serde::{Deserialize, Serialize};
@@ -18,7 +19,6 @@ use successor::{Known, Successor};
 
 const KNOWN: &str = "alerts/services/known/";
 const UP: &str = "alerts/services/up/";
-const FORGOTTEN: &str = "alerts/services/forgotten/";
 const PORT_PROTOCOLS: [&str; 2] = ["iscsi", "nvme"];
 /// How often a service checks that its record is there and current.
 const PERIOD: Duration = Duration::from_secs(5);
@@ -48,15 +48,6 @@ pub struct Service {
     pub is_up: bool,
 }
 
-/// The revision that the record of a port had when an operator forgot it. A gateway that starts writes a new one.
-#[derive(Serialize, Deserialize)]
-pub(crate) struct Forgotten {
-    revision: u64,
-    /// The gateway has left this address. The port stays forgotten while it has it, also if its host is renamed.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    address: Option<SocketAddr>,
-}
-
 /// A service as it is stored.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Registration {
@@ -77,7 +68,6 @@ struct KnownPort {
 
 impl Record for Service {}
 impl Record for Registration {}
-impl Record for Forgotten {}
 
 impl Service {
     /// Its name in alerts. An address of the network identifies it on whichever host it is.
@@ -150,15 +140,15 @@ async fn ports(store: &Store) -> Result<Vec<Known>, Error> {
 }
 
 async fn ports_of(store: &Store, kind: &str) -> Result<Vec<KnownPort>, Error> {
-    let marks = store.list::<Forgotten>(&format!("{FORGOTTEN}{kind}/")).await?;
+    let marks = store.list::<Forgotten>(&Forgotten::prefix(kind)).await?;
     let records = store.list::<PortRecord>(&cairn_records::ports::known_prefix(kind)).await?;
     let describe = |port: cairn_target::Port| {
-        let (key, address) = (format!("{FORGOTTEN}{kind}/{}", port.id), *port.portals.first()?);
+        let (key, address) = (Forgotten::key(kind, port.id), *port.portals.first()?);
         let (record, mark) = (records.iter().find(|it| it.value.id == port.id), marks.iter().find(|it| it.key == key));
         let (revision, host_id) = (record.map_or(0, |it| it.revision), record.map(|it| it.value.host_id.clone()));
         let service = Service { kind: kind.to_owned(), host: port.host, address, certificate: None, is_up: port.is_up };
         Some(KnownPort {
-            is_marked: mark.is_some_and(|it| it.value.revision == revision || it.value.address == Some(address)),
+            is_marked: mark.is_some_and(|it| it.value.applies_to(revision, address)),
             mark_revision: mark.map_or(0, |it| it.revision),
             known: Known { key, revision, host_id, service },
         })

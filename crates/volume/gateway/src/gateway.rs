@@ -4,7 +4,7 @@ use crate::holder::{HOLDERS, holder_key};
 use crate::links::Links;
 use crate::message::ForwardRequest;
 use crate::path::{Path, PathUnit};
-use crate::ports::{OwnPort, prefix};
+use crate::ports::{OwnPort, PortIdentity, prefix};
 use crate::remote::{RemoteUnit, Reports, Served};
 use crate::{Port, Unit};
 use cairn_access::{Guard, Site};
@@ -56,8 +56,7 @@ pub(crate) struct Shared {
     pub id: u64,
     pub wait_max: Duration,
     pub guard: RefCell<Option<Guard>>,
-    /// Zero for NBD, which has no ports.
-    port: u16,
+    port: PortIdentity,
     /// Only the thread of the initiators keeps the port registered.
     own_port: Option<OwnPort>,
     ports: RefCell<Vec<Port>>,
@@ -77,7 +76,7 @@ fn may_have_been_left(pause: Duration, is_lease_fresh: impl FnOnce() -> bool) ->
 
 impl Shared {
     pub fn port(&self) -> u16 {
-        self.port
+        self.port.id
     }
 
     pub fn is_stopping(&self) -> bool {
@@ -91,7 +90,14 @@ impl Shared {
 
     /// True when initiators can turn to another gateway. An NBD client has one path and does not retry.
     pub fn has_other_paths(&self) -> bool {
-        self.port != 0 && self.is_multipath()
+        self.port() != 0 && self.is_multipath()
+    }
+
+    /// True when initiators should be sent to another path if this one is cut off. Those of a portal of HA may have no
+    /// other, and need only wait: without the metadata servers its node is fenced, and the address moves.
+    pub fn may_turn_initiators_away(&self) -> bool {
+        let is_about_to_move = self.port.is_floating && !self.site.local.client.is_served();
+        self.has_other_paths() && !is_about_to_move
     }
 
     /// Whether this cluster has the primary; none for a volume without a mirror.
@@ -172,11 +178,11 @@ impl Shared {
     }
 
     async fn read_ports(&self) -> Result<(), Error> {
-        if self.port == 0 {
+        if self.port() == 0 {
             return Ok(());
         }
         let ports = crate::ports(&self.store, self.protocol).await?;
-        let is_listed = ports.iter().any(|port| port.id == self.port && port.is_up);
+        let is_listed = ports.iter().any(|port| port.id == self.port() && port.is_up);
         self.ports.replace(ports);
         match &self.own_port {
             Some(own) if !is_listed => own.renew(&self.store).await,
@@ -260,7 +266,7 @@ impl Gateway {
             for handle in threads.handles() {
                 let link_ip = self.shared.links.addr.ip();
                 let options = GatewayOptions { protocol: self.shared.protocol, portals: Vec::new(), link_ip };
-                let port = Some(self.port());
+                let port = Some(self.shared.port);
                 let config = config.clone();
                 let start = async move |local: Local| {
                     Self::start_on_port(&local, &config, options, port).await.map(Remote::new)
@@ -277,7 +283,7 @@ impl Gateway {
         local: &'a Local,
         config: &'a ClientConfig,
         options: GatewayOptions,
-        port: Option<u16>,
+        port: Option<PortIdentity>,
     ) -> LocalBoxFuture<'a, Result<Self, Error>> {
         Box::pin(async move {
             let GatewayOptions { protocol, portals, link_ip } = options;
@@ -294,7 +300,7 @@ impl Gateway {
                 own_port = Some(OwnPort::register(&store, config, protocol, portals).await?);
             }
             let shared = Rc::new(Shared {
-                port: own_port.as_ref().map(OwnPort::id).or(port).unwrap_or(0),
+                port: own_port.as_ref().map(OwnPort::identity).or(port).unwrap_or_default(),
                 own_port,
                 wait_max: if is_nbd { NBD_WAIT_MAX } else { WAIT_MAX },
                 cluster,

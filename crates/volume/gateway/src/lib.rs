@@ -26,5 +26,5 @@ pub use forward_ports::ForwardPorts;
 pub use gateway::{Gateway, GatewayOptions};
 pub use links::{Links, node_of};
 pub use local::LocalUnit;
-pub use ports::{Port, ports};
+pub use ports::{Port, ports, ports_in_service, retire_port, share_portal};
 pub use unit::{Abort, Notice, Unit, UnitDone, Watcher};

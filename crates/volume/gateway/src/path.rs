@@ -204,7 +204,7 @@ impl Path {
         let client = &self.gateway.site.local.client;
         let before = self.prober.reach.get();
         let is_served = client.is_served() && !client.is_isolated();
-        if let Some(read) = self.prober.tick(now, is_served, self.gateway.has_other_paths()) {
+        if let Some(read) = self.prober.tick(now, is_served, self.gateway.may_turn_initiators_away()) {
             self.probe(read);
         }
         if self.prober.reach.get() != before {

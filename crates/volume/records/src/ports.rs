@@ -31,3 +31,30 @@ pub fn key(protocol: &str, state: &str, id: u16) -> String {
 pub fn known_prefix(protocol: &str) -> String {
     format!("{}known/", prefix(protocol))
 }
+
+/// Marks a port as retired until its gateway starts again. Format: `docs/formats/alerts.md`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Forgotten {
+    /// The revision that the record of the port had. A gateway that starts writes a new one.
+    pub revision: u64,
+    /// The gateway has left this address. The port stays forgotten while it has it, also if its host is renamed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub address: Option<SocketAddr>,
+}
+
+impl Record for Forgotten {}
+
+impl Forgotten {
+    pub fn prefix(protocol: &str) -> String {
+        format!("alerts/services/forgotten/{protocol}/")
+    }
+
+    pub fn key(protocol: &str, id: u16) -> String {
+        format!("{}{id}", Self::prefix(protocol))
+    }
+
+    /// Whether it still applies to a port with this revision and this first portal.
+    pub fn applies_to(&self, revision: u64, address: SocketAddr) -> bool {
+        self.revision == revision || self.address == Some(address)
+    }
+}

@@ -7,6 +7,7 @@ import { Action } from "../../ui/dialogs";
 import { Facts, None, Status } from "../../ui/display";
 import { Empty, Loaded, Page, Panel, PendingPage, dataOf } from "../../ui/layout";
 import { type Columns, Table } from "../../ui/Table";
+import { Gateways } from "./Gateways";
 import { Accounts } from "./IscsiAccounts";
 import {
   AddLun,
@@ -72,6 +73,7 @@ export function Iscsi() {
         </Loaded>
       </Panel>
       <Accounts />
+      <Gateways protocol="iscsi" />
     </Page>
   );
 }

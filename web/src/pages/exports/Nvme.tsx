@@ -7,6 +7,7 @@ import { Action } from "../../ui/dialogs";
 import { Facts, None, Status } from "../../ui/display";
 import { Empty, Loaded, Page, Panel, PendingPage, dataOf } from "../../ui/layout";
 import { type Columns, Table } from "../../ui/Table";
+import { Gateways, useGatewaysOf } from "./Gateways";
 import {
   AddNamespace,
   DeleteSubsystem,
@@ -16,17 +17,12 @@ import {
   type Subsystem,
   subsystemUrl,
 } from "./nvmeDialogs";
-import { ExportTabs, POLLED, VolumeLink } from "./shared";
+import { ExportTabs, VolumeLink } from "./shared";
 
 const PARENT: [string, string] = ["NVMe/TCP exports", "/exports/nvme"];
 
 export function useGateways() {
-  return useLive(
-    ["nvme", "gateways"],
-    ["exports", "clients"],
-    () => everything((page) => api.GET("/nvme/gateways", page)),
-    POLLED,
-  );
+  return useGatewaysOf("nvme");
 }
 
 export function Running({ running }: Subsystem) {
@@ -51,13 +47,6 @@ const COLUMNS: Columns<Subsystem> = [
   { title: "Namespaces", width: 110, kind: "number", cell: ({ namespaces }) => namespaces.length },
 ];
 
-const GATEWAY_COLUMNS: Columns<Schemas["NvmeGateway"]> = [
-  { title: "Host", width: 200, cell: ({ host }) => host },
-  { title: "State", width: 120, cell: ({ up }) => <Status tone={up ? "ok" : "bad"}>{up ? "Up" : "Down"}</Status> },
-  { title: "Addresses", cell: ({ addresses }) => addresses.join(", ") },
-  { title: "Port id", width: 110, kind: "number", cell: ({ port }) => port },
-];
-
 export function Nvme() {
   const subsystems = useLive(["nvme", "subsystems"], ["exports"], () =>
     everything((page) => api.GET("/nvme/subsystems", page)),
@@ -68,11 +57,6 @@ export function Nvme() {
     </Action>
   );
   const empty = <Empty title="No subsystems">A subsystem offers volumes to NVMe/TCP hosts.</Empty>;
-  const noGateways = (
-    <Empty title="No gateways">
-      Run <code>cairn nvme serve</code> on one host, or on several for multipath.
-    </Empty>
-  );
   return (
     <Page title="Exports" actions={create}>
       <ExportTabs />
@@ -83,19 +67,7 @@ export function Nvme() {
           )}
         </Loaded>
       </Panel>
-      <Panel title="Gateways">
-        <Loaded query={useGateways()}>
-          {(rows) => (
-            <Table
-              label="Gateways"
-              columns={GATEWAY_COLUMNS}
-              rows={rows}
-              rowKey={({ port }) => port}
-              empty={noGateways}
-            />
-          )}
-        </Loaded>
-      </Panel>
+      <Gateways protocol="nvme" />
     </Page>
   );
 }

@@ -50,6 +50,7 @@ pub const ALIASES: &[(&str, &str)] = &[
     ("nfs export delete", "nfs export remove"),
     ("node auth", "auth-node"),
     ("node delete", "node remove"),
+    ("nvme gateway list", "nvme gateways"),
     ("nvme host create", "nvme host-add"),
     ("nvme host delete", "nvme host-remove"),
     ("nvme namespace create", "nvme ns-add"),

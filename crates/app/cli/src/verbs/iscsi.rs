@@ -1,6 +1,7 @@
 //! `cairn iscsi`: targets and their LUNs.
 
 mod account;
+mod gateway;
 mod serve;
 mod show;
 
@@ -109,6 +110,9 @@ pub enum Iscsi {
     /// Manages CHAP accounts.
     #[command(subcommand)]
     Account(account::AccountCommand),
+    /// Lists the gateways, and removes retired ones.
+    #[command(subcommand)]
+    Gateway(gateway::GatewayCommand),
 }
 
 /// The subcommands of `cairn iscsi lun`.
@@ -211,6 +215,7 @@ pub fn run(context: &Context, command: &Iscsi) -> Result<Report> {
     match command {
         Iscsi::Serve { listen, threads } => serve::run(context, listen, *threads).map(Report::from),
         Iscsi::Account(command) => account::run(context, command),
+        Iscsi::Gateway(command) => with_handle(context, async |handle| gateway::run(handle, command).await),
         Iscsi::Lun(command) => with_handle(context, async |handle| lun(handle, command).await),
         Iscsi::Set(set) if set.change() == TargetChange::default() => {
             Err(usage("nothing to change; `cairn iscsi set --help` lists the options"))
@@ -245,7 +250,7 @@ async fn target(handle: &Handle, command: &Iscsi) -> Result<Report> {
         Iscsi::Stop { name: TargetName { target }, force } => {
             config::stop_target(handle, target, *force).await.map(|()| target)?
         }
-        Iscsi::Serve { .. } | Iscsi::Account(_) | Iscsi::Lun(_) => unreachable!("`run` does these"),
+        Iscsi::Serve { .. } | Iscsi::Account(_) | Iscsi::Gateway(_) | Iscsi::Lun(_) => unreachable!("`run` does these"),
     };
     Ok(Report::new(config::target(handle, name, false).await?, show::target))
 }

@@ -1,5 +1,6 @@
 //! `cairn nvme …`: NVMe/TCP subsystems, and the gateway that serves them.
 
+mod gateway;
 mod members;
 
 use crate::report::Report;
@@ -13,7 +14,7 @@ use crate::table::print_table;
 use anyhow::{Context as _, Result};
 use cairn_client::{ClientConfig, LocalClient, PATIENCE_MAX};
 use cairn_export::Cluster;
-use cairn_nvme::config::{self, Gateway, NewSubsystem, Subsystem, SubsystemChange};
+use cairn_nvme::config::{self, NewSubsystem, Subsystem, SubsystemChange};
 use cairn_nvme::{Follower, PORT_DEFAULT, Server, ServerConfig};
 use cairn_service::{Handle, Local, VolumeThreads};
 use cairn_target::GatewayOptions;
@@ -97,9 +98,9 @@ pub enum Action {
     /// Manages the hosts that may connect to subsystems.
     #[command(subcommand)]
     Host(HostCommand),
-    /// Lists the gateways.
-    #[command(add = Facts::READS)]
-    Gateways,
+    /// Lists the gateways, and removes retired ones.
+    #[command(subcommand)]
+    Gateway(gateway::GatewayCommand),
     /// Serves all running subsystems, and discovery, until it is stopped. Run it on several hosts for multipath.
     #[command(add = Facts::DAEMON)]
     Serve {
@@ -147,7 +148,7 @@ async fn configure(handle: &Handle, cluster: &Cluster, command: &Action) -> Resu
         Action::Delete { name, force } => return Ok(config::delete(handle, name, *force).await?.into()),
         Action::Namespace(command) => return members::namespace(handle, cluster, command).await,
         Action::Host(command) => return members::host(handle, command).await,
-        Action::Gateways => return Ok(Report::new(config::gateways(handle).await?, |all| print_gateways(&all))),
+        Action::Gateway(command) => return gateway::run(handle, command).await,
         Action::Serve { .. } => unreachable!("`run` serves"),
     };
     Ok(report(subsystem))
@@ -190,13 +191,6 @@ fn print_subsystem(subsystem: &Subsystem) {
         println!();
         print_table(["NSID", "SIZE", "BLOCK", "ACCESS", "VOLUME"], rows);
     }
-}
-
-fn print_gateways(gateways: &[Gateway]) {
-    let row = |it: &Gateway| {
-        [it.port.to_string(), if it.up { "up" } else { "down" }.to_owned(), it.host.clone(), it.addresses.join(" ")]
-    };
-    print_table(["PORT", "STATE", "HOST", "ADDRESSES"], gateways.iter().map(row));
 }
 
 async fn serve(

@@ -145,7 +145,7 @@ struct Gateways {
 impl Gateways {
     async fn load(handle: &Handle) -> Result<Self, Error> {
         let store = handle.store();
-        let ports = cairn_target::ports(&store, crate::PROTOCOL).await?;
+        let ports = cairn_target::ports_in_service(&store, crate::PROTOCOL).await?;
         Ok(Self { ports, reports: read_all(&store, GATEWAYS).await?.into_values().collect() })
     }
 

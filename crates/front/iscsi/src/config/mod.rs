@@ -5,12 +5,14 @@
 //! [`cairn_service::Error`]; refusals are the `Invalid`, `NotFound`, `Exists` and `Refused` of [`MdsError`].
 
 mod accounts;
+mod gateways;
 mod listing;
 pub(crate) mod records;
 mod targets;
 
 pub use crate::server::{SectorFormat, SessionInfo};
 pub use accounts::{AccountChange, AccountInfo, accounts, create_account, delete_account, set_account};
+pub use gateways::{GatewayInfo, delete_gateway, gateways};
 pub use listing::{LunInfo, PortalInfo, TargetInfo, TargetStatus, lun, target, targets, unserved};
 pub use records::{Account, Mutual, Secret};
 pub use targets::{

@@ -45,13 +45,8 @@ impl TargetView for View<'_> {
     fn port_states(&self) -> Vec<(u16, AccessState)> {
         let optimized = self.lun.and_then(|lun| lun.unit.optimized_port());
         let is_reachable = self.lun.is_none_or(|lun| lun.unit.is_reachable());
-        let others = (self.connection.server.ports)().into_iter().filter(|port| port.id != self.port());
-        let state = |(id, is_up)| match is_up {
-            _ if optimized == Some(id) => (id, AccessState::Optimized),
-            true => (id, AccessState::NonOptimized),
-            false => (id, AccessState::Unavailable),
-        };
-        others.map(|port| (port.id, port.is_up)).chain([(self.port(), is_reachable)]).map(state).collect()
+        let ports = (self.connection.server.ports)();
+        super::port_groups::states(&ports, self.port(), is_reachable, optimized)
     }
 
     fn luns(&self) -> Vec<u8> {

@@ -9,6 +9,7 @@ mod execute;
 mod login;
 mod lun;
 mod management;
+mod port_groups;
 mod socket;
 
 pub use access::{Allowed, Rules};
@@ -49,7 +50,7 @@ pub struct Limits {
 
 impl Default for Limits {
     fn default() -> Self {
-        Self { sessions_max: 1024, pending_max: 256, login_timeout: Duration::from_secs(15), memory_size: 1 << 30 }
+        Self { sessions_max: 4096, pending_max: 2048, login_timeout: Duration::from_secs(15), memory_size: 1 << 30 }
     }
 }
 

@@ -75,7 +75,7 @@ pub(super) fn nvme(view: &View) -> Vec<Condition> {
     raise(view.unserved.nvme_subsystems.clone(), "NVMe subsystem", "No gateway serves", |list| {
         let cause = format!("These subsystems are started, and no gateway is running: {list}.");
         let finding = Finding::new(Critical, cause, "Hosts cannot connect, and their I/O waits or fails.")
-            .run("cairn nvme gateways", "Show where gateways ran");
+            .run("cairn nvme gateway list", "Show where gateways ran");
         why_stopped(view, Protocol::Nvme, finding)
             .run("cairn nvme stop SUBSYSTEM", "If a subsystem is no longer needed, stop it")
     })

@@ -3,7 +3,7 @@
 use crate::http::rules::Subject;
 use crate::prelude::*;
 use cairn_iscsi::config::{
-    self, Account, AccountChange, AccountInfo, LunInfo, NewLun, NewTarget, TargetChange, TargetInfo,
+    self, Account, AccountChange, AccountInfo, GatewayInfo, LunInfo, NewLun, NewTarget, TargetChange, TargetInfo,
 };
 
 /// What these routes keep in memory.
@@ -21,6 +21,8 @@ pub async fn run(_: App) {}
 /// The routes below `/api/v1`.
 pub fn routes() -> OpenApiRouter<App> {
     OpenApiRouter::new()
+        .routes(routes!(list_iscsi_gateways))
+        .routes(routes!(delete_iscsi_gateway))
         .routes(routes!(list_iscsi_targets, create_iscsi_target))
         .routes(routes!(get_iscsi_target, update_iscsi_target, delete_iscsi_target))
         .routes(routes!(start_iscsi_target))
@@ -219,5 +221,20 @@ async fn delete_iscsi_account(
     Query(query): Query<Force>,
 ) -> ApiResult<StatusCode> {
     config::delete_account(&app.handle, &user, query.force).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Lists the iSCSI gateways.
+#[utoipa::path(get, path = "/iscsi/gateways", tag = "iscsi", params(PageQuery),
+    responses((status = 200, body = Page<GatewayInfo>)))]
+async fn list_iscsi_gateways(_: Viewer, app: App, Query(page): Query<PageQuery>) -> ApiResult<Json<Page<GatewayInfo>>> {
+    page.of(config::gateways(&app.handle).await?, |gateway| format!("{:03}", gateway.port)).map(Json)
+}
+
+/// Removes a stopped iSCSI gateway and its portals, until it starts again.
+#[utoipa::path(delete, path = "/iscsi/gateways/{port}", tag = "iscsi", params(("port" = u16, Path)),
+    responses((status = 204)))]
+async fn delete_iscsi_gateway(_: Operator, app: App, Path(port): Path<u16>) -> ApiResult<StatusCode> {
+    config::delete_gateway(&app.handle, port).await?;
     Ok(StatusCode::NO_CONTENT)
 }

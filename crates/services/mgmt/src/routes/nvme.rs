@@ -20,6 +20,7 @@ pub async fn run(_: App) {}
 pub fn routes() -> OpenApiRouter<App> {
     OpenApiRouter::new()
         .routes(routes!(list_nvme_gateways))
+        .routes(routes!(delete_nvme_gateway))
         .routes(routes!(list_nvme_subsystems, create_nvme_subsystem))
         .routes(routes!(get_nvme_subsystem, update_nvme_subsystem, delete_nvme_subsystem))
         .routes(routes!(list_nvme_namespaces, add_nvme_namespace))
@@ -167,5 +168,13 @@ async fn add_nvme_host(
     params(("name" = String, Path), ("nqn" = String, Path)), responses((status = 204)))]
 async fn remove_nvme_host(_: Operator, app: App, Path((name, nqn)): Path<(String, String)>) -> ApiResult<StatusCode> {
     config::remove_hosts(&app.handle, &name, &[nqn]).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Removes a stopped NVMe/TCP gateway and its portals, until it starts again.
+#[utoipa::path(delete, path = "/nvme/gateways/{port}", tag = "nvme", params(("port" = u16, Path)),
+    responses((status = 204)))]
+async fn delete_nvme_gateway(_: Operator, app: App, Path(port): Path<u16>) -> ApiResult<StatusCode> {
+    config::delete_gateway(&app.handle, port).await?;
     Ok(StatusCode::NO_CONTENT)
 }
