@@ -4,6 +4,7 @@
 mod coded;
 mod disks;
 mod in_use;
+mod open_file;
 
 use super::mount::Mount;
 use crate::checkers::shadow::{Broken, Invariant};
@@ -141,7 +142,22 @@ impl Sites {
                     _ => sleep(Duration::from_secs(1)).await,
                 }
             }
-        })
+        })?;
+        self.overwrite_open_file()
+    }
+
+    fn overwrite_open_file(&mut self) -> Verdict {
+        let shared = Rc::clone(&self.shared);
+        let machine = Rc::clone(&self.processes[0].machine);
+        let config = self.servers[0].client_config("mount");
+        self.free("overwriting an open file after its snapshot was deleted", async move |cluster| {
+            let disks = Disks::new(Rc::clone(&shared));
+            disks.create_filler(&cluster).await?;
+            let mount = Mount::new(shared, (0, &machine), config, below(2) == 0).await;
+            open_file::overwrite(&mount, &disks, &cluster).await
+        })?;
+        self.check_metadata();
+        Ok(())
     }
 
     /// It comes last, because the sealing job then waits for space for good.

@@ -1,4 +1,4 @@
-//! Live merges: the holder of a block volume copies a small head into the unnamed layer below, and goes on writing
+//! Live merges: the holder of a volume or file copies a small head into the unnamed layer below, and goes on writing
 //! there. It holds both leases at the commit, so nobody else can take the volume. Design: `docs/design/space.md`.
 
 use super::changed;
@@ -14,10 +14,13 @@ use crate::storage::versioned::Layer;
 use crate::stripes;
 use crate::tx::Tx;
 use crate::volume::{catalog, leases};
-use cairn_types::{ClientId, Epoch, LayerId, VolumeId};
+use cairn_types::{ClientId, Epoch, LayerId, Level, VolumeId};
 use cairn_wire::mds::MdsReply;
 use cairn_wire::mds::jobs::{JobKind, JobState};
 use cairn_wire::mds::layers::LiveMerge;
+
+/// From this level on, files have live merges too.
+const FILES_LEVEL: Level = Level(6);
 
 /// The unnamed, replicated layer that only the head of a volume reads.
 fn parent_of<K: Kv>(tx: &Tx<K>, volume: VolumeId) -> Option<(LayerId, Layer)> {
@@ -31,8 +34,9 @@ fn parent_of<K: Kv>(tx: &Tx<K>, volume: VolumeId) -> Option<(LayerId, Layer)> {
 /// See [`cairn_wire::mds::layers::LayerRequest::LiveMergeGet`].
 pub(super) fn state<K: Kv>(tx: &Tx<K>, sessions: &Sessions, volume: VolumeId) -> LiveMerge {
     let has_writer = || layers::data_inode(tx, sessions, layers::head_data(tx, volume)).lease.exclusive.is_some();
-    let is_possible =
-        reserve::is_enabled(tx) && !config::on_hold(tx) && catalog::block_volume(tx, volume).is_ok() && has_writer();
+    let owner =
+        if tx.level() >= FILES_LEVEL { files::layer_owner(tx, volume) } else { catalog::block_volume(tx, volume) };
+    let is_possible = reserve::is_enabled(tx) && !config::on_hold(tx) && owner.is_ok() && has_writer();
     let Some((id, parent)) = is_possible.then(|| parent_of(tx, volume)).flatten() else {
         return LiveMerge::Impossible;
     };

@@ -121,10 +121,15 @@ impl Disks {
         Ok(taken[0].layer)
     }
 
+    pub async fn create_filler(&self, cluster: &Cluster) -> Result<()> {
+        create(cluster, FILLER, VolumeSource::Empty(2 * super::DISK_SIZE), 2 * super::DISK_SIZE as usize).await?;
+        Ok(())
+    }
+
     /// The second snapshot is small, or has far more than the reserve of blocks that the first one lacks.
     pub async fn create(&self, cluster: &Cluster) -> Result<()> {
         let (size, chunk_size) = ((BLOCKS * BLOCK_SIZE) as u64, CHUNK_BLOCKS * BLOCK_SIZE);
-        create(cluster, FILLER, VolumeSource::Empty(2 * super::DISK_SIZE), 2 * super::DISK_SIZE as usize).await?;
+        self.create_filler(cluster).await?;
         create(cluster, PLAIN, VolumeSource::Empty(size), chunk_size).await?;
         create(cluster, LAYERED, VolumeSource::Empty(size), chunk_size).await?;
         create(cluster, IN_USE, VolumeSource::Empty(size), chunk_size).await?;
