@@ -163,6 +163,23 @@ fn a_shared_mount_sees_at_once_that_a_file_was_created_replaced_or_removed() {
 }
 
 #[test]
+fn the_dirty_pages_of_a_holder_hide_and_undo_nothing() {
+    needs_fuse!();
+    needs!("python3");
+    let pair = Pair::new(Cluster::shared(), "shared,lease-wait=600");
+    let [_, guest] = pair.dirs();
+    for options in ["rw", "writeback", "local-locks"] {
+        let holder = MountPoint(pair.cluster.beside(options));
+        fs::create_dir(&holder.0).expect("make a mount point");
+        let all = format!("{options},lease-wait=600,log={}", pair.cluster.beside("holder.log").display());
+        pair.cluster.cairn(&["mount", holder.0.to_str().expect("UTF-8"), "-o", &all]).must_succeed("mount");
+        let directory = holder.0.join(guest.file_name().expect("a name")).join(options);
+        fs::create_dir(&directory).expect("mkdir");
+        pair.run_in("dirty_pages.py", [directory, guest.join(options)]);
+    }
+}
+
+#[test]
 fn sqlite_commits_from_two_mounts() {
     needs_fuse!();
     needs!("python3");

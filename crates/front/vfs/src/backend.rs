@@ -153,6 +153,11 @@ pub trait Backend {
         0
     }
 
+    /// The files and directories that those changes concern.
+    fn uncommitted_inodes(&self) -> Vec<InodeId> {
+        Vec::new()
+    }
+
     /// How long it is certain that a name leads to `inode`. None for a backend that can never tell.
     fn name_ttl(&self, _parent: InodeId, _name: &[u8], _inode: Option<InodeId>) -> Option<std::time::Duration> {
         None

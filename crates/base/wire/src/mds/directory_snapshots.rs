@@ -6,7 +6,7 @@ use super::encryption::KeyId;
 use super::file_layers::CloneBasis;
 use super::small_files::Pointer;
 use super::{Attr, DirEntry};
-use cairn_types::{ClientId, Duration, InodeId};
+use cairn_types::{ClientId, Duration, InodeId, Level};
 use serde::{Deserialize, Serialize};
 
 /// Most snapshots of one directory.
@@ -19,6 +19,10 @@ pub const REDUNDANCY_ATTRIBUTES: [&str; 4] = ["replicas", "encoding", "failure-d
 pub const PAUSE_MAX: Duration = Duration::from_secs(2);
 /// Most entries in one [`DirectorySnapshotReply::Entries`].
 pub const ENTRIES_MAX: usize = 1024;
+/// Most inodes in one [`DirectorySnapshotRequest::ReportExcept`].
+pub const UNSETTLED_MAX: usize = 4096;
+/// From this level on, a snapshot waits for no file outside its root.
+const EXCEPTIONS_LEVEL: Level = Level(6);
 /// Most roots in one [`DirectorySnapshotReply::Roots`].
 pub const ROOTS_PAGE_MAX: usize = 128;
 
@@ -120,6 +124,8 @@ pub enum Readiness {
     Paused,
     /// It never changes the content of a file that has layers: it only merges, seals, cuts or reads.
     Bystander,
+    /// As `Paused`, except for files that were outside the root at [`DirectorySnapshotRequest::ReportExcept`].
+    PausedInRoot,
 }
 
 /// What differs between two snapshots. New variants go at the end.
@@ -191,9 +197,19 @@ pub enum DirectorySnapshotRequest {
     /// As [`super::MdsRequest::AttributesSet`], for what the snapshots of a root have saved. It takes only
     /// [`REDUNDANCY_ATTRIBUTES`]. `after` is empty at first. Answered by [`DirectorySnapshotReply::RedundancySet`].
     SetRedundancy { directory: InodeId, pairs: Vec<(String, String)>, after: Vec<u8> },
+    /// As `Report`, while changes of at most [`UNSETTLED_MAX`] inodes are still in progress. Answered by
+    /// [`DirectorySnapshotReply::Busy`] if one of them is in the root.
+    ReportExcept { attempt: SnapshotId, readiness: Readiness, unsettled: Vec<InodeId> },
 }
 
 impl DirectorySnapshotRequest {
+    pub(super) fn level(&self) -> Level {
+        match self {
+            Self::ReportExcept { .. } | Self::Report { readiness: Readiness::PausedInRoot, .. } => EXCEPTIONS_LEVEL,
+            _ => Level::DIRECTORY_SNAPSHOTS,
+        }
+    }
+
     /// True when the request changes nothing.
     pub fn is_read(&self) -> bool {
         use DirectorySnapshotRequest::*;
@@ -203,6 +219,7 @@ impl DirectorySnapshotRequest {
                 | Take { .. }
                 | Abort { .. }
                 | Report { .. }
+                | ReportExcept { .. }
                 | Delete { .. }
                 | Join
                 | Preserve { .. }

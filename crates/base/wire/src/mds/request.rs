@@ -729,7 +729,7 @@ impl MdsRequest {
             Self::ChunksFollow { .. } => locality::LEVEL,
             Self::ReplicaSlow { .. } | Self::ReadsSlow { .. } => Level::PROBATION,
             Self::Damage(_) => Level::DAMAGE,
-            Self::DirectorySnapshot(_) => Level::DIRECTORY_SNAPSHOTS,
+            Self::DirectorySnapshot(request) => request.level(),
             Self::CreateWith { .. } => Level::PRESETS,
             Self::Network(_) | Self::ChunkWrite { .. } => network::LEVEL,
             Self::Clock(_) => clocks::LEVEL,

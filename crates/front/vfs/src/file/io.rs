@@ -60,7 +60,7 @@ impl Core {
         }
         file.pages.begin_io(is_read);
         if changes {
-            self.snapshots.gate.enter();
+            self.snapshots.gate.enter(file);
         }
         let losses = file.writes.losses();
         let (core, file, used) = (Rc::clone(self), Rc::clone(file), Rc::clone(volume));
@@ -95,7 +95,7 @@ impl Core {
             };
             done(&core, result);
             if changes {
-                core.snapshots.gate.leave();
+                core.snapshots.gate.leave(&file);
             }
             file.pages.end_io(is_read);
             file.lease.end_io();

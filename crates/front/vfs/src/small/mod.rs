@@ -234,6 +234,10 @@ impl Backend for SmallFiles {
         self.0.queue.borrow().len()
     }
 
+    fn uncommitted_inodes(&self) -> Vec<InodeId> {
+        self.0.queue.borrow().inodes()
+    }
+
     fn name_ttl(&self, parent: InodeId, name: &[u8], inode: Option<InodeId>) -> Option<Duration> {
         let (shared, now) = (&self.0, cairn_env_real::clock::monotonic());
         shared.has_current_names.get().then(|| {

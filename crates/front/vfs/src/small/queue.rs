@@ -115,6 +115,10 @@ impl Queue {
         self.queued - self.ended
     }
 
+    pub fn inodes(&self) -> Vec<InodeId> {
+        self.of_inode.keys().copied().collect()
+    }
+
     pub fn has_errors(&self) -> bool {
         !self.errors.is_empty()
     }

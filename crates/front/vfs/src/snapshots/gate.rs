@@ -30,19 +30,18 @@ pub(crate) struct Gate {
     pauses: Cell<u32>,
     /// How many pauses have ended.
     generation: Cell<u64>,
-    in_flight: Cell<u64>,
     changed: Notify,
 }
 
 impl Gate {
     /// A change is in flight from now on.
-    pub fn enter(&self) {
-        self.in_flight.set(self.in_flight.get() + 1);
+    pub fn enter(&self, file: &File) {
+        file.clearance.in_flight.update(|count| count + 1);
     }
 
-    pub fn leave(&self) {
-        self.in_flight.set(self.in_flight.get() - 1);
-        if self.in_flight.get() == 0 && !self.is_open() {
+    pub fn leave(&self, file: &File) {
+        file.clearance.in_flight.update(|count| count - 1);
+        if !file.clearance.is_changing() && !self.is_open() {
             self.changed.notify_waiters();
         }
     }
@@ -59,8 +58,8 @@ impl Gate {
     }
 
     /// Call it while the gate is closed.
-    pub(super) async fn drained(&self) {
-        while self.in_flight.get() > 0 {
+    pub(super) async fn drained(&self, file: &File) {
+        while file.clearance.is_changing() {
             self.changed.notified().await;
         }
     }
@@ -93,6 +92,7 @@ impl Period {
 #[derive(Default)]
 pub(crate) struct Clearance {
     leases: Cell<u64>,
+    in_flight: Cell<u64>,
     /// When it was last known not to be borrowed.
     given_in: Cell<Option<Period>>,
     /// In the order of their arrival. One task works for them all.
@@ -102,6 +102,10 @@ pub(crate) struct Clearance {
 impl Clearance {
     pub fn note_new_lease(&self) {
         self.leases.set(self.leases.get() + 1);
+    }
+
+    pub fn is_changing(&self) -> bool {
+        self.in_flight.get() > 0
     }
 
     pub fn is_awaited(&self) -> bool {
@@ -167,11 +171,12 @@ pub(crate) fn io(
 }
 
 /// Counts a change of several steps as in flight until it is done.
-pub(crate) fn in_flight<T: 'static>(core: &Rc<Core>, done: Done<T>) -> Done<T> {
-    core.snapshots.gate.enter();
+pub(crate) fn in_flight<T: 'static>(core: &Rc<Core>, file: &Rc<File>, done: Done<T>) -> Done<T> {
+    core.snapshots.gate.enter(file);
+    let file = Rc::clone(file);
     let core = Rc::clone(core);
     Box::new(move |result| {
-        core.snapshots.gate.leave();
+        core.snapshots.gate.leave(&file);
         done(result);
     })
 }

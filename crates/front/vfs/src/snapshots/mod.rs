@@ -7,6 +7,7 @@
 //! - M1: content changes only if the file was found not to be borrowed under the present lease and after the last
 //!   pause.
 //! - M2: once a mount has said that it has paused, it changes no content until it knows that the attempt has ended.
+//!   Only changes that were in flight outside the root go on.
 //! - M3: a change counts as in flight only while it waits for no other mount, and for no cut.
 //! - M4: what was read from a live file is returned only if the snapshot has borrowed that file afterwards.
 
@@ -15,6 +16,7 @@ pub(crate) mod gate;
 mod nodes;
 mod numbers;
 pub(crate) mod pause;
+mod settling;
 #[cfg(test)]
 pub(crate) mod tests;
 pub(crate) mod tree;
@@ -36,6 +38,7 @@ pub(crate) struct Snapshots {
     pub attempts: pause::Attempts,
     numbers: numbers::Numbers,
     nodes: nodes::Nodes,
+    flushes: settling::Flushes,
 }
 
 impl Snapshots {

@@ -1,25 +1,25 @@
 //! Flushes and pauses a mount for the instant of a snapshot (M2).
 
+use super::settling::Settling;
 use super::{ask_whether, call};
-use crate::backend::Commit;
-use crate::core::{Core, Done};
-use crate::file::table::File;
-use crate::{Errno, completion};
-use cairn_env_real::clock::monotonic;
+use crate::Errno;
+use crate::core::Core;
 use cairn_env_real::runtime;
-use cairn_types::{InodeId, VolumeId};
+use cairn_types::InodeId;
 use cairn_wire::mds::directory_snapshots::{
-    DirectorySnapshotRequest as Request, PAUSE_MAX, Readiness, SnapshotId, SnapshotNews,
+    DirectorySnapshotReply as Reply, DirectorySnapshotRequest as Request, PAUSE_MAX, Readiness, SnapshotId,
+    SnapshotNews, UNSETTLED_MAX,
 };
-use cairn_wire::mds::{MdsError, MdsRequest};
-use std::cell::RefCell;
+use cairn_wire::mds::{MdsError, MdsReply, MdsRequest};
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
-use tokio::sync::oneshot;
 
 const POLL_EVERY: Duration = Duration::from_millis(3);
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
+/// How long a stage waits for all files before it asks whether the rest are outside the root, and between questions.
+const SETTLE_WAIT: Duration = Duration::from_millis(100);
 /// Files whose failed flush is remembered.
 const FAILURES_MAX: usize = 65_536;
 
@@ -39,7 +39,7 @@ impl Attempts {
         self.failures.borrow_mut().remove(&file)
     }
 
-    fn note_failure(&self, file: InodeId, errno: Errno) {
+    pub(super) fn note_failure(&self, file: InodeId, errno: Errno) {
         let mut failures = self.failures.borrow_mut();
         failures.insert(file, errno);
         if failures.len() > FAILURES_MAX {
@@ -64,33 +64,41 @@ pub(crate) fn hear(core: &Rc<Core>, news: SnapshotNews) {
 }
 
 async fn prepare(core: Rc<Core>, attempt: SnapshotId) {
-    let flushed = flush(&core).await;
-    let is_overtaken = core.snapshots.attempts.pausing.borrow().contains(&attempt);
-    if let Err(reason) = flushed {
+    // After any other failure, the push comes again.
+    if let Err(Failure::Unsettled(reason)) =
+        settle_and_report(&core, attempt, Readiness::Prepared, &Cell::default()).await
+    {
         abort(&core, attempt, reason).await;
-    } else if !is_overtaken {
-        // If this fails, the push comes again.
-        let _ = ask_whether(&core, Request::Report { attempt, readiness: Readiness::Prepared }).await;
     }
     core.snapshots.attempts.preparing.borrow_mut().remove(&attempt);
 }
 
 /// The gate is closed already.
 async fn pause(core: Rc<Core>, attempt: SnapshotId) {
-    let (gate, deadline) = (&core.snapshots.gate, monotonic() + PAUSE_MAX);
-    let late = |what: &str| format!("a writer {what} for {} s", PAUSE_MAX.as_secs());
-    let settled = runtime::timeout(PAUSE_MAX, settle(&core)).await;
-    match settled.unwrap_or_else(|_| Err(late("could not flush"))) {
-        Ok(()) => {
-            let ended = runtime::timeout(runtime::until(deadline), report_and_wait(&core, attempt)).await;
-            match ended {
-                Ok(Ok(())) => {}
-                Ok(Err(error)) => abort(&core, attempt, format!("a writer could not report: {error}")).await,
-                Err(_) => abort(&core, attempt, late("was paused")).await,
-            }
+    let may_be_reported = Cell::new(false);
+    let paused = async {
+        let mut is_pending = settle_and_report(&core, attempt, Readiness::Paused, &may_be_reported).await?;
+        while is_pending {
+            runtime::sleep(POLL_EVERY).await;
+            is_pending = ask_whether(&core, Request::IsPending { attempt }).await.map_err(Failure::Call)?;
+        }
+        Ok(())
+    };
+    let failure = match runtime::timeout(PAUSE_MAX, paused).await {
+        Ok(Ok(())) => None,
+        Ok(Err(Failure::Unsettled(reason))) => Some(reason),
+        Ok(Err(Failure::Call(error))) => Some(format!("a writer could not report: {error}")),
+        Err(_) if may_be_reported.get() => Some(format!("a writer was paused for {} s", PAUSE_MAX.as_secs())),
+        Err(_) => Some(format!("a writer could not flush for {} s", PAUSE_MAX.as_secs())),
+    };
+    let gate = &core.snapshots.gate;
+    match failure {
+        None => gate.open(),
+        Some(reason) if may_be_reported.get() => {
+            abort(&core, attempt, reason).await;
             gate.open();
         }
-        Err(reason) => {
+        Some(reason) => {
             gate.open();
             abort(&core, attempt, reason).await;
         }
@@ -98,21 +106,75 @@ async fn pause(core: Rc<Core>, attempt: SnapshotId) {
     core.snapshots.attempts.pausing.borrow_mut().remove(&attempt);
 }
 
-async fn settle(core: &Rc<Core>) -> Result<(), String> {
-    let losses = core.write_losses.get();
-    core.snapshots.gate.drained().await;
-    flush(core).await?;
-    if core.write_losses.get() == losses { Ok(()) } else { Err("a writer lost a lease".to_owned()) }
+enum Failure {
+    Unsettled(String),
+    Call(MdsError),
 }
 
-/// Succeeds when the attempt has ended.
-async fn report_and_wait(core: &Core, attempt: SnapshotId) -> Result<(), MdsError> {
-    let mut is_pending = ask_whether(core, Request::Report { attempt, readiness: Readiness::Paused }).await?;
-    while is_pending {
-        runtime::sleep(POLL_EVERY).await;
-        is_pending = ask_whether(core, Request::IsPending { attempt }).await?;
+/// Reports `readiness` as soon as it holds for the attempt's root. Returns whether the attempt goes on.
+/// `may_be_reported` is set while the metadata servers may have accepted a report (M2).
+async fn settle_and_report(
+    core: &Rc<Core>,
+    attempt: SnapshotId,
+    readiness: Readiness,
+    may_be_reported: &Cell<bool>,
+) -> Result<bool, Failure> {
+    let losses = core.write_losses.get();
+    let settling = Settling::begin(core, readiness);
+    let mut finished = std::pin::pin!(settling.finished(core));
+    loop {
+        let outcome = runtime::timeout(SETTLE_WAIT, &mut finished).await.ok();
+        let is_settled = outcome == Some(Ok(()));
+        let unsettled = if is_settled { BTreeSet::new() } else { settling.unsettled(core) };
+        if readiness == Readiness::Paused {
+            if core.write_losses.get() != losses {
+                let reason = outcome.and_then(Result::err).unwrap_or_else(|| "a writer lost a lease".to_owned());
+                return Err(Failure::Unsettled(reason));
+            }
+            check_paused(core, &unsettled);
+        } else if is_settled && core.snapshots.attempts.pausing.borrow().contains(&attempt) {
+            return Ok(true);
+        }
+        may_be_reported.set(true);
+        if let Some(is_pending) = report(core, attempt, readiness, unsettled).await.map_err(Failure::Call)? {
+            return Ok(is_pending);
+        }
+        may_be_reported.set(false);
+        if let Some(Err(reason)) = outcome {
+            return Err(Failure::Unsettled(reason));
+        }
     }
-    Ok(())
+}
+
+fn check_paused(core: &Core, unsettled: &BTreeSet<InodeId>) {
+    for file in core.files.borrow().values().filter(|file| file.clearance.is_changing()) {
+        assert!(unsettled.contains(&file.inode), "M2: {} is changed during a pause", file.inode);
+    }
+}
+
+/// Whether the attempt goes on, or `None` if it has to wait for the `unsettled` inodes.
+async fn report(
+    core: &Core,
+    attempt: SnapshotId,
+    readiness: Readiness,
+    unsettled: BTreeSet<InodeId>,
+) -> Result<Option<bool>, MdsError> {
+    if unsettled.is_empty() {
+        return ask_whether(core, Request::Report { attempt, readiness }).await.map(Some);
+    }
+    if unsettled.len() <= UNSETTLED_MAX {
+        let request = Request::ReportExcept { attempt, readiness, unsettled: unsettled.into_iter().collect() };
+        match call(core, MdsRequest::DirectorySnapshot(request)).await {
+            Ok(MdsReply::DirectorySnapshot(Reply::Is(is_pending))) => return Ok(Some(is_pending)),
+            Ok(MdsReply::DirectorySnapshot(Reply::Busy)) => return Ok(None),
+            Ok(other) => return Err(super::unexpected(&other)),
+            // The cluster is not at level 6.
+            Err(MdsError::Refused(_)) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    let is_pending = ask_whether(core, Request::IsPending { attempt }).await?;
+    Ok(if is_pending { None } else { Some(false) })
 }
 
 /// Returns when the attempt has ended, or this client can write no more. The end of the session is not enough, because
@@ -128,51 +190,4 @@ async fn abort(core: &Core, attempt: SnapshotId, reason: String) {
         }
         runtime::sleep(RETRY_PAUSE).await;
     }
-}
-
-/// Makes all answered changes durable, and known to the metadata servers. The error is a reason to abort.
-async fn flush(core: &Rc<Core>) -> Result<(), String> {
-    let is_unsettled =
-        |file: &File| file.writes.needs_flush() || file.attributes.is_dirty() || file.attributes.is_updating();
-    let files: Vec<Rc<File>> = core.files.borrow().values().filter(|file| is_unsettled(file)).cloned().collect();
-    let mut outcomes = Vec::new();
-    for file in files {
-        let (sender, outcome) = oneshot::channel::<Result<(), Errno>>();
-        flush_file(core, &file, Box::new(move |result| _ = sender.send(result)));
-        outcomes.push((file.inode, outcome));
-    }
-    for (inode, outcome) in outcomes {
-        let flushed = outcome.await.unwrap_or(Err(Errno::EIO));
-        flushed.map_err(|errno| format!("a writer could not flush {inode}: {}", errno.desc()))?;
-    }
-    // Its error may be of long ago. Content that is lost now loses its lease.
-    let _ = completion(|done| core.backend.commit(InodeId::ROOT, Commit::Barrier, done)).await;
-    Ok(())
-}
-
-/// It never asks for a lease, which a paused mount might hold (M3).
-fn flush_file(core: &Rc<Core>, file: &Rc<File>, done: Done<()>) {
-    if file.lease.is_leaving() {
-        // That reports and flushes.
-        let volume = VolumeId::of_inode(file.inode);
-        let left = move |core: &Rc<Core>| done(if core.backend.is_doubtful(volume) { Err(Errno::EIO) } else { Ok(()) });
-        return file.lease.wait_for_release(Box::new(left));
-    }
-    if !file.is_exclusive() {
-        return done(Ok(()));
-    }
-    let (owner, failed, fences) = (Rc::clone(core), Rc::clone(file), file.fences.get());
-    let done: Done<()> = Box::new(move |result: Result<(), Errno>| {
-        // The loss of the lease tells of itself.
-        if let Some(errno) = result.err().filter(|_| failed.fences.get() == fences) {
-            owner.snapshots.attempts.note_failure(failed.inode, errno);
-        }
-        done(result);
-    });
-    let (owner, flushed) = (Rc::clone(core), Rc::clone(file));
-    let report = move |result: Result<(), Errno>| match result {
-        Ok(()) => owner.report(&flushed, done),
-        Err(errno) => done(Err(errno)),
-    };
-    core.flush_data(file, Box::new(report));
 }

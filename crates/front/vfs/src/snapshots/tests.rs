@@ -25,6 +25,8 @@ use std::time::Duration;
 pub(crate) const FILE: InodeId = InodeId(5);
 const SAVED: InodeId = InodeId(6);
 const EMPTY: InodeId = InodeId(7);
+/// The only file outside the root.
+const ELSEWHERE: InodeId = InodeId(8);
 const SIZE: u64 = 100;
 const FIRST: SnapshotId = SnapshotId(20);
 const SECOND: SnapshotId = SnapshotId(21);
@@ -105,6 +107,8 @@ impl World {
             Request::IsPending { attempt } => (None, goes_on(attempt)),
             Request::Report { attempt, readiness: Readiness::Prepared } => (Some("prepared"), goes_on(attempt)),
             Request::Report { attempt, readiness: Readiness::Paused } => (Some("paused"), goes_on(attempt)),
+            Request::ReportExcept { unsettled, .. } if unsettled != [ELSEWHERE] => (None, Reply::Busy),
+            Request::ReportExcept { attempt, .. } => (Some("excepted"), goes_on(attempt)),
             Request::Node { inode, .. } => {
                 let live = Source::Live { holder: self.holder.get() };
                 let source = if self.is_borrowed.get() { live } else { Source::Saved(SAVED) };
@@ -386,6 +390,50 @@ fn a_pause_drains_and_flushes_and_holds_only_changes_back_until_every_attempt_ha
         world.commit(SECOND);
         world.expect(&["ask", "preserve", "write"]).await;
         assert_eq!(late.get(), Some(Ok(())));
+    });
+}
+
+#[test]
+fn a_write_or_flush_that_is_stuck_outside_the_root_holds_up_no_attempt() {
+    for (stuck, first_steps) in [("write", &["write", "excepted"][..]), ("flush", &["write", "flush", "excepted"])] {
+        run(async {
+            let (world, core) = mount();
+            world.held.set(stuck);
+            write(&core, open(&core, ELSEWHERE, libc::O_RDWR).await);
+            world.push(SnapshotNews::Pause(FIRST));
+            world.expect(first_steps).await;
+            world.commit(FIRST);
+            world.push(SnapshotNews::Pause(SECOND));
+            world.expect(&["excepted"]).await;
+        });
+    }
+}
+
+#[test]
+fn the_size_includes_an_answered_write_while_the_lease_is_leaving() {
+    run(async {
+        let (world, core) = mount();
+        let handle = open(&core, EMPTY, libc::O_RDWR).await;
+        write(&core, handle);
+        world.held.set("report");
+        core.release(handle);
+        core.let_go(&core.file(EMPTY));
+        assert!(core.file(EMPTY).lease.is_leaving());
+        assert_eq!(completion(|done| core.getattr(EMPTY, done)).await.unwrap().attr.size, 3);
+    });
+}
+
+#[test]
+fn a_closed_file_shows_the_changes_of_others_after_one_tick() {
+    run(async {
+        let (world, core) = mount();
+        let stat = async || completion(|done| core.getattr(FILE, done)).await.unwrap();
+        let handle = open(&core, FILE, libc::O_RDWR).await;
+        assert!(stat().await.ttl <= Duration::from_secs(1));
+        core.release(handle);
+        world.mtime_ns.set(7);
+        core.tick();
+        assert_eq!(stat().await.attr.mtime_ns, 7);
     });
 }
 

@@ -1,6 +1,6 @@
 //! Attempts to take a snapshot: the writers of a root prepare, then pause, and one commit makes it (N3).
 
-use super::{name_key, reply, root_name, snapshot, writers};
+use super::{name_key, reply, root_name, saved, snapshot, writers};
 use crate::command::{Answer, Recipient};
 use crate::directory_quotas;
 use crate::layers::snapshots::check_name_syntax;
@@ -15,7 +15,7 @@ use crate::tx::Tx;
 use cairn_types::{ClientId, InodeId};
 use cairn_wire::mds::directory_snapshots::{
     DirectorySnapshot, DirectorySnapshotReply as Reply, Progress, Readiness, SNAPSHOTS_MAX, SnapshotId, SnapshotNews,
-    Writer,
+    UNSETTLED_MAX, Writer,
 };
 use cairn_wire::mds::{MdsError, Push, Severity};
 use serde::{Deserialize, Serialize};
@@ -170,7 +170,7 @@ fn late_writers<K: Kv>(tx: &Tx<K>, sessions: &Sessions, attempt: &Attempt) -> Ve
         // One that has ended may write again, until its leases are void.
         let report = attempt.reports.get(client).filter(|_| session.state == SessionState::Live);
         let is_bystander = match report {
-            Some(Readiness::Paused) => continue,
+            Some(Readiness::Paused | Readiness::PausedInRoot) => continue,
             Some(Readiness::Prepared) if attempt.stage == AttemptStage::Preparing => continue,
             report => report == Some(&Readiness::Bystander),
         };
@@ -204,10 +204,37 @@ pub(super) fn abort<K: Kv>(tx: &mut Tx<K>, id: SnapshotId, reason: &str) {
 pub(super) fn report<K: Kv>(tx: &mut Tx<K>, id: SnapshotId, client: ClientId, readiness: Readiness) -> bool {
     let Some(mut attempt) = pending(tx, id) else { return false };
     // An earlier report may come later.
-    if attempt.reports.insert(client, readiness) != Some(Readiness::Paused) {
+    if !matches!(attempt.reports.insert(client, readiness), Some(Readiness::Paused | Readiness::PausedInRoot)) {
         tx.put_row(&key(id), &attempt);
     }
     true
+}
+
+pub(super) fn report_except<K: Kv>(
+    tx: &mut Tx<K>,
+    id: SnapshotId,
+    client: ClientId,
+    readiness: Readiness,
+    unsettled: &[InodeId],
+) -> Answer {
+    if unsettled.len() > UNSETTLED_MAX {
+        return Err(MdsError::Invalid(format!("a report may except at most {UNSETTLED_MAX} inodes")));
+    }
+    let Some(attempt) = pending(tx, id) else { return reply(Reply::Is(false)) };
+    if unsettled.iter().any(|inode| saved::is_member(tx, attempt.directory, *inode)) {
+        return reply(Reply::Busy);
+    }
+    let readiness = if readiness == Readiness::Paused { Readiness::PausedInRoot } else { readiness };
+    reply(Reply::Is(report(tx, id, client, readiness)))
+}
+
+/// A file of this holder has come into a root. It may be one that the holder has excepted from its pause (N3).
+pub(super) fn note_arrival<K: Kv>(tx: &mut Tx<K>, root: InodeId, holder: ClientId) {
+    for (id, attempt) in all(tx) {
+        if attempt.directory == root && attempt.reports.get(&holder) == Some(&Readiness::PausedInRoot) {
+            abort(tx, id, "a file that is being written was moved into the directory");
+        }
+    }
 }
 
 pub(super) fn clear_abandoned<K: Kv>(tx: &mut Tx<K>, sessions: &Sessions) {

@@ -176,6 +176,9 @@ pub(crate) fn call<K: Kv>(meta: &mut Meta<K>, client: ClientId, request: Request
         Request::Report { attempt, readiness } => {
             reply(Reply::Is(attempt::report(&mut meta.tx, attempt, client, readiness)))
         }
+        Request::ReportExcept { attempt, readiness, unsettled } => {
+            attempt::report_except(&mut meta.tx, attempt, client, readiness, &unsettled)
+        }
         Request::Delete { snapshot } => deletion::delete(&mut meta.tx, snapshot),
         Request::Join => {
             content::join(&mut meta.tx, client);

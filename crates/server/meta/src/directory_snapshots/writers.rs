@@ -3,7 +3,7 @@
 //! A session is noted for each directory with a quota below which it has had an exclusive lease. So a snapshot looks at
 //! no other session, and none of those can hold it up.
 
-use super::{content, saved};
+use super::{attempt, content, saved};
 use crate::layers;
 use crate::nodes::sessions::Sessions;
 use crate::storage::keys;
@@ -34,7 +34,10 @@ pub(super) fn note_holders<K: Kv>(tx: &mut Tx<K>, directory: InodeId, file: Inod
     let head = layers::extras(tx, VolumeId::of_inode(file)).head.and_then(|head| layers::layer(tx, head).ok());
     for data in [file].into_iter().chain(head.map(|head| InodeId(head.data.0))) {
         let holder = tx.inode(data).ok().and_then(|inode| inode.lease.exclusive);
-        holder.into_iter().for_each(|client| note_writer(tx, client, directory));
+        if let Some(client) = holder {
+            note_writer(tx, client, directory);
+            attempt::note_arrival(tx, directory, client);
+        }
     }
 }
 

@@ -213,6 +213,41 @@ fn nobody_pauses_before_all_writers_are_prepared_and_the_snapshot_waits_for_all_
 }
 
 #[test]
+fn a_writer_may_except_files_from_its_pause_while_they_stay_outside_the_root() {
+    let mut site = Site::new();
+    site.call(site.admin, MdsRequest::LevelRaise { level: Level(6) }).unwrap();
+    site.snapshot("first");
+    let writer = site.world.session();
+    let (inside, _) = site.written(writer, "inside");
+    let outside = site.world.make(writer, InodeId::ROOT, "outside", InodeKind::File).unwrap().inode;
+    site.world.acquire(writer, VolumeId::of_inode(outside), LeaseMode::Exclusive).unwrap();
+    let pause = |site: &mut Site, attempt, unsettled| {
+        site.send(writer, Request::ReportExcept { attempt, readiness: Readiness::Paused, unsettled }).unwrap()
+    };
+    let attempt = site.begin(site.top, "second").unwrap();
+    assert_eq!(pause(&mut site, attempt, vec![outside, inside]), MdsReply::DirectorySnapshot(Reply::Busy));
+    assert_eq!(waiting(site.take(attempt)), (false, vec![writer]));
+    pause(&mut site, attempt, vec![outside]);
+    let create = MdsRequest::Create {
+        parent: site.top,
+        name: b"new".to_vec(),
+        kind: InodeKind::File,
+        mode: 0o644,
+        uid: 0,
+        gid: 0,
+        rdev: 0,
+        lease: true,
+    };
+    site.call(writer, create).unwrap();
+    assert!(matches!(site.take(attempt), Progress::Taken(_)));
+
+    let attempt = site.begin(site.top, "third").unwrap();
+    pause(&mut site, attempt, vec![outside]);
+    site.call(writer, MdsRequest::Link { inode: outside, parent: site.top, name: b"linked".to_vec() }).unwrap();
+    assert!(matches!(site.take(attempt), Progress::Aborted(_)));
+}
+
+#[test]
 fn a_busy_session_is_a_writer_only_once_a_file_that_it_holds_is_in_the_root() {
     let mut site = Site::new();
     let busy = site.world.session();
