@@ -227,6 +227,8 @@ pub const PLANTED: &[Planted] = &[
     among(Kind::Mirror.seeds(), exactly(bug("witness_promotes_stale", Invariant::I14, 1_000))),
     among(Kind::Locks.seeds(), exactly(bug("lock_ignores_its_guard", Invariant::Locks, 1_000))),
     among(Kind::Locks.seeds(), exactly(bug("writer_outlives_its_lock", Invariant::Locks, 1_000))),
+    among(Kind::Locks.seeds(), exactly(bug("recalled_lock_stays_cached", Invariant::Locks, 1_000))),
+    among(Kind::Locks.seeds(), exactly(bug("recall_drops_held_locks", Invariant::Locks, 1_000))),
     among(Kind::Locks.seeds(), exactly(bug("holder_serves_late_changes", Invariant::Locks, 1_000))),
     among(Kind::SmallFiles.seeds(), exactly(bug("pack_pointer_commits_before_its_data", Invariant::Files, 1_000))),
     among(Kind::SmallFiles.seeds(), exactly(bug("compaction_under_a_reader", Invariant::Files, 1_000))),

@@ -362,10 +362,10 @@ impl Sites {
                 }
                 Kind::Multipath => self.add_gateways(),
                 Kind::Locks => {
-                    for name in ["first", "second", "third"] {
+                    for (index, name) in mounts::NAMES.into_iter().enumerate() {
                         let shared = Rc::clone(&self.shared);
                         self.add((name, Some(site), Role::Holder), move |machine, config| {
-                            mounts::run(Rc::clone(&shared), machine, config)
+                            mounts::run(Rc::clone(&shared), machine, config, index)
                         });
                     }
                 }

@@ -20,6 +20,10 @@ use cairn_vfs::{Errno, completion};
 use cairn_wire::mds::InodeKind;
 use std::rc::Rc;
 
+pub(super) const NAMES: [&str; 3] = ["first", "second", "third"];
+/// At the start of each period one mount is alone for long enough to cache its lock. Then the others recall it.
+const PERIOD_SECONDS: u64 = 26;
+const ALONE_SECONDS: u64 = 14;
 const NAME: &[u8] = b"shared";
 /// So few that mounts often overwrite each other.
 const BLOCKS: usize = 3;
@@ -38,11 +42,11 @@ async fn mount(shared: Rc<Shared>, machine: &Machine, config: ClientConfig) -> M
     Mount { core, shared }
 }
 
-pub(super) async fn run(shared: Rc<Shared>, machine: Rc<Machine>, config: ClientConfig) {
+pub(super) async fn run(shared: Rc<Shared>, machine: Rc<Machine>, config: ClientConfig, index: usize) {
     let mount = mount(shared, &machine, config).await;
     loop {
         if let Ok((inode, handle)) = mount.open().await {
-            let ended = mount.use_file(inode, handle).await;
+            let ended = mount.use_file(inode, handle, index).await;
             tracing::info!("the file is closed after {ended:?}");
             mount.core.release(handle);
         }
@@ -72,12 +76,16 @@ impl Mount {
         Ok((stat.attr.inode, opened.handle))
     }
 
-    async fn use_file(&self, inode: InodeId, handle: u64) -> Result<(), Errno> {
+    async fn use_file(&self, inode: InodeId, handle: u64, index: usize) -> Result<(), Errno> {
         let lock =
             Lock { span: Span { flock: false, exclusive: true, start: 0, end: u64::MAX }, owner: 1, handle, pid: 1 };
         for _ in 0..below(100) {
             // All mounts ask at the same moment.
             sleep(Duration::from_nanos(SECOND - self.shared.time.get() % SECOND)).await;
+            let second = self.shared.time.get() / SECOND;
+            if second % PERIOD_SECONDS < ALONE_SECONDS && (second / PERIOD_SECONDS) as usize % NAMES.len() != index {
+                continue;
+            }
             match completion(|done| self.core.lock(inode, lock, None, done)).await {
                 Err(Errno::EAGAIN) => continue,
                 locked => locked?,

@@ -51,6 +51,7 @@ umount m
 mkdir other
 cairn mount other -o "log=$PWD/log"
 exec 3> other/busy
+echo first >&3
 fstab cairn://quickstart fuse.cairn lease-wait=1
 mount -T fstab -a 3>&-
 fails 'resource busy' dd of=m/busy conv=notrunc count=0
@@ -58,7 +59,7 @@ umount m
 fstab cairn://quickstart fuse.cairn allow-shared,local-locks
 mount -T fstab -a 3>&-
 echo forwarded >> m/busy
-[ "$(cat other/busy)" = forwarded ]
+[ "$(xargs < other/busy)" = "first forwarded" ]
 exec 3>&-
 umount m other
 

@@ -1,6 +1,7 @@
 //! The suite `files`: rates of operations on small files and on a source tree, reads while a chunk server is dead, and
 //! the cost of snapshots of directories.
 
+mod locks;
 mod snapshots;
 mod tree;
 
@@ -63,7 +64,7 @@ const PHASES: [(&str, f64, f64, f64); 9] = [
 
 /// Runs the suite, always in a quickstart cluster of its own: it kills a chunk server.
 pub fn run(context: &Context, args: &BenchArgs) -> Result<Report> {
-    if args.part == Some(Part::Snapshots) && (args.tenfold || args.peer_dir.is_some()) {
+    if !args.has_part(Part::Rates) && (args.tenfold || args.peer_dir.is_some()) {
         return Err(usage("--tenfold and --peer-dir are for --part rates"));
     }
     let peer = args.peer_dir.as_deref().map(fs::canonicalize).transpose().context("find --peer-dir")?;
@@ -73,6 +74,9 @@ pub fn run(context: &Context, args: &BenchArgs) -> Result<Report> {
     let (dir, percent) = (raw_dir(args), usize::from(args.scale));
     suite::wait_until_settled();
     super::awake::hold();
+    if args.part == Some(Part::Locks) {
+        return report_of(&locks::lines(&dir)?);
+    }
     let all_options: Vec<Option<&str>> = [None].into_iter().chain(args.mount_options.as_deref().map(Some)).collect();
     let mut lines = Vec::new();
     for threads in THREADS.into_iter().filter(|_| args.has_part(Part::Rates)) {

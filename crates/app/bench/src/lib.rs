@@ -154,6 +154,8 @@ enum Part {
     Rates,
     /// Of the suite `files`: the cost of snapshots of directories.
     Snapshots,
+    /// Of the suite `files`, and only if named: SQLite beside `local-locks`. It needs python3.
+    Locks,
     /// Of the suite `backup`: volumes, beside rclone.
     Volumes,
     /// Of the suite `backup`: a directory of small files, beside restic.
@@ -170,6 +172,7 @@ impl Part {
         match self {
             Self::Rates => ("files", "rates"),
             Self::Snapshots => ("files", "snapshots"),
+            Self::Locks => ("files", "locks"),
             Self::Volumes => ("backup", "volumes"),
             Self::Files => ("backup", "files"),
             Self::Blocks => ("targets", "blocks"),

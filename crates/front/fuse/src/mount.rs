@@ -15,6 +15,7 @@ use fuser::{BackgroundSession, Config, INodeNo, MountOption, Notifier, Session, 
 use std::ffi::CString;
 use std::fs;
 use std::io;
+use std::os::fd::AsFd;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
@@ -149,7 +150,9 @@ pub fn mount_with(runner: Arc<dyn Runner>, options: &MountOptions) -> Result<Mou
         MountError::Subdirectory(error)
     })?;
     let kernel = Kernel::new(id, Arc::clone(&runner), log.clone(), options);
+    let device = kernel.device();
     let started = Session::new(kernel, &options.mountpoint, &session_config(options)).and_then(|session| {
+        device.attach(session.as_fd())?;
         start_notifier((id, root), Arc::clone(&runner), session.notifier(), notices_received)?;
         session.spawn()
     });
@@ -210,7 +213,8 @@ fn session_config(options: &MountOptions) -> Config {
     config.mount_options.extend(options.selinux.iter().cloned().map(MountOption::CUSTOM));
     config.acl = if options.allow_other { SessionACL::All } else { SessionACL::Owner };
     config.n_threads = Some(options.threads.max(1));
-    config.clone_fd = options.threads > 1;
+    // A reply must go to the descriptor of its request, and `snapshot_entries` knows only one.
+    config.clone_fd = false;
     config
 }
 

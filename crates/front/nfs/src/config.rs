@@ -3,7 +3,8 @@
 //! Operations fail with `MdsError::Invalid`, `NotFound` or `Exists` inside [`Error::Cluster`], or as
 //! [`cairn_service::Store`] does.
 
-use crate::export::ExportRecord;
+use crate::export::{ExportRecord, Numbering};
+use crate::location;
 use cairn_service::{Batch, Error, Handle, Stored};
 use cairn_types::Network;
 use cairn_wire::mds::{InodeKind, MdsError, MdsReply, MdsRequest};
@@ -102,28 +103,96 @@ pub async fn add(handle: &Handle, new: &NewExport) -> Result<Export, Error> {
         }
         Err(error) => return Err(error),
     };
-    let (store, key) = (handle.store(), format!("{PREFIX}{path}"));
-    let old = store.get::<ExportRecord>(&key).await?;
-    if old.is_some() && !new.replace {
+    let store = handle.store();
+    let all = store.list::<ExportRecord>(PREFIX).await?;
+    if !new.replace && all.iter().any(|stored| stored.value.root == root) {
         return Err(MdsError::Exists(format!("an export of {path}")).into());
     }
-    let batch = Batch::new().expect(&key, old.as_ref().map_or(0, |old| old.revision));
-    let kept = old.filter(|old| old.value.root == root).map(|old| (old.value.id, old.value.secret));
-    let random = || (u64::from_le_bytes(cairn_env_real::random_bytes()), cairn_env_real::random_bytes());
-    let (id, secret) = kept.unwrap_or_else(random);
-    let (read_only, privileged_ports) = (new.read_only, new.privileged_ports.unwrap_or(true));
-    let root_squash = new.root_squash.unwrap_or(true);
-    let record = ExportRecord { id, path, root, secret, networks, read_only, root_squash, privileged_ports };
+    let mut record = ExportRecord {
+        id: u64::from_le_bytes(cairn_env_real::random_bytes()),
+        path,
+        root,
+        secret: cairn_env_real::random_bytes(),
+        networks,
+        read_only: new.read_only,
+        root_squash: new.root_squash.unwrap_or(true),
+        privileged_ports: new.privileged_ports.unwrap_or(true),
+        numbering: Numbering::Stable,
+    };
+    let key = format!("{PREFIX}{}", record.path);
+    let occupant = all.iter().find(|stored| stored.key == key);
+    let mut batch = Batch::new().expect(&key, occupant.map_or(0, |stored| stored.revision));
+    // The export of a directory that had this path before moves aside, unless that directory was deleted.
+    if let Some(Stored { value: other, .. }) = occupant.filter(|stored| stored.value.root != root)
+        && let Some(path) = location::paths_of(handle, vec![other.clone()]).await?.remove(0)
+    {
+        batch = batch.put(format!("{PREFIX}{}", id_text(other.id)), &ExportRecord { path, ..other.clone() });
+    }
+    let mut existing: Vec<_> = all.iter().filter(|stored| stored.value.root == root).collect();
+    if !existing.is_empty() {
+        let kept = existing.remove(existing.iter().position(|stored| stored.key == key).unwrap_or(0));
+        record.id = kept.value.id;
+        record.secret = kept.value.secret;
+        if kept.key != key {
+            batch = batch.expect(&kept.key, kept.revision).delete(&kept.key);
+        }
+    }
+    // Release 0.4 could export a renamed directory twice. The clients of both get the new settings.
+    for twin in existing {
+        let changed = ExportRecord { id: twin.value.id, secret: twin.value.secret, ..record.clone() };
+        batch = batch.expect(&twin.key, twin.revision).put(&twin.key, &changed);
+    }
     store.commit(batch.put(key, &record)).await?;
     Ok(record.into())
 }
 
-/// All exports, by path.
+/// The stored exports.
+#[derive(Default)]
+struct Located {
+    /// With their present paths, and in that order.
+    live: Vec<Stored<ExportRecord>>,
+    orphaned: Vec<Stored<ExportRecord>>,
+}
+
+async fn locate(handle: &Handle) -> Result<Located, Error> {
+    let all = handle.store().list::<ExportRecord>(PREFIX).await?;
+    let records = all.iter().map(|stored| stored.value.clone()).collect();
+    let paths = location::paths_of(handle, records).await?;
+    let mut located = Located::default();
+    for (mut stored, path) in all.into_iter().zip(paths) {
+        if let Some(path) = path {
+            let place = located.live.partition_point(|other| other.value.path <= path);
+            stored.value.path = path;
+            located.live.insert(place, stored);
+        } else {
+            located.orphaned.push(stored);
+        }
+    }
+    Ok(located)
+}
+
+/// All exports whose directories exist, by the paths that those have now.
 ///
 /// # Errors
 /// See the module.
 pub async fn list(handle: &Handle) -> Result<Vec<Export>, Error> {
-    Ok(handle.store().list::<ExportRecord>(PREFIX).await?.into_iter().map(|stored| stored.value.into()).collect())
+    Ok(locate(handle).await?.live.into_iter().map(|stored| stored.value.into()).collect())
+}
+
+/// The exports whose directories were deleted. They serve nothing, and [`remove`] still takes them.
+///
+/// # Errors
+/// See the module.
+pub async fn list_orphaned(handle: &Handle) -> Result<Vec<Export>, Error> {
+    Ok(locate(handle).await?.orphaned.into_iter().map(|stored| stored.value.into()).collect())
+}
+
+/// The key of the record of each export whose directory exists, and the present path of that directory.
+///
+/// # Errors
+/// See the module.
+pub async fn paths_by_key(handle: &Handle) -> Result<Vec<(String, String)>, Error> {
+    Ok(locate(handle).await?.live.into_iter().map(|stored| (stored.key, stored.value.path)).collect())
 }
 
 /// Removes the export with this path or id. Its files are kept, and its file handles become stale.
@@ -131,9 +200,16 @@ pub async fn list(handle: &Handle) -> Result<Vec<Export>, Error> {
 /// # Errors
 /// See the module.
 pub async fn remove(handle: &Handle, name: &str) -> Result<(), Error> {
-    let (store, path) = (handle.store(), normalize(name).ok());
-    let is_named = |it: &Stored<ExportRecord>| path.as_ref() == Some(&it.value.path) || id_text(it.value.id) == name;
-    let found = store.list::<ExportRecord>(PREFIX).await?.into_iter().find(is_named);
-    let Stored { key, revision, .. } = found.ok_or_else(|| MdsError::NotFound(format!("the export {name:?}")))?;
-    store.commit(Batch::new().expect(&key, revision).delete(key)).await.map(drop)
+    let path = normalize(name).ok();
+    let Located { live: mut named, mut orphaned } = locate(handle).await?;
+    named.append(&mut orphaned);
+    named.retain(|stored| path.as_ref() == Some(&stored.value.path) || id_text(stored.value.id) == name);
+    if named.is_empty() {
+        return Err(MdsError::NotFound(format!("the export {name:?}")).into());
+    }
+    let mut batch = Batch::new();
+    for Stored { key, revision, .. } in named {
+        batch = batch.expect(&key, revision).delete(key);
+    }
+    handle.store().commit(batch).await.map(drop)
 }

@@ -2,7 +2,10 @@
 
 use cairn_service::Record;
 use cairn_types::{InodeId, Network};
-use cairn_vfs::snapshots::Place;
+use cairn_vfs::core::Core;
+use cairn_vfs::ops::dir::Line;
+use cairn_vfs::snapshots::{self, Place};
+use cairn_wire::mds::Attr;
 use cairn_wire::mds::directory_snapshots::SnapshotId;
 use hmac::{Hmac, KeyInit, Mac};
 use serde::{Deserialize, Serialize};
@@ -13,6 +16,35 @@ use std::net::SocketAddr;
 const LIVE: (u8, usize) = (1, 32);
 const IN_SNAPSHOT: (u8, usize) = (2, 40);
 const SIGNATURE_SIZE: usize = 12;
+
+/// Which file ids the handles of snapshots show. It is their second byte. Linux takes a handle for stale when its file
+/// id changes, so those of release 0.4 keep theirs.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Numbering {
+    PerSnapshot = 0,
+    #[default]
+    Stable = 1,
+}
+
+impl Numbering {
+    pub fn of_handle(handle: &[u8]) -> Self {
+        if handle.starts_with(&[IN_SNAPSHOT.0, Self::PerSnapshot as u8]) { Self::PerSnapshot } else { Self::Stable }
+    }
+
+    pub fn attr(self, files: &Core, attr: &Attr) -> Attr {
+        match self {
+            Self::PerSnapshot => attr.clone(),
+            Self::Stable => snapshots::shown_attr(files, attr),
+        }
+    }
+
+    pub fn file_id(self, files: &Core, line: &Line) -> u64 {
+        match self {
+            Self::PerSnapshot => line.inode.0,
+            Self::Stable => snapshots::shown_number(files, line).0,
+        }
+    }
+}
 
 /// What a file handle stands for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,6 +65,9 @@ pub(crate) struct ExportRecord {
     pub read_only: bool,
     pub root_squash: bool,
     pub privileged_ports: bool,
+    /// That of the handle through which a call has reached the export.
+    #[serde(skip)]
+    pub numbering: Numbering,
 }
 
 impl Record for ExportRecord {}
@@ -64,7 +99,8 @@ impl ExportRecord {
             Object::Live(inode) => (LIVE.0, inode, None),
             Object::InSnapshot(Place { snapshot, inode }) => (IN_SNAPSHOT.0, inode, Some(snapshot.0)),
         };
-        let mut handle = vec![version, 0, 0, 0];
+        let numbering = if snapshot.is_some() { self.numbering as u8 } else { 0 };
+        let mut handle = vec![version, numbering, 0, 0];
         handle.extend(self.id.to_be_bytes());
         handle.extend(inode.0.to_be_bytes());
         handle.extend(snapshot.into_iter().flat_map(u64::to_be_bytes));
@@ -114,7 +150,12 @@ mod tests {
     #[test]
     fn a_handle_of_version_2_signs_its_snapshot() {
         let object = Object::InSnapshot(Place { snapshot: SnapshotId(99), inode: InodeId(12) });
-        let mut handle = record().handle(object);
+        let stable = record().handle(object);
+        assert_eq!(stable[..4], [2, 1, 0, 0]);
+        assert_eq!(Numbering::of_handle(&stable), Numbering::Stable);
+        assert_eq!(record().object(&stable), Some(object));
+        let mut handle = ExportRecord { numbering: Numbering::PerSnapshot, ..record() }.handle(object);
+        assert_eq!(Numbering::of_handle(&handle), Numbering::PerSnapshot);
         let text: String = handle.iter().map(|byte| format!("{byte:02x}")).collect();
         assert_eq!(text, "020000000000000000000007000000000000000c0000000000000063105b80037488f568a7d4feeb");
         assert_eq!(record().object(&handle), Some(object));

@@ -10,7 +10,8 @@ use std::rc::Rc;
 pub(crate) fn export() -> ExportRecord {
     let (path, root, networks) = ("/".to_owned(), InodeId::ROOT.0, Vec::new());
     let (read_only, root_squash, privileged_ports) = (false, false, false);
-    ExportRecord { id: 1, path, root, secret: [1; 16], networks, read_only, root_squash, privileged_ports }
+    let numbering = crate::export::Numbering::Stable;
+    ExportRecord { id: 1, path, root, secret: [1; 16], networks, read_only, root_squash, privileged_ports, numbering }
 }
 
 /// The file handle of an inode.

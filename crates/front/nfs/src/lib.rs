@@ -16,6 +16,7 @@ mod fence;
 #[doc(hidden)]
 pub mod fuzzing;
 mod link;
+mod location;
 mod mount;
 mod portmap;
 mod procedures;

@@ -33,6 +33,9 @@ pub(crate) async fn run(state: &State, client: SocketAddr, mut call: Call<'_>) -
         // EXPORT
         5 => {
             let text = |text: String| Opaque::owned(text.into_bytes());
+            if let Err(error) = state.reload_with_paths(client).await {
+                tracing::warn!("listing the NFS exports as they were last seen: {error}");
+            }
             let exports = state.exports.borrow();
             let nodes = exports.values().filter(|export| export.admits(client)).map(|export| export_node {
                 ex_dir: dirpath(text(export.path.clone())),
@@ -53,7 +56,7 @@ async fn mount(state: &State, client: SocketAddr, user: &User, path: &[u8]) -> O
     if path.len() > MNTPATHLEN {
         return Err(nfsstat3::NFS3ERR_NAMETOOLONG.into());
     }
-    state.reload().await.map_err(|_| nfsstat3::NFS3ERR_IO)?;
+    state.reload_with_paths(client).await.map_err(|_| nfsstat3::NFS3ERR_IO)?;
     let wanted = names(path);
     let exports: Vec<_> = state.exports.borrow().values().map(Rc::clone).collect();
     let fitting = exports.into_iter().filter(|it| it.admits(client) && wanted.starts_with(&names(it.path.as_bytes())));

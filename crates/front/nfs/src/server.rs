@@ -1,14 +1,14 @@
 //! The state of one server, and the routing of calls to its programs.
 
 use crate::config::PREFIX;
-use crate::export::ExportRecord;
+use crate::export::{ExportRecord, Numbering, export_of};
 use crate::fence::Fence;
 use crate::link::{Endpoint, Peer};
 use crate::replay::Replies;
 use crate::rpc::{self, Call, Failure, Outcome};
-use crate::{connection, mount, portmap, procedures, v4};
+use crate::{connection, location, mount, portmap, procedures, v4};
 use cairn_env_real::runtime;
-use cairn_service::{Backoff, Duty, Error, Handle, Store, Subscription};
+use cairn_service::{Backoff, Duty, Error, Handle, Subscription};
 use cairn_stdx::checksum::crc32c;
 use cairn_types::NameRule;
 use cairn_vfs::backend::Backend;
@@ -39,7 +39,9 @@ pub(crate) struct State {
     pub v4: v4::Service,
     pub exports: RefCell<BTreeMap<u64, Rc<ExportRecord>>>,
     /// Without it the exports never change.
-    store: Option<Store>,
+    handle: Option<Handle>,
+    /// Where the directory of each export was last found; none if it was deleted.
+    paths: RefCell<BTreeMap<u64, Option<String>>>,
     /// Keeps an older listing of the exports from replacing a newer one.
     reloading: Mutex<()>,
     replies: Replies,
@@ -50,16 +52,17 @@ pub(crate) struct State {
 }
 
 impl State {
-    pub fn new(files: Rc<Core>, store: Option<Store>, port: u16) -> Self {
+    pub fn new(files: Rc<Core>, handle: Option<Handle>, port: u16) -> Self {
         let (reloading, boot) = (Mutex::new(()), u64::from_le_bytes(cairn_env_real::random_bytes()));
         let fence = Fence::new(&files);
-        let v4 = v4::Service::new(&files, &fence, store.clone());
+        let v4 = v4::Service::new(&files, &fence, handle.as_ref().map(Handle::store));
         Self {
             files,
             fence,
             v4,
             exports: RefCell::default(),
-            store,
+            handle,
+            paths: RefCell::default(),
             reloading,
             replies: Replies::default(),
             boot,
@@ -68,20 +71,51 @@ impl State {
     }
 
     pub async fn reload(&self) -> Result<(), Error> {
-        let Some(store) = &self.store else { return Ok(()) };
+        let Some(handle) = &self.handle else { return Ok(()) };
         let _alone = self.reloading.lock().await;
-        let all = store.list::<ExportRecord>(PREFIX).await?;
+        let all = handle.store().list::<ExportRecord>(PREFIX).await?;
         self.exports.replace(all.into_iter().map(|it| (it.value.id, Rc::new(it.value))).collect());
+        self.paths.borrow_mut().retain(|id, _| self.exports.borrow().contains_key(id));
+        self.apply_paths();
         Ok(())
     }
 
-    /// An export by id. One that is unknown may have been added a moment ago.
-    pub async fn export(&self, id: u64) -> Outcome<Rc<ExportRecord>> {
+    /// As [`State::reload`], and finds the present paths of the exports that admit `client`.
+    pub async fn reload_with_paths(&self, client: SocketAddr) -> Result<(), Error> {
+        let Some(handle) = &self.handle else { return Ok(()) };
+        self.reload().await?;
+        let mut exports: Vec<_> = self.exports.borrow().values().map(|export| ExportRecord::clone(export)).collect();
+        exports.retain(|export| export.admits(client));
+        let ids: Vec<u64> = exports.iter().map(|export| export.id).collect();
+        let paths = location::paths_of(handle, exports).await?;
+        self.paths.borrow_mut().extend(ids.into_iter().zip(paths));
+        self.apply_paths();
+        Ok(())
+    }
+
+    fn apply_paths(&self) {
+        let mut exports = self.exports.borrow_mut();
+        for (id, path) in self.paths.borrow().iter() {
+            match (exports.get_mut(id), path) {
+                (Some(export), Some(path)) => Rc::make_mut(export).path.clone_from(path),
+                _ => _ = exports.remove(id),
+            }
+        }
+    }
+
+    /// The export of a file handle. One that is unknown may have been added a moment ago.
+    pub async fn export(&self, handle: &[u8]) -> Outcome<Rc<ExportRecord>> {
+        let id = export_of(handle).ok_or(nfsstat3::NFS3ERR_BADHANDLE)?;
         let known = || self.exports.borrow().get(&id).cloned();
         if known().is_none() {
             self.reload().await.map_err(|_| nfsstat3::NFS3ERR_JUKEBOX)?;
         }
-        Ok(known().ok_or(nfsstat3::NFS3ERR_STALE)?)
+        let mut export = known().ok_or(nfsstat3::NFS3ERR_STALE)?;
+        let numbering = Numbering::of_handle(handle);
+        if export.numbering != numbering {
+            Rc::make_mut(&mut export).numbering = numbering;
+        }
+        Ok(export)
     }
 
     pub fn admits(&self, client: SocketAddr) -> bool {
@@ -177,7 +211,7 @@ impl Server {
         let backend = Rc::clone(&backend).with_small_files(small).unwrap_or(backend);
         let files = Core::new(backend, log, settings, std::sync::mpsc::channel().0);
         files.start_clock();
-        let state = State::new(files, Some(handle.store()), port);
+        let state = State::new(files, Some(handle.clone()), port);
         state.reload().await?;
         let upkeep = v4::Upkeep::start(handle, name, &state.v4).await?;
         Ok(Self { state: Rc::new(state), changes, upkeep })

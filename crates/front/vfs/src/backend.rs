@@ -8,7 +8,7 @@ use crate::core::Done;
 use cairn_client::CloseError;
 use cairn_env::Buf;
 use cairn_env::block::{BlockDone, BlockOp};
-use cairn_service::Store;
+use cairn_service::{Handle, Store};
 use cairn_types::{ClientId, InodeId, Reserve, VolumeId};
 use cairn_wire::mds::directory_snapshots::SnapshotNews;
 use cairn_wire::mds::quotas::QuotaNews;
@@ -215,6 +215,11 @@ pub trait Backend {
 
     /// The services' table, through which mounts know of each other. Without it, locks apply within one mount.
     fn store(&self) -> Option<Store> {
+        None
+    }
+
+    /// The handle behind [`Backend::store`], for the change feed. Without it, no lock is cached.
+    fn service_handle(&self) -> Option<Handle> {
         None
     }
 

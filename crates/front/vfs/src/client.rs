@@ -64,14 +64,14 @@ impl Runner for SharingRunner {
 pub struct ClientBackend {
     client: LocalClient,
     files: Rc<Files>,
-    store: OnceCell<Store>,
+    handle: OnceCell<Handle>,
     sharing: Option<(ClientConfig, IpAddr)>,
 }
 
 impl ClientBackend {
     /// The backend of `client`.
     pub fn new(client: LocalClient) -> Self {
-        Self { files: Files::new(client.clone()), client, store: OnceCell::new(), sharing: None }
+        Self { files: Files::new(client.clone()), client, handle: OnceCell::new(), sharing: None }
     }
 
     /// The same, sharing open files with other mounts. They reach this host at `ip`.
@@ -100,7 +100,11 @@ impl Backend for ClientBackend {
     }
 
     fn store(&self) -> Option<Store> {
-        Some(self.store.get_or_init(|| Handle::attach(&self.client, self.files.cluster()).store()).clone())
+        self.service_handle().map(|handle| handle.store())
+    }
+
+    fn service_handle(&self) -> Option<Handle> {
+        Some(self.handle.get_or_init(|| Handle::attach(&self.client, self.files.cluster())).clone())
     }
 
     fn can_listen(&self) -> bool {

@@ -18,7 +18,7 @@ use crate::ops::acl::AclCache;
 use crate::ops::dir::Directory;
 use crate::ops::stale_lookup::Retries;
 use crate::quotas::{self, Quotas};
-use crate::sharing::Peers;
+use crate::sharing::{LockFiles, Peers};
 use crate::snapshots::{self, Snapshots};
 use cairn_stdx::FixedMap;
 use cairn_types::InodeId;
@@ -178,6 +178,7 @@ pub struct Core {
     pub(crate) id: u64,
     pub(crate) locks: Locks,
     pub(crate) has_local_locks: Cell<bool>,
+    pub(crate) lock_files: LockFiles,
     pub(crate) acls: AclCache,
     pub(crate) quotas: Rc<Quotas>,
     pub(crate) snapshots: Snapshots,
@@ -257,6 +258,7 @@ impl Core {
             id: u64::from_le_bytes(cairn_env_real::random_bytes()),
             locks: Locks::default(),
             has_local_locks: Cell::new(false),
+            lock_files: LockFiles::default(),
             acls: AclCache::default(),
             quotas: Rc::default(),
             snapshots: Snapshots::default(),
@@ -547,6 +549,7 @@ impl Core {
         self.try_for_room();
         self.expire_opens(now);
         self.expire_idle(now);
+        self.expire_cached_locks(now);
     }
 
     /// Closes everything; `done` runs when nothing is left, with the error of a deferred change that nobody was told.

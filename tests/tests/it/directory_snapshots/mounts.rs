@@ -116,7 +116,13 @@ fn check_through_mount(root: &Path, files: &Files) {
     assert_eq!(fs::read_link(then.join("symlink")).expect("readlink"), Path::new("plain"));
     assert_eq!(inode(&then.join("plain")), inode(&then.join("sub/link")));
     let numbers = ["", ".snapshots/first", ".snapshots/second"].map(|dir| inode(&root.join(dir).join("untouched")));
-    assert_eq!(BTreeSet::from(numbers).len(), 3);
+    assert!(numbers[0] != numbers[1] && numbers[1] == numbers[2] && numbers[1] < 1 << 53, "{numbers:?}");
+    let later = root.join(".snapshots/second");
+    assert_ne!(inode(&then.join("plain")), inode(&later.join("plain")));
+    assert_eq!(inode(&then.join("sub")), inode(&later.join("sub")));
+    for entry in fs::read_dir(&then).expect("list").map(|entry| entry.expect("an entry")) {
+        assert_eq!(std::os::unix::fs::DirEntryExt::ino(&entry), entry.metadata().expect("stat").ino(), "{entry:?}");
+    }
     let mut value = [0u8; 4];
     assert_eq!(getxattr(then.join("private"), "user.a", &mut value[..]), Ok(4));
     assert_eq!((&value, fs::metadata(then.join("private")).expect("stat").mode()), (b"then", 0o100660));
@@ -160,6 +166,7 @@ fn check_through_nfs(site: &mut Site, files: &Files) -> nfs_fh3 {
     assert_eq!(nfs.remove(&then, "plain"), Err(NFS3ERR_ROFS));
     assert_eq!(nfs.rename(at(&then, "plain"), at(&root, "back")), Err(NFS3ERR_XDEV));
     let number = nfs.getattr(&private).expect("getattr").fileid;
+    assert_eq!(number, inode(&site.cluster.work_dir().join("root/.snapshots/first/private")));
 
     assert!(site.cluster.stop_by_hand(&site.label()).success());
     site.serve();

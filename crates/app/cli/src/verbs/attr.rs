@@ -98,7 +98,7 @@ pub(super) fn target_of(context: &Context, path: &Path, in_cluster: bool) -> Res
     let Some(cluster) = MountEntry::of_device(meta.dev()).and_then(|mount| mount.cluster(path)) else {
         bail!("{shown} is not on a mounted cluster; mount it, or use -p with a path inside the cluster");
     };
-    if cairn_vfs::snapshots::is_in_snapshot(InodeId(meta.ino())) {
+    if cairn_vfs::snapshots::is_shown_in_snapshot(meta.ino()) {
         bail!("{shown}: {IN_SNAPSHOT}");
     }
     let context = context.or_cluster(&cluster);

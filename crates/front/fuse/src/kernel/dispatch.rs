@@ -6,6 +6,7 @@
 use crate::kernel::convert::{absent_attr, code, file_attr, file_type, kind_of_mode, open_flags, time_or_now};
 use crate::kernel::lock_requests::{lock_of, recognizes_flock};
 use crate::kernel::removed_dirs::Removed;
+use crate::kernel::snapshot_entries::Device;
 use crate::mount_table::{CLUSTER_ATTRIBUTE, COMMIT_ATTRIBUTE, SUBDIR_ATTRIBUTE};
 use crate::options::MountOptions;
 use cairn_env::Buf;
@@ -19,7 +20,7 @@ use cairn_vfs::file::concat::join;
 use cairn_vfs::kernel::credentials::Credentials;
 use cairn_vfs::kernel::dirty_pages;
 use cairn_vfs::kernel::interrupts::{Caller, process_of};
-use cairn_vfs::locks::{Lock, Unlock};
+use cairn_vfs::locks::{Lock, ReadLocks, Unlock};
 use cairn_vfs::log::Log;
 use cairn_vfs::ops::attr::ChangedBy;
 use cairn_vfs::ops::dir::Line;
@@ -28,6 +29,7 @@ use cairn_vfs::ops::name::NewNode;
 use cairn_vfs::ops::privileges::SetIdBits;
 use cairn_vfs::ops::range::CopyEnd;
 use cairn_vfs::ops::{space, unnamed};
+use cairn_vfs::snapshots::{is_in_snapshot, shown_attr, shown_number};
 use cairn_wire::mds::{Attr, InodeKind, RenameMode, SetAttr};
 use fuser::{
     BsdFileFlags, CopyFileRangeFlags, FileHandle, Filesystem, FopenFlags, Generation, INodeNo, InitFlags, IoctlFlags,
@@ -69,6 +71,8 @@ pub(crate) struct Kernel {
     has_record_locks: AtomicBool,
     next_directory: AtomicU64,
     removed: Arc<Removed>,
+    read_locks: ReadLocks,
+    device: Device,
 }
 
 impl Kernel {
@@ -88,7 +92,14 @@ impl Kernel {
             has_record_locks: AtomicBool::new(false),
             next_directory: AtomicU64::new(1),
             removed: Arc::default(),
+            read_locks: ReadLocks::default(),
+            device: Device::default(),
         }
+    }
+
+    /// To be attached to the session before that runs.
+    pub fn device(&self) -> Device {
+        self.device.clone()
     }
 
     /// Runs `f` on the client's thread. When the mount has gone there, the reply inside `f` is dropped, which answers
@@ -227,9 +238,10 @@ fn add_with_attributes(core: &Core, parent: InodeId, reply: &mut ReplyDirectoryP
     is_full
 }
 
-fn attr_reply(reply: ReplyAttr) -> Done<Stat> {
+fn attr_reply(core: &Rc<Core>, reply: ReplyAttr) -> Done<Stat> {
+    let core = Rc::clone(core);
     Box::new(move |result| match result {
-        Ok(stat) => reply.attr(&stat.ttl, &file_attr(&stat.attr)),
+        Ok(stat) => reply.attr(&stat.ttl, &file_attr(&shown_attr(&core, &stat.attr))),
         Err(errno) => reply.error(code(errno)),
     })
 }
@@ -257,6 +269,8 @@ impl Filesystem for Kernel {
             | if self.writeback { InitFlags::FUSE_WRITEBACK_CACHE } else { InitFlags::empty() };
         // With it, a file handle would open any inode of the cluster, and the parent of any directory.
         wanted.set(InitFlags::FUSE_EXPORT_SUPPORT, self.subdir == "/");
+        let read_locks = self.read_locks.clone();
+        self.run(move |core| core.share_read_locks(read_locks));
         let mut locks = InitFlags::FUSE_POSIX_LOCKS;
         locks.set(InitFlags::FUSE_FLOCK_LOCKS, recognizes_flock());
         if !self.local_locks && !recognizes_flock() {
@@ -287,9 +301,13 @@ impl Filesystem for Kernel {
     fn lookup(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         let name = bytes(name);
         let caller = caller_of(request);
+        let direct_reply = self.device.reply_to(request);
         self.run(move |core| {
             let (owner, asked) = (Rc::clone(core), name.clone());
             let reply = move |result: Result<Option<Stat>, Errno>| match result {
+                Ok(Some(stat)) if is_in_snapshot(stat.attr.inode) => {
+                    direct_reply.send_entry(&owner, id(&owner, parent), &asked, stat, reply);
+                }
                 Ok(Some(stat)) => send_entry(&owner, reply, (parent, &asked), stat, true),
                 Ok(None) => reply.entry(&owner.name_ttl(id(&owner, parent), &asked, None), &absent_attr(), GENERATION),
                 Err(errno) => reply.error(code(errno)),
@@ -311,7 +329,7 @@ impl Filesystem for Kernel {
         }
         let caller = caller_of(request);
         self.run(move |core| {
-            core.getattr(id(core, inode), core.with_size_extended(core.answer_to(caller, attr_reply(reply))))
+            core.getattr(id(core, inode), core.with_size_extended(core.answer_to(caller, attr_reply(core, reply))))
         });
     }
 
@@ -351,7 +369,7 @@ impl Filesystem for Kernel {
                 if let (Ok(stat), Some(_)) = (&result, size) {
                     owner.kernel_inodes.truncated(id(&owner, inode), stat.attr.size);
                 }
-                attr_reply(reply)(result);
+                attr_reply(&owner, reply)(result);
             };
             let set = if core.repeats_cached_mtime(id(core, inode), &set) { SetAttr::default() } else { set };
             core.setattr_unless_protected(id(core, inode), set, by, core.answer_about_inode(caller, Box::new(reply)));
@@ -638,6 +656,10 @@ impl Filesystem for Kernel {
     ) {
         let (caller, wanted) = (caller_of(request), lock_of(request, (handle, owner, pid), (start, end), kind));
         self.has_record_locks.fetch_or(!wanted.span.flock, Ordering::Relaxed);
+        let attempt = if kind == libc::F_UNLCK { ReadLocks::try_unlock } else { ReadLocks::try_lock };
+        if attempt(&self.read_locks, InodeId(inode.0), wanted) {
+            return reply.ok();
+        }
         let waiter = waits.then(|| request.pid());
         self.run(move |core| match core.answer_to(caller, empty_reply(reply)) {
             done if kind == libc::F_UNLCK => core.unlock(id(core, inode), Unlock::Range(wanted), done),
@@ -684,7 +706,8 @@ impl Filesystem for Kernel {
                         Ok(lines) => {
                             taker.pass(handle.0, &lines, |line| {
                                 let name = OsStr::from_bytes(&line.name);
-                                reply.add(INodeNo(line.inode.0), line.position, file_type(line.kind), name)
+                                let number = INodeNo(shown_number(&taker, line).0);
+                                reply.add(number, line.position, file_type(line.kind), name)
                             });
                             reply.ok();
                         }
@@ -703,6 +726,7 @@ impl Filesystem for Kernel {
         position: u64,
         mut reply: ReplyDirectoryPlus,
     ) {
+        let direct_reply = self.device.reply_to(request);
         let caller = caller_of(request);
         self.run(move |core| {
             let taker = Rc::clone(core);
@@ -714,6 +738,9 @@ impl Filesystem for Kernel {
                 core.answer_to(
                     caller,
                     Box::new(move |result| match result {
+                        Ok(lines) if is_in_snapshot(id(&taker, inode)) => {
+                            direct_reply.send_listing(&taker, id(&taker, inode), handle.0, &lines, reply);
+                        }
                         Ok(lines) => {
                             taker.pass(handle.0, &lines, |line| {
                                 add_with_attributes(&taker, id(&taker, inode), &mut reply, line)

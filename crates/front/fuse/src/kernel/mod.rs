@@ -6,3 +6,4 @@ pub(crate) mod invalidations;
 pub(crate) mod ioctl;
 pub(crate) mod lock_requests;
 pub(crate) mod removed_dirs;
+pub(crate) mod snapshot_entries;

@@ -93,6 +93,7 @@ pub(crate) fn file_type(kind: InodeKind) -> ftype3 {
 
 impl Session<'_> {
     pub(super) fn fattr(&self, attr: &Attr) -> fattr3 {
+        let attr = self.export.numbering.attr(self.files, attr);
         fattr3 {
             type_: file_type(attr.kind),
             mode: attr.mode & 0o7777,

@@ -61,7 +61,11 @@ impl Session<'_> {
 
     pub(super) async fn readdir(&self, directory: &Attr, arguments: &mut Reader<'_>) -> Outcome {
         let (cookie, _verifier, size): (u64, u64, u32) = (arguments.fixed()?, arguments.fixed()?, arguments.fixed()?);
-        let entry = |line: Line| entry3 { fileid: line.inode.0, name: line.name.into(), cookie: line.position };
+        let entry = |line: Line| entry3 {
+            fileid: self.export.numbering.file_id(self.files, &line),
+            name: line.name.into(),
+            cookie: line.position,
+        };
         let (entries, eof) = self.list(directory, (cookie, size), false, entry).await?;
         let (dir_attributes, cookieverf) = (self.known(directory), cookieverf3::default());
         succeeded(READDIR3resok { dir_attributes, cookieverf, reply: dirlist3 { entries, eof } })
@@ -70,15 +74,18 @@ impl Session<'_> {
     pub(super) async fn readdirplus(&self, directory: &Attr, arguments: &mut Reader<'_>) -> Outcome {
         let (cookie, _verifier): (u64, u64) = (arguments.fixed()?, arguments.fixed()?);
         let (_names_size, size): (u32, u32) = (arguments.fixed()?, arguments.fixed()?);
-        let entry = |line: Line| entryplus3 {
-            fileid: line.inode.0,
-            cookie: line.position,
-            name_attributes: line.stat.as_ref().map_or(Nfs3Option::None, |stat| self.known(&stat.attr)),
-            name_handle: line.stat.as_ref().map_or(Nfs3Option::None, |_| Nfs3Option::Some(self.handle(line.inode))),
-            name: line.name.into(),
-        };
         // A handle would let the caller past a directory that it may list but not search.
         let attributes = self.may(directory, EXECUTE).await?;
+        let entry = |line: Line| {
+            let stat = line.stat.as_ref().filter(|_| attributes);
+            entryplus3 {
+                fileid: self.export.numbering.file_id(self.files, &line),
+                cookie: line.position,
+                name_attributes: stat.map_or(Nfs3Option::None, |stat| self.known(&stat.attr)),
+                name_handle: stat.map_or(Nfs3Option::None, |_| Nfs3Option::Some(self.handle(line.inode))),
+                name: line.name.into(),
+            }
+        };
         let (entries, eof) = self.list(directory, (cookie, size), attributes, entry).await?;
         let (dir_attributes, cookieverf) = (self.known(directory), cookieverf3::default());
         succeeded(READDIRPLUS3resok { dir_attributes, cookieverf, reply: dirlistplus3 { entries, eof } })

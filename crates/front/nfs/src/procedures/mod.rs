@@ -87,7 +87,7 @@ async fn dispatch(state: &State, client: SocketAddr, procedure: NFS_PROGRAM, cal
     use NFS_PROGRAM::*;
     let Call { user, mut arguments, .. } = call;
     let handle = arguments.opaque()?;
-    let export = state.export(export_of(handle).ok_or(nfsstat3::NFS3ERR_BADHANDLE)?).await?;
+    let export = state.export(handle).await?;
     if !export.admits(client) {
         return Err(nfsstat3::NFS3ERR_ACCES.into());
     }

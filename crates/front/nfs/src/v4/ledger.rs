@@ -11,7 +11,7 @@ use cairn_service::{Batch, Error, Leadership, Store};
 use cairn_types::InodeId;
 use cairn_vfs::completion;
 use cairn_vfs::core::Core;
-use cairn_vfs::locks::{self, GUARD_COUNT, Span};
+use cairn_vfs::locks::{self, ForeignLocks, GUARD_COUNT, Obstacle, Span};
 use cairn_vfs::snapshots::is_in_snapshot;
 use cairn_wire::mds::{MdsError, Severity};
 use futures::StreamExt;
@@ -25,6 +25,8 @@ const LEAD_WAIT_MAX: Duration = Duration::from_secs(5);
 const LEAD_POLL: Duration = Duration::from_millis(50);
 /// Commits of one record that may lose the race for its guard.
 const ATTEMPTS_MAX: usize = 64;
+/// After so many recalls of cached locks, the client is told to try again. Other files wait for the same turn.
+const RECALLS_MAX: usize = 4;
 /// Records that are saved at once.
 const SAVES_MAX: usize = 32;
 const REPORT_TIME_MAX: Duration = Duration::from_secs(5);
@@ -211,9 +213,16 @@ impl FileTurn<'_> {
 
     /// A stored lock of a mount or of another client that excludes one of `wanted`.
     pub async fn conflict(&self, client: ClientKey, wanted: &[Span]) -> Result<Option<Denial>, Error> {
-        let others = if wanted.is_empty() { Vec::new() } else { self.others(client).await? };
-        let mut held = others.into_iter().flat_map(|it| it.locks);
-        Ok(held.find(|held| wanted.iter().any(|it| it.conflicts(held))).map(|span| Denial { span, owner: None }))
+        let Some(term) = self.term.as_ref().filter(|_| !wanted.is_empty()) else { return Ok(None) };
+        let own = term.keys.holdings(self.inode, client);
+        for _ in 0..RECALLS_MAX {
+            match ForeignLocks::list(&term.store, self.inode, &own).await?.obstacle(wanted) {
+                None => return Ok(None),
+                Some(Obstacle::Held(span)) => return Ok(Some(Denial { span, owner: None })),
+                Some(Obstacle::Cached(recall)) => Box::pin(recall.send(&term.store)).await?,
+            };
+        }
+        Err(MdsError::Unavailable("a mount does not answer the recall of its cached locks".to_owned()).into())
     }
 
     /// Stores a record, unless another excludes one of the spans that it has `added`.

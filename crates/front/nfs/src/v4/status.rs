@@ -23,7 +23,6 @@ impl Status {
     pub const ROFS: Self = Self(30);
     pub const NAMETOOLONG: Self = Self(63);
     pub const STALE: Self = Self(70);
-    pub const BADHANDLE: Self = Self(10001);
     pub const BAD_COOKIE: Self = Self(10003);
     pub const NOTSUPP: Self = Self(10004);
     pub const TOOSMALL: Self = Self(10005);

@@ -93,7 +93,8 @@ impl Core {
         }
         file.lease.note_recall();
         // Under a shared lease the only writers are former guests, which cache nothing.
-        if file.handles.writers() == 0 || (mode == LeaseMode::Shared && self.settings.shared) {
+        let has_guests = self.settings.shared || self.lock_files.contains(file.inode);
+        if file.handles.writers() == 0 || (mode == LeaseMode::Shared && has_guests) {
             self.depart(file, Departure::Wanted);
         } else if mode == LeaseMode::Exclusive {
             recalled.keep_despite_recall();
@@ -153,9 +154,15 @@ impl Core {
     }
 
     /// As [`Core::with_volume`], under the next lease when the present one is on its way out or does not suffice.
-    pub(crate) fn wait_for_lease(self: &Rc<Self>, file: &Rc<File>, waiter: Waiter) {
+    pub(crate) fn wait_for_lease(self: &Rc<Self>, file: &Rc<File>, mut waiter: Waiter) {
         if self.is_forwarded(file, waiter.need) {
             return (waiter.then)(self, Err(FORWARD));
+        }
+        // A write to a lock file has the time limit that its open was spared.
+        waiter.opens |= waiter.need == LeaseMode::Exclusive && self.lock_files.contains(file.inode);
+        if !file.lease.is_awaited() {
+            // A guest's request can be long under way, and the time limit is that of this waiter.
+            self.opening.borrow_mut().remove(&file.inode);
         }
         file.lease.wait(waiter);
         if file.lease.phase() == Phase::Opening {

@@ -3,7 +3,8 @@
 //! A mount adds a lock only in a transaction that also writes the guard of the file, on the condition that the guard is
 //! unchanged since before it listed the locks of the others. So two mounts never add conflicting locks.
 
-use super::table::{LockRecord, Span, Table};
+use super::recall::{ForeignLocks, Obstacle, Recall, StoredLocks};
+use super::table::Table;
 use crate::Errno;
 use crate::core::Core;
 use cairn_service::{Batch, Error, Record, Store};
@@ -47,55 +48,65 @@ impl Core {
     }
 
     /// The locks of other mounts. There are none in a cluster that is not upgraded.
-    pub(super) async fn foreign_locks(&self, inode: InodeId) -> Result<Vec<Span>, Errno> {
-        let Some(store) = self.backend.store() else { return Ok(Vec::new()) };
+    pub(super) async fn foreign_locks(&self, inode: InodeId) -> Result<ForeignLocks, Errno> {
+        let Some(store) = self.backend.store() else { return Ok(ForeignLocks::default()) };
         let own = self.lock_key(inode);
         loop {
-            match store.list::<LockRecord>(&prefix(inode)).await {
-                Ok(all) => {
-                    return Ok(all.into_iter().filter(|it| it.key != own).flat_map(|it| it.value.locks).collect());
-                }
-                Err(error) if is_old_cluster(&error) => return Ok(Vec::new()),
+            match ForeignLocks::list(&store, inode, &own).await {
+                Ok(foreign) => return Ok(foreign),
+                Err(error) if is_old_cluster(&error) => return Ok(ForeignLocks::default()),
                 Err(error) => self.pause_after(&error).await?,
             }
         }
     }
 
-    fn with_locks(&self, batch: Batch, inode: InodeId, table: &Table) -> Batch {
+    /// Asks once. Do not repeat it during the file's turn: the other mount may be recalling from this one.
+    pub(super) async fn recall_locks(&self, recall: &Recall) -> Result<(), Errno> {
+        let Some(store) = self.backend.store() else { return Ok(()) };
+        match recall.send(&store).await {
+            Ok(_) => Ok(()),
+            Err(error) => self.pause_after(&error).await,
+        }
+    }
+
+    fn lock_batch(&self, inode: InodeId, record: &StoredLocks) -> Batch {
         let key = self.lock_key(inode);
-        if table.0.is_empty() { batch.delete(key) } else { batch.put_ephemeral(key, &table.record()) }
+        if record.locks.is_empty() { Batch::new().delete(key) } else { Batch::new().put_ephemeral(key, record) }
     }
 
     /// Stores a table that has no lock that the stored one lacks.
     pub(super) async fn store_fewer_locks(&self, inode: InodeId, table: &Table) -> Result<(), Errno> {
         let Some(store) = self.backend.store() else { return Ok(()) };
         loop {
-            match store.commit(self.with_locks(Batch::new(), inode, table)).await {
+            match store.commit(self.lock_batch(inode, &StoredLocks::exact(table))).await {
                 Err(error) if !is_old_cluster(&error) => self.pause_after(&error).await?,
                 _ => return Ok(()),
             }
         }
     }
 
-    /// Stores and returns the table that `choose` makes from the locks of other mounts, if it makes one.
+    /// Stores and returns the record that `choose` makes from the locks of other mounts, if it makes one.
     pub(super) async fn store_more_locks(
         &self,
         inode: InodeId,
         held: &Table,
-        choose: impl Fn(&[Span]) -> Option<Table>,
-    ) -> Result<Option<Table>, Errno> {
-        let Some(store) = self.backend.store() else { return Ok(choose(&[])) };
+        choose: &dyn Fn(&ForeignLocks) -> Result<StoredLocks, Obstacle>,
+    ) -> Result<Result<StoredLocks, Obstacle>, Errno> {
+        let Some(store) = self.backend.store() else { return Ok(choose(&ForeignLocks::default())) };
         let guard = inode.0 % GUARD_COUNT;
         loop {
             let revision = self.locks.guards.borrow().get(&guard).copied().unwrap_or(0);
-            let Some(table) = choose(&self.foreign_locks(inode).await?) else { return Ok(None) };
-            match commit_guarded(&store, self.with_locks(Batch::new(), inode, &table), guard, revision).await {
+            let record = match choose(&self.foreign_locks(inode).await?) {
+                Ok(record) => record,
+                Err(obstacle) => return Ok(Err(obstacle)),
+            };
+            match commit_guarded(&store, self.lock_batch(inode, &record), guard, revision).await {
                 Ok(revision) => {
                     self.locks.guards.borrow_mut().insert(guard, revision);
-                    return Ok(Some(table));
+                    return Ok(Ok(record));
                 }
                 Err(Error::Conflict { revision, .. }) => _ = self.locks.guards.borrow_mut().insert(guard, revision),
-                Err(error) if is_old_cluster(&error) => return Ok(Some(table)),
+                Err(error) if is_old_cluster(&error) => return Ok(Ok(record)),
                 // It may have taken effect.
                 Err(error) => {
                     self.pause_after(&error).await?;

@@ -1,19 +1,28 @@
 //! flock(2) and fcntl(2) locks that hold across mounts. Design: `docs/design/files.md`.
 //!
 //! Each mount decides between its own processes, and keeps the union of their locks in an ephemeral record. Changes to
-//! the locks of one file take turns in the order of their arrival.
+//! the locks of one file take turns in the order of their arrival. The record keeps released locks until another host
+//! recalls them.
 
+mod cache;
+mod caching;
 mod cluster;
+mod read_locks;
+mod recall;
 mod table;
 
 pub use cluster::{GUARD_COUNT, PREFIX, commit_guarded, guard_key, prefix};
+pub use read_locks::ReadLocks;
+pub use recall::{ForeignLocks, Obstacle, Recall};
 pub use table::{Lock, LockRecord, Span, Table};
 
 use crate::core::{Core, Done};
 use crate::kernel::dirty_pages;
 use crate::kernel::interrupts::Signals;
 use crate::{Errno, completion};
+use cache::LockCache;
 use cairn_types::InodeId;
+use recall::{Listener, StoredLocks};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -27,11 +36,15 @@ const PAUSE_MIN: Duration = Duration::from_millis(10);
 const PAUSE_MAX: Duration = Duration::from_millis(160);
 /// Longest chain of waiting processes that is searched for a deadlock, as in Linux.
 const CHAIN_MAX: usize = 10;
+/// After so many recalls without an answer, a cached lock counts as held. They outlast the session of a dead mount.
+const RECALLS_MAX: u32 = 60;
+/// The last byte that Linux can lock. NFS clients can name higher ones.
+const OFFSET_MAX: u64 = i64::MAX as u64;
 
 /// The locks of a mount.
 #[derive(Default)]
 pub(crate) struct Locks {
-    /// Files with a lock or a request.
+    /// Files with a lock, a request, or a recent history of either.
     files: RefCell<BTreeMap<InodeId, Rc<FileLocks>>>,
     /// The last known revision of each guard.
     guards: RefCell<BTreeMap<u64, u64>>,
@@ -39,11 +52,29 @@ pub(crate) struct Locks {
     waits_for: RefCell<BTreeMap<u64, u64>>,
     /// A lock was lost, and the mount is to change nothing after that.
     forbids_changes: Cell<bool>,
+    /// How many sessions have ended.
+    session: Cell<u64>,
+    listener: Cell<Listener>,
+    read_locks: RefCell<ReadLocks>,
 }
 
 impl Locks {
     pub fn forbids_changes(&self) -> bool {
         self.forbids_changes.get()
+    }
+
+    /// True when a process here has a write lock on all of the file.
+    pub fn holds_whole_file(&self, inode: InodeId) -> bool {
+        self.files.borrow().get(&inode).is_some_and(|locks| locks.is_whole_file_held.get())
+    }
+
+    /// The locks of a file, with those that the front end has granted meanwhile.
+    fn of_file(&self, inode: InodeId) -> Rc<FileLocks> {
+        let locks = Rc::clone(self.files.borrow_mut().entry(inode).or_default());
+        if let Some(table) = self.read_locks.borrow().take_back(inode) {
+            *locks.table.try_lock().expect("a table is lent out only while it has no request") = table;
+        }
+        locks
     }
 }
 
@@ -51,6 +82,12 @@ impl Locks {
 struct FileLocks {
     table: Mutex<Table>,
     changed: Notify,
+    cache: RefCell<LockCache>,
+    /// The tick of the last request for a lock.
+    used_at: Cell<u64>,
+    /// A task is about to make the record exact.
+    is_dropping_cache: Cell<bool>,
+    is_whole_file_held: Cell<bool>,
 }
 
 /// Which locks to release.
@@ -67,7 +104,7 @@ pub enum Unlock {
 /// Why a lock was not granted.
 enum Conflict {
     Owner(u64),
-    OtherMount,
+    OtherHost(Obstacle),
 }
 
 impl Core {
@@ -78,12 +115,14 @@ impl Core {
         done: Done<T>,
         work: impl AsyncFnOnce(&Rc<Self>, &FileLocks) -> Result<T, Errno> + 'static,
     ) {
-        let (core, locks) = (Rc::clone(self), Rc::clone(self.locks.files.borrow_mut().entry(inode).or_default()));
+        let core = Rc::clone(self);
+        let locks = self.locks.of_file(inode);
         cairn_env_real::runtime::spawn(async move {
             let outcome = work(&core, &locks).await;
-            if Rc::strong_count(&locks) == 2 && locks.table.try_lock().is_ok_and(|table| table.0.is_empty()) {
-                core.locks.files.borrow_mut().remove(&inode);
+            if Rc::strong_count(&locks) == 2 {
+                core.rest_locks(inode, &locks);
             }
+            drop(locks);
             done(outcome);
         });
     }
@@ -94,13 +133,26 @@ impl Core {
             if let Some(held) = locks.table.lock().await.conflict(&wanted) {
                 return Ok(Some(held));
             }
-            let foreign = core.foreign_locks(inode).await?.into_iter().find(|span| span.conflicts(&wanted.span));
-            Ok(foreign.map(|span| Lock { span, owner: 0, handle: 0, pid: 0 }))
+            if core.is_lock_cached(locks, &wanted.span) {
+                return Ok(None);
+            }
+            let mut recalls = 0;
+            let span = loop {
+                match core.foreign_locks(inode).await?.obstacle(&[wanted.span]) {
+                    None => return Ok(None),
+                    Some(Obstacle::Held(span)) => break span,
+                    Some(Obstacle::Cached(recall)) if recalls == RECALLS_MAX => break recall.span,
+                    Some(Obstacle::Cached(recall)) => core.recall_locks(&recall).await?,
+                }
+                recalls += 1;
+            };
+            Ok(Some(Lock { span: Span { end: span.end.min(OFFSET_MAX), ..span }, owner: 0, handle: 0, pid: 0 }))
         });
     }
 
     /// Takes a lock, or fails with `EAGAIN`. With a `waiter`, it waits until that thread gets a signal.
     pub fn lock(self: &Rc<Self>, inode: InodeId, wanted: Lock, waiter: Option<u32>, done: Done<()>) {
+        self.listen_for_lock_recalls();
         self.on_locks(inode, done, async move |core: &Rc<Self>, locks: &FileLocks| {
             let outcome = core.wait_for_lock(inode, locks, wanted, waiter.map(Signals::of)).await;
             core.locks.waits_for.borrow_mut().remove(&wanted.owner);
@@ -119,14 +171,25 @@ impl Core {
     }
 
     async fn wait_for_lock(
-        &self,
+        self: &Rc<Self>,
         inode: InodeId,
         locks: &FileLocks,
         wanted: Lock,
         mut signals: Option<Signals>,
     ) -> Result<(), Errno> {
         let mut pause = PAUSE_MIN;
+        let mut recalls = 0;
         while let Some(conflict) = self.try_lock(inode, locks, wanted).await? {
+            if let Conflict::OtherHost(Obstacle::Cached(recall)) = &conflict
+                && (signals.is_some() || recalls < RECALLS_MAX)
+            {
+                if signals.as_mut().is_some_and(Signals::is_interrupted) {
+                    return Err(Errno::EINTR);
+                }
+                self.recall_locks(recall).await?;
+                recalls += 1;
+                continue;
+            }
             // close(2) returns before its flock(2) lock is released here, so such a conflict is checked twice.
             let is_patient = wanted.span.flock && pause == PAUSE_MIN;
             match (&mut signals, conflict) {
@@ -160,14 +223,22 @@ impl Core {
         }
         let released: Vec<u64> = table.0.iter().filter(|old| !new.0.contains(old)).map(|old| old.owner).collect();
         self.locks.waits_for.borrow_mut().retain(|_, holder| !released.contains(holder));
+        let is_whole = |span: Span| span.exclusive && span.start == 0 && span.end >= OFFSET_MAX;
+        locks.is_whole_file_held.set(new.0.iter().any(|lock| is_whole(lock.span)));
         *table = new;
         locks.changed.notify_waiters();
     }
 
-    async fn try_lock(&self, inode: InodeId, locks: &FileLocks, wanted: Lock) -> Result<Option<Conflict>, Errno> {
+    async fn try_lock(
+        self: &Rc<Self>,
+        inode: InodeId,
+        locks: &FileLocks,
+        wanted: Lock,
+    ) -> Result<Option<Conflict>, Errno> {
         let mut table = locks.table.lock().await;
         // The caller may have been killed, and its file closed.
         self.handle(wanted.handle)?;
+        locks.used_at.set(self.now_tick.get());
         let conflict = match table.conflict(&wanted) {
             Some(held) => Conflict::Owner(held.owner),
             None => {
@@ -176,15 +247,18 @@ impl Core {
                 if new.0.len() > LOCKS_MAX {
                     return Err(Errno::ENOLCK);
                 }
-                let choose = |all: &[Span]| (!all.iter().any(|it| it.conflicts(&wanted.span))).then(|| new.clone());
-                if new.record() == table.record() || self.store_more_locks(inode, &table, choose).await?.is_some() {
+                if !wanted.span.exclusive && ends_write_lock(&table, &new) {
+                    dirty_pages::before_unlock(self, inode, &table, &new).await;
+                    self.publish_writes(inode).await;
+                }
+                let Some(obstacle) = self.record_lock(inode, locks, &table, &new, wanted.span).await? else {
                     self.set_locks(locks, &mut table, new);
                     return Ok(None);
-                }
-                Conflict::OtherMount
+                };
+                Conflict::OtherHost(obstacle)
             }
         };
-        if wanted.span.flock {
+        if wanted.span.flock && !matches!(conflict, Conflict::OtherHost(Obstacle::Cached(_))) {
             // As in Linux, a conversion that must wait gives up the old lock. Two of them would otherwise deadlock.
             self.release_locks(inode, locks, &mut table, Unlock::Range(wanted)).await?;
         }
@@ -198,13 +272,23 @@ impl Core {
         }
         self.on_locks(inode, done, async move |core: &Rc<Self>, locks: &FileLocks| {
             let mut table = locks.table.lock().await;
-            dirty_pages::before_unlock(core, inode, &table, &without(&table, which)).await;
-            if let Some(file) = core.file_if_known(inode).filter(|_| without(&table, which) != *table) {
-                // A failure is reported by `close` and `fsync`.
-                let _ = completion(|done| core.report(&file, done)).await;
+            let new = without(&table, which);
+            dirty_pages::before_unlock(core, inode, &table, &new).await;
+            // Whoever wants a cached read lock recalls it first, and that publishes the writes.
+            let is_exact = locks.cache.borrow().is_exact();
+            if ends_write_lock(&table, &new) || (is_exact && new != *table) {
+                core.publish_writes(inode).await;
             }
             core.release_locks(inode, locks, &mut table, which).await
         });
+    }
+
+    /// Lets the next holder of a lock see what was written here.
+    async fn publish_writes(self: &Rc<Self>, inode: InodeId) {
+        if let Some(file) = self.file_if_known(inode) {
+            // A failure is reported by `close` and `fsync`.
+            let _ = completion(|done| self.report(&file, done)).await;
+        }
     }
 
     async fn release_locks(
@@ -218,7 +302,12 @@ impl Core {
         if new == *table {
             return Ok(());
         }
-        let stored = if new.record() == table.record() { Ok(()) } else { self.store_fewer_locks(inode, &new).await };
+        let is_cached = !self.cached_spans(locks).is_empty();
+        let stored = if is_cached || new.record() == table.record() {
+            Ok(())
+        } else {
+            self.store_fewer_locks(inode, &new).await
+        };
         self.set_locks(locks, table, new);
         stored
     }
@@ -226,18 +315,17 @@ impl Core {
     /// The session has ended, and its records with it. Writers that held a lock fail from now on, because another mount
     /// may have had it in between. The locks that are still free are taken again.
     pub(crate) fn reclaim_locks(self: &Rc<Self>) {
-        let files: Vec<(InodeId, Rc<FileLocks>)> = self.locks.files.borrow().clone().into_iter().collect();
-        for (inode, locks) in files {
+        self.locks.session.set(self.locks.session.get() + 1);
+        let inodes: Vec<InodeId> = self.locks.files.borrow().keys().copied().collect();
+        for inode in inodes {
+            let locks = self.locks.of_file(inode);
             // Where a change is in progress, this is done as soon as that has ended.
             locks.table.try_lock().iter().for_each(|table| self.fail_lock_holders(table));
             self.on_locks(inode, Box::new(|_| ()), async move |core: &Rc<Self>, locks: &FileLocks| {
                 let mut table = locks.table.lock().await;
                 core.fail_lock_holders(&table);
-                let choose = |all: &[Span]| {
-                    let is_free = |lock: &&Lock| !all.iter().any(|it| it.conflicts(&lock.span));
-                    Some(Table(table.0.iter().filter(is_free).copied().collect()))
-                };
-                let kept = core.store_more_locks(inode, &Table::default(), choose).await?.unwrap_or_default();
+                let kept = core.store_free_locks(inode, &table).await?;
+                locks.cache.borrow_mut().set_exact();
                 if kept != *table {
                     core.log.line(format_args!("{inode}: another mount took locks while this one had no session"));
                 }
@@ -247,6 +335,26 @@ impl Core {
         }
     }
 
+    /// Stores and returns those locks of `table` that no other host has taken.
+    async fn store_free_locks(&self, inode: InodeId, table: &Table) -> Result<Table, Errno> {
+        let none = Table::default();
+        if table.0.is_empty() {
+            self.store_fewer_locks(inode, &none).await?;
+            return Ok(none);
+        }
+        // A recall gives up in time, so sending a single one during the turn cannot deadlock.
+        if let Some(Obstacle::Cached(recall)) = self.foreign_locks(inode).await?.obstacle(&table.record().locks) {
+            self.recall_locks(&recall).await?;
+        }
+        let choose = |foreign: &ForeignLocks| {
+            let mut record = StoredLocks::exact(table);
+            record.locks.retain(|span| foreign.obstacle(&[*span]).is_none());
+            Ok(record)
+        };
+        let Ok(stored) = self.store_more_locks(inode, &none, &choose).await? else { return Ok(none) };
+        Ok(Table(table.0.iter().filter(|lock| stored.locks.contains(&lock.span)).copied().collect()))
+    }
+
     fn fail_lock_holders(&self, table: &Table) {
         if self.settings.read_only_on_lost_lock && !table.0.is_empty() && !self.locks.forbids_changes.replace(true) {
             self.log.line(format_args!("a lock was lost; this mount changes nothing until it is mounted again"));
@@ -254,6 +362,10 @@ impl Core {
         let handles = table.0.iter().filter_map(|lock| self.handle(lock.handle).ok());
         handles.for_each(|handle| handle.has_lost_locks.set(!cairn_stdx::planted!("writer_outlives_its_lock")));
     }
+}
+
+fn ends_write_lock(old: &Table, new: &Table) -> bool {
+    old.0.iter().any(|lock| lock.span.exclusive && !new.0.contains(lock))
 }
 
 fn without(table: &Table, which: Unlock) -> Table {

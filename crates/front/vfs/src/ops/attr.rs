@@ -157,6 +157,15 @@ impl Core {
         if set == SetAttr::default() {
             return self.getattr(inode, done);
         }
+        if set.size == Some(0) && self.lock_files.contains(inode) {
+            let core = Rc::clone(self);
+            let then = move |is_empty| match is_empty {
+                Ok(true) => core.set_attributes(inode, SetAttr { size: None, ..set }, done),
+                Ok(false) => core.truncate(fences, inode, 0, set, done),
+                Err(errno) => done(Err(errno)),
+            };
+            return self.is_empty_elsewhere(self.file(inode), Box::new(then));
+        }
         if let Some(size) = set.size {
             return self.truncate(fences, inode, size, set, done);
         }

@@ -45,7 +45,7 @@ pub struct Line {
     pub name: Vec<u8>,
     /// Position after this line.
     pub position: u64,
-    /// Attributes, when asked for and known.
+    /// Attributes, when asked for and known. In a snapshot they come unasked.
     pub stat: Option<Stat>,
 }
 
@@ -66,6 +66,8 @@ impl Core {
         attributes: bool,
         done: Done<Lines>,
     ) {
+        // The number that a file of a snapshot shows depends on its attributes.
+        let attributes = attributes || crate::snapshots::is_in_snapshot(inode);
         if position < DOTS {
             return self.read_dots(inode, handle, position, attributes, done);
         }

@@ -101,7 +101,7 @@ impl Core {
                 done(Err(of_inode(errno)));
             }
         };
-        self.begin_use(&file, Waiter { need, opens: true, then: Box::new(then) });
+        self.begin_open(&file, Waiter { need, opens: true, then: Box::new(then) });
     }
 
     /// Without a lease, only a handle at the metadata servers keeps the file, and the kernel may cache none of it.
@@ -110,6 +110,9 @@ impl Core {
             Ok(()) => {
                 let flags = flags | libc::O_DIRECT;
                 let opened = Opened { handle: core.enter_handle(&file, flags), flags };
+                if flags & libc::O_ACCMODE != libc::O_RDONLY && !core.settings.shared {
+                    core.lock_files.note_opened(file.inode, opened.handle);
+                }
                 core.notify(file.inode, false, Box::new(move |_| done(Ok(opened))));
             }
             Err(errno) => {
@@ -155,6 +158,11 @@ impl Core {
     /// (F5). The kernel takes any handle open for writing, so an old one says nothing of who wrote.
     fn cache_handle(&self, number: u64) -> Result<Rc<Handle>, Errno> {
         let handle = self.handle(number)?;
+        let file = &handle.file;
+        if self.lock_files.contains(file.inode) && !(file.is_exclusive() && file.pages.is_valid()) {
+            // The page was mapped while another mount had the lease, and could undo the writes of that mount.
+            return Err(Errno::EIO);
+        }
         if handle.opened_after == handle.file.fences.get() {
             return self.live_handle(number);
         }
@@ -453,6 +461,7 @@ impl Core {
         if let Some(handle) = handle {
             let file = &handle.file;
             self.unlock(file.inode, Unlock::Handle(number), Box::new(|_| ()));
+            self.lock_files.note_released(file.inode, number);
             file.handles.note_released(&handle);
             file.pages.remove_handle(number);
             self.drop_handle(&handle.file, handle.writer);

@@ -48,7 +48,9 @@ impl Core {
     }
 
     pub(crate) fn is_forwarded(&self, file: &File, need: LeaseMode) -> bool {
-        let accepts = |holder: Holder| need == LeaseMode::Shared || (self.settings.shared && holder.accepts_writes);
+        let owns_lock_file = self.lock_files.contains(file.inode) && self.locks.holds_whole_file(file.inode);
+        let may_write = self.settings.shared || owns_lock_file;
+        let accepts = |holder: Holder| need == LeaseMode::Shared || (may_write && holder.accepts_writes);
         file.sharing.holder().is_some_and(accepts)
     }
 
@@ -145,7 +147,12 @@ impl Core {
     }
 
     /// The outcome at the holder; none if the operation is to start over.
-    async fn forward(self: &Rc<Self>, file: &File, action: FileAction, data: Buf) -> Option<Result<(u64, Buf), Errno>> {
+    pub(super) async fn forward(
+        self: &Rc<Self>,
+        file: &File,
+        action: FileAction,
+        data: Buf,
+    ) -> Option<Result<(u64, Buf), Errno>> {
         let inode = file.inode;
         if action.changes() && !self.backend.is_served() {
             // The session may have ended, and this writer's locks with it. That is known once a call is answered.

@@ -10,11 +10,13 @@
 
 mod guest;
 mod holder;
+mod lock_files;
 pub mod message;
 mod peers;
 mod record;
 
 pub(crate) use guest::FORWARD;
 pub use guest::refresh_attributes;
+pub(crate) use lock_files::LockFiles;
 pub(crate) use peers::Peers;
 pub(crate) use record::Holder;

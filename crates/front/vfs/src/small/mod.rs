@@ -297,6 +297,10 @@ impl Backend for SmallFiles {
         self.0.inner.store()
     }
 
+    fn service_handle(&self) -> Option<cairn_service::Handle> {
+        self.0.inner.service_handle()
+    }
+
     fn can_listen(&self) -> bool {
         self.0.inner.can_listen()
     }

@@ -11,6 +11,7 @@
 //! - M3: a change counts as in flight only while it waits for no other mount, and for no cut.
 //! - M4: what was read from a live file is returned only if the snapshot has borrowed that file afterwards.
 
+mod appearance;
 pub(crate) mod content;
 pub(crate) mod gate;
 mod nodes;
@@ -21,6 +22,7 @@ mod settling;
 pub(crate) mod tests;
 pub(crate) mod tree;
 
+pub use appearance::{is_shown_in_snapshot, shown_attr, shown_number};
 pub use numbers::{Place, is_in_snapshot};
 
 use crate::convert::TTL_SHARED;

@@ -12,8 +12,8 @@ use std::collections::BTreeMap;
 
 const IN_SNAPSHOT: u64 = 1 << 63;
 const WIDE: u64 = 1 << 62;
-const NARROW_END: u64 = 1 << 31;
-const WIDE_END: u64 = 1 << 40;
+pub(super) const NARROW_END: u64 = 1 << 31;
+pub(super) const WIDE_END: u64 = 1 << 40;
 const SLOTS_MAX: u64 = WIDE / WIDE_END;
 
 /// An inode of a snapshot, or the `.snapshots` of a root.

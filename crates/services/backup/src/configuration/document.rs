@@ -1,11 +1,11 @@
 //! What a backup of the configuration holds, and how it is read from the cluster.
 
-use super::records::{self, AnyRecord, HA_SETTINGS};
+use super::records::{self, AnyRecord, HA_SETTINGS, NFS_EXPORTS};
 use super::root::Root;
 use crate::coverage::{self, CoverageKind};
 use cairn_admin::{Local, Result, config};
 use cairn_records::{exports, ha, mirrors, peers};
-use cairn_service::Store;
+use cairn_service::{Handle, Store};
 use cairn_wire::mds::catalog::Settings;
 use cairn_wire::mds::parameters::RECOVERY_HOLD;
 use serde::{Deserialize, Serialize};
@@ -60,12 +60,28 @@ impl Configuration {
             }
         }
         this.drop_ha_state();
+        this.update_export_paths(local).await?;
         this.templates.extend(local.cluster.templates().await?);
         for item in Box::pin(coverage::inventory(local)).await? {
             this.inventory.push(Holding { kind: item.kind, name: item.name, id: item.id, targets: item.targets });
         }
         this.manual = this.describe_manual(&store).await?;
         Ok(this)
+    }
+
+    /// An NFS export is restored by path, and the stored one may belong to another directory by now.
+    async fn update_export_paths(&mut self, local: &Local) -> Result<()> {
+        let handle = Handle::attach(&local.client, &local.cluster);
+        let mut current = Vec::new();
+        for (key, path) in cairn_nfs::config::paths_by_key(&handle).await? {
+            if let Some(mut record) = self.records.remove(&key) {
+                record["path"] = path.as_str().into();
+                current.push((format!("{NFS_EXPORTS}{path}"), record));
+            }
+        }
+        self.records.retain(|key, _| !key.starts_with(NFS_EXPORTS));
+        self.records.extend(current);
+        Ok(())
     }
 
     /// The records with a prefix, each with the rest of its key.

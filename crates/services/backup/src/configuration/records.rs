@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 pub(crate) const HA_SETTINGS: &str = "ha/state/cluster";
+pub(crate) const NFS_EXPORTS: &str = "nfs/exports/";
 pub(crate) const S3_USERS: &str = "s3/users/";
 
 /// A record of any type, at version 1. The store unwraps and wraps its secrets.
@@ -82,7 +83,7 @@ pub(crate) const AFTER_DATA: &[Kind] = &[
     kind("iscsi/accounts/", "exports", "iSCSI account", Action::IscsiAccount),
     kind(cairn_records::iscsi::TARGETS, "exports", "iSCSI target", Action::IscsiTarget),
     kind(cairn_records::nvme::SUBSYSTEMS, "exports", "NVMe subsystem", Action::NvmeSubsystem),
-    kind("nfs/exports/", "exports", "NFS export", Action::NfsExport),
+    kind(NFS_EXPORTS, "exports", "NFS export", Action::NfsExport),
     kind("bridge/identity", "peers", "identity of the bridge", Action::Identity),
     kind(cairn_records::peers::PEERS, "peers", "peer", Action::Peer),
     kind("bridge/link/", "peers", "limit of the link to", Action::Copy),

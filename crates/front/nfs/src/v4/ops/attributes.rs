@@ -59,6 +59,10 @@ pub(super) fn describe(
 ) {
     let export = if let Node::Real(export, _) = node { Some(export.id) } else { None };
     let handle = if bitmap & FILEHANDLE == 0 { Vec::new() } else { call.handle_of(node) };
+    let attr = match node {
+        Node::Real(export, _) => &export.numbering.attr(&call.server.files, attr),
+        Node::Pseudo(_) => attr,
+    };
     Subject { attr, minor: call.minor, export, handle: &handle, space }.write(bitmap, out);
 }
 

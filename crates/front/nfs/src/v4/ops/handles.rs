@@ -1,6 +1,5 @@
 //! The operations that choose the current file.
 
-use crate::export::export_of;
 use crate::procedures::Session;
 use crate::rpc::AUTH_SYS;
 use crate::v4::compound::{Compound, require_directory};
@@ -14,7 +13,7 @@ pub(super) async fn put(call: &mut Compound<'_>) -> Outcome {
     let node = if handle.starts_with(&PSEUDO_HANDLE) {
         call.namespace().pseudo_directory(handle).ok_or(Status::STALE)?
     } else {
-        let export = call.server.export(export_of(handle).ok_or(Status::BADHANDLE)?).await?;
+        let export = call.server.export(handle).await?;
         require(export.admits(call.peer.address), Status::ACCESS)?;
         let session = Session::new(call.server, export, &call.user);
         let inode = session.inode(handle)?;
@@ -25,8 +24,8 @@ pub(super) async fn put(call: &mut Compound<'_>) -> Outcome {
 }
 
 pub(super) async fn put_root(call: &mut Compound<'_>) -> Outcome {
-    // A mount begins here, and its export may have been added a moment ago.
-    call.server.reload().await?;
+    // A mount begins here, and its export may have been added or renamed a moment ago.
+    call.server.reload_with_paths(call.peer.address).await?;
     call.set_current(call.namespace().at("").ok_or(Status::ACCESS)?, None);
     Ok(())
 }

@@ -60,8 +60,9 @@ async fn list_real(call: &mut Compound<'_>, page: &mut Page) -> Outcome<bool> {
     let (space, namespace) = (space(call, &call.current()?.node, page.bitmap).await?, call.namespace());
     let cookie = page.cookie;
     let mut take = |line: Line| {
-        let (attr, bitmap) = match line.stat.filter(|_| has_attributes) {
-            Some(stat) => (stat.attr, page.bitmap),
+        let (attr, bitmap) = match line.stat {
+            Some(stat) if has_attributes => (stat.attr, page.bitmap),
+            Some(stat) => (stat.attr, page.bitmap & OF_ENTRY),
             None => (Attr { inode: line.inode, kind: line.kind, ..directory }, page.bitmap & OF_ENTRY),
         };
         if has_attributes {

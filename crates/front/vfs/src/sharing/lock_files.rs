@@ -1,0 +1,82 @@
+//! Lets a mount without the option `shared` open an empty file for writing while another mount writes it.
+//!
+//! Programs open their lock files for writing, and often truncate them, before they ask for the lock. Neither changes an
+//! empty file. Any other change waits for the lease, unless this mount has locked the whole file.
+
+use super::FORWARD;
+use super::message::FileAction;
+use crate::core::{Core, Done};
+use crate::file::table::{File, Waiter};
+use crate::{Errno, completion};
+use cairn_env::Buf;
+use cairn_types::InodeId;
+use cairn_wire::mds::LeaseMode;
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::rc::Rc;
+
+/// The handles that were opened in this way, by file.
+#[derive(Default)]
+pub(crate) struct LockFiles(RefCell<BTreeSet<(InodeId, u64)>>);
+
+impl LockFiles {
+    pub fn contains(&self, inode: InodeId) -> bool {
+        self.0.borrow().range((inode, 0)..=(inode, u64::MAX)).next().is_some()
+    }
+
+    pub fn note_opened(&self, inode: InodeId, handle: u64) {
+        self.0.borrow_mut().insert((inode, handle));
+    }
+
+    pub fn note_released(&self, inode: InodeId, handle: u64) {
+        self.0.borrow_mut().remove(&(inode, handle));
+    }
+}
+
+fn is_writable(file: &File) -> bool {
+    file.is_exclusive() && !file.lease.is_departing()
+}
+
+impl Core {
+    /// As [`Core::begin_use`]. The wait of a writer also ends with [`FORWARD`] if the file is empty at its holder.
+    pub(crate) fn begin_open(self: &Rc<Self>, file: &Rc<File>, waiter: Waiter) {
+        if waiter.need == LeaseMode::Shared || self.settings.shared || !self.can_forward() || is_writable(file) {
+            return self.begin_use(file, waiter);
+        }
+        let core = Rc::clone(self);
+        let opened = Rc::clone(file);
+        let then = move |is_empty| match is_empty {
+            Ok(true) => (waiter.then)(&core, Err(FORWARD)),
+            Ok(false) => core.begin_use(&opened, waiter),
+            Err(errno) => (waiter.then)(&core, Err(errno)),
+        };
+        self.is_empty_elsewhere(Rc::clone(file), Box::new(then));
+    }
+
+    /// Waits until the file has a holder, and tells whether that is another mount, at which the file is empty.
+    pub(crate) fn is_empty_elsewhere(self: &Rc<Self>, file: Rc<File>, done: Done<bool>) {
+        let deadline = self.now_tick.get() + 1 + self.lease_wait;
+        self.spawn(done, async move |core: Rc<Self>| {
+            // A writable handle has the exclusive lease requested (F3). A reader's wait also ends at any holder.
+            while !is_writable(&file) && file.handles.writers() > 0 {
+                let wait = |done: Done<()>| {
+                    let then = move |_: &Rc<Self>, volume: Result<_, Errno>| done(volume.map(drop));
+                    core.wait_for_lease(&file, Waiter { need: LeaseMode::Shared, opens: true, then: Box::new(then) });
+                };
+                match completion(wait).await {
+                    // The kernel of that mount may have content that the mount does not know of.
+                    Err(FORWARD) if file.sharing.holder().is_some_and(|holder| !holder.accepts_writes) => break,
+                    Err(FORWARD) => {
+                        if let Some(answer) = core.forward(&file, FileAction::Size, Buf::default()).await {
+                            return answer.map(|(size, _)| size == 0);
+                        }
+                    }
+                    // An earlier request for the lease has run out.
+                    Err(Errno::EBUSY) if core.now_tick.get() < deadline => {}
+                    outcome => outcome?,
+                }
+            }
+            Ok(false)
+        });
+    }
+}
