@@ -1,5 +1,6 @@
 //! Reads a command line.
 
+use crate::mounted_paths::{self, Translations};
 use crate::{Cli, aliases, audit, guess, help};
 use cairn_command::audit::Change;
 use cairn_command::facts::Facts;
@@ -17,6 +18,8 @@ pub struct Invocation {
     pub change: Option<Change>,
     /// The words as every release understands them, with the program first.
     pub words: Vec<OsString>,
+    /// The arguments that name directories of the cluster.
+    pub directories: Vec<String>,
 }
 
 impl Invocation {
@@ -36,8 +39,20 @@ impl Invocation {
             writes_data: (facts.writes_data)(arguments),
             change: audit::change_of(typed, &facts, command, arguments),
             words: aliases::for_any_release(&words, &root),
+            directories: mounted_paths::directories_of(command, arguments),
         })
     }
+
+    /// Reads the line again, with other paths for its directories.
+    pub fn translated(&self, translations: &Translations) -> Result<Cli, clap::Error> {
+        let root = with_translations(Cli::command(), translations);
+        let words = aliases::expand(&self.words, &root);
+        Cli::from_arg_matches(&root.try_get_matches_from(words)?)
+    }
+}
+
+fn with_translations(command: clap::Command, translations: &Translations) -> clap::Command {
+    command.mut_args(|arg| translations.apply_to(arg)).mut_subcommands(|inner| with_translations(inner, translations))
 }
 
 /// The help or the usage error of a line, in the words that were typed. The tree for it takes longer to build.

@@ -14,6 +14,7 @@ mod daemon;
 mod guess;
 mod help;
 mod invocation;
+mod mounted_paths;
 mod output;
 mod password;
 mod table;
@@ -107,11 +108,12 @@ fn run() -> i32 {
     }
     daemon::protect(invocation.facts.life);
     verbs::clusters::multi::set_own_words(&invocation.words);
-    output::run(&invocation, || dispatch(&invocation.cli))
+    output::run(&invocation, || dispatch(&invocation))
 }
 
 /// Runs the command in the cluster that it is for.
-fn dispatch(cli: &Cli) -> anyhow::Result<Report> {
+fn dispatch(invocation: &Invocation) -> anyhow::Result<Report> {
+    let cli = &invocation.cli;
     let context = context::Context::new(cli);
     if let Some(address) = &cli.msm {
         return verbs::msm::route(&context, address, &cli.verb);
@@ -121,7 +123,13 @@ fn dispatch(cli: &Cli) -> anyhow::Result<Report> {
     {
         return Ok(report);
     }
-    verbs::run(&context, &cli.verb)
+    // The mounts of this host mean nothing to a user elsewhere.
+    let directories = if cairn_command::audit::is_requested_remotely() { &[][..] } else { &invocation.directories };
+    let (context, translations) = mounted_paths::translate(&context, directories)?;
+    if translations.is_empty() {
+        return verbs::run(&context, &cli.verb);
+    }
+    verbs::run(&context, &invocation.translated(&translations)?.verb)
 }
 
 #[cfg(test)]

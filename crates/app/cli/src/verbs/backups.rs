@@ -13,6 +13,7 @@ use super::clusters::or_dash;
 use super::diagnose::print_table;
 use super::job;
 use crate::context::Context;
+use crate::mounted_paths::DirectoryArg;
 use crate::report::Report;
 use crate::thing::Thing;
 use crate::units::format_time;
@@ -45,6 +46,7 @@ pub enum BackupCommand {
         tag: Vec<String>,
         /// Adds the directory with this path in the cluster, as it is at one instant; may be repeated.
         #[arg(long, value_name = "PATH")]
+        #[arg(add = DirectoryArg::Always)]
         directory: Vec<String>,
         /// Adds this bucket, with its versions and settings; may be repeated.
         #[arg(long, value_name = "NAME")]
@@ -67,6 +69,7 @@ pub enum BackupCommand {
     List {
         /// Lists only the backups of volumes with this name, of the directory with this path, or of `bucket/NAME`.
         #[arg(add = Mark::Volume)]
+        #[arg(add = DirectoryArg::IfAbsolute)]
         volume: Option<String>,
         /// The target.
         #[command(flatten)]
@@ -92,6 +95,7 @@ pub enum BackupCommand {
     Verify {
         /// Ids of backups, or `VOLUME@SNAPSHOT`. A volume, the path of a directory or `bucket/NAME` means its newest.
         #[arg(value_name = "BACKUP", required_unless_present = "all")]
+        #[arg(add = DirectoryArg::IfAbsolute)]
         backups: Vec<String>,
         /// Verifies the newest backup of every volume, directory and bucket, and of the metadata.
         #[arg(long, conflicts_with = "backups")]

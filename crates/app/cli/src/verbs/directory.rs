@@ -4,6 +4,7 @@ mod snapshot;
 
 use crate::context::Context;
 use crate::exit::usage;
+use crate::mounted_paths::DirectoryArg;
 use crate::quote::escape;
 use crate::report::Report;
 use crate::{confirm, units};
@@ -22,7 +23,8 @@ pub enum DirectoryVerb {
     /// Creates a directory.
     #[command(add = Facts::changes("POST /directories"))]
     Create {
-        /// Path inside the cluster.
+        /// Path inside the cluster, or on a mount.
+        #[arg(add = DirectoryArg::Always)]
         path: String,
         /// Also creates the directories above it that are missing.
         #[arg(short = 'p', long)]
@@ -46,7 +48,8 @@ pub enum DirectoryVerb {
     /// Shows a directory with its quota.
     #[command(add = Facts::READS)]
     Show {
-        /// Path inside the cluster.
+        /// Path inside the cluster, or on a mount.
+        #[arg(add = DirectoryArg::Always)]
         path: String,
     },
     /// Lists the directories that have a quota, with their usage.
@@ -58,7 +61,8 @@ pub enum DirectoryVerb {
         /// Also changes all files and directories below the path.
         #[arg(short = 'R')]
         recursive: bool,
-        /// Path of the directory inside the cluster.
+        /// Path of the directory inside the cluster, or on a mount.
+        #[arg(add = DirectoryArg::Always)]
         path: std::path::PathBuf,
         /// `quota-bytes=SIZE|none`, `quota-files=N|none`, or the other attributes of `file set`.
         #[arg(required = true)]
@@ -67,7 +71,8 @@ pub enum DirectoryVerb {
     /// Deletes a directory.
     #[command(add = Facts::changes("DELETE /directories"))]
     Delete {
-        /// Path inside the cluster.
+        /// Path inside the cluster, or on a mount.
+        #[arg(add = DirectoryArg::Always)]
         path: String,
         /// Also deletes everything below it.
         #[arg(short = 'R', short_alias = 'r', long)]

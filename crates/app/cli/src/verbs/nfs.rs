@@ -3,6 +3,7 @@
 use super::nbd::stop_signal;
 use super::nfs_clients::{self, ClientCommand};
 use crate::context::{Context, block_on_config};
+use crate::mounted_paths::DirectoryArg;
 use crate::report::Report;
 use crate::thing::Thing;
 use anyhow::{Context as _, Result};
@@ -66,6 +67,7 @@ pub enum ExportCommand {
     #[command(add = Facts::READS)]
     Show {
         /// The exported directory.
+        #[arg(add = DirectoryArg::Always)]
         path: String,
     },
 
@@ -73,6 +75,7 @@ pub enum ExportCommand {
     #[command(add = Facts::changes("DELETE /nfs/exports/{id}"))]
     Delete {
         /// The exported directory.
+        #[arg(add = DirectoryArg::Always)]
         path: String,
     },
 }
@@ -80,7 +83,8 @@ pub enum ExportCommand {
 /// A directory, and the options of its export.
 #[derive(Args, Debug)]
 pub struct ExportArgs {
-    /// The directory, relative to the cluster's root.
+    /// The directory, relative to the cluster's root or on a mount.
+    #[arg(add = DirectoryArg::Always)]
     path: String,
     /// Address or network of clients, such as 10.0.0.0/24; several allowed. Without any, only loopback connections
     /// are accepted.
@@ -123,7 +127,7 @@ async fn configure(handle: &Handle, command: &ExportCommand) -> Result<Report> {
     let (args, replace) = match command {
         ExportCommand::Create { export, replace } => (export, *replace),
         ExportCommand::Set(export) => (export, true),
-        ExportCommand::List => return Ok(Report::new(config::list(handle).await?, |all| print_table(&all))),
+        ExportCommand::List => return list(handle).await,
         ExportCommand::Show { path } => return EXPORT.show(config::list(handle).await?, path),
         ExportCommand::Delete { path } => return Ok(config::remove(handle, path).await?.into()),
     };
@@ -136,6 +140,14 @@ async fn configure(handle: &Handle, command: &ExportCommand) -> Result<Report> {
         replace,
     };
     Ok(Report::new(config::add(handle, &new).await?, |export| print_table(&[export])))
+}
+
+async fn list(handle: &Handle) -> Result<Report> {
+    let note = |Export { id, path, .. }| {
+        format!("the exported directory {path:?} was deleted; `cairn nfs export delete {id}` removes its export")
+    };
+    let notes: Vec<String> = config::list_orphaned(handle).await?.into_iter().map(note).collect();
+    Ok(Report::new(config::list(handle).await?, |all| print_table(&all)).remarks("note", notes))
 }
 
 fn print_table(exports: &[Export]) {

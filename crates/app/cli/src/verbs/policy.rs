@@ -5,6 +5,7 @@ use super::diagnose::print_table;
 use super::manage::access::with_store;
 use super::policy_schedule::{PolicyScheduleArgs, schedule_text, selectors};
 use crate::context::Context;
+use crate::mounted_paths::DirectoryArg;
 use crate::report::Report;
 use crate::units::format_time;
 use anyhow::{Result, anyhow};
@@ -57,6 +58,7 @@ pub struct PolicyArgs {
     default: Option<bool>,
     /// Applies to the directory with this path in the cluster; may be repeated. An empty value removes all.
     #[arg(long, value_name = "PATH")]
+    #[arg(add = DirectoryArg::Always)]
     directory: Vec<String>,
     /// Copies its snapshots to this peer.
     #[arg(long, value_name = "CLUSTER", group = "copy")]

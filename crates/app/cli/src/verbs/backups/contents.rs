@@ -5,6 +5,7 @@ use super::offline::KeyArgs;
 use super::restore::FilterArgs;
 use super::target::{AccessArgs, absolute};
 use crate::context::Context;
+use crate::mounted_paths::DirectoryArg;
 use crate::quote::escape;
 use crate::report::{Listing, Report};
 use crate::units::format_time;
@@ -20,6 +21,7 @@ use std::path::PathBuf;
 #[derive(Args, Debug)]
 pub struct LsArgs {
     /// The id of a backup. The path of a directory, or `bucket/NAME`, means its newest.
+    #[arg(add = DirectoryArg::IfAbsolute)]
     backup: String,
     /// A path within the directory, or the start of the keys of objects.
     #[arg(value_name = "PATH|PREFIX")]

@@ -3,6 +3,7 @@
 use super::TargetName;
 use crate::context::Context;
 use crate::exit::usage;
+use crate::mounted_paths::DirectoryArg;
 use crate::quote::escape;
 use crate::report::Report;
 use crate::thing::Thing;
@@ -71,6 +72,7 @@ pub struct BackupPolicyArgs {
     all: Option<bool>,
     /// Applies to the directory with this path in the cluster; may be repeated. An empty value removes all.
     #[arg(long, value_name = "PATH")]
+    #[arg(add = DirectoryArg::Always)]
     directory: Vec<String>,
     /// Applies to this bucket; may be repeated. An empty value removes all.
     #[arg(long, value_name = "NAME")]

@@ -2,6 +2,7 @@
 
 use super::RunArgs;
 use crate::context::Context;
+use crate::mounted_paths::DirectoryArg;
 use crate::quote::escape;
 use crate::report::Report;
 use crate::verbs::job;
@@ -38,6 +39,7 @@ impl FilterArgs {
 pub struct RestoreArgs {
     /// Ids of backups, or `VOLUME@SNAPSHOT`. A volume, the path of a directory or `bucket/NAME` means its newest.
     #[arg(value_name = "BACKUP", required_unless_present_any = ["tag", "all"])]
+    #[arg(add = DirectoryArg::IfAbsolute)]
     backups: Vec<String>,
     /// Adds the volumes that had this tag; may be repeated.
     #[arg(long, value_name = "KEY[=VALUE]", value_parser = lists::tag)]
@@ -70,6 +72,7 @@ pub struct RestoreArgs {
     path: Option<PathBuf>,
     /// The path in the cluster that the file or directory gets. Default: the one that it had.
     #[arg(long, value_name = "PATH", conflicts_with_all = ["all", "name", "suffix"])]
+    #[arg(add = DirectoryArg::Always)]
     to: Option<String>,
     /// Restores only the object with this key. A bucket that exists gets only its current version, as a new one.
     #[arg(long, conflicts_with_all = ["all", "prefix"], add = Mark::Secret)]

@@ -2,6 +2,7 @@
 
 use crate::confirm;
 use crate::context::Context;
+use crate::mounted_paths::DirectoryArg;
 use crate::quote::escape;
 use crate::report::Report;
 use crate::units::format_time;
@@ -26,7 +27,8 @@ pub enum SnapshotVerb {
     /// Lists the snapshots of one directory or of all, with what each keeps.
     #[command(add = Facts::READS)]
     List {
-        /// Path of the directory inside the cluster.
+        /// Path of the directory inside the cluster, or on a mount.
+        #[arg(add = DirectoryArg::Always)]
         path: Option<String>,
         /// Does not count what each keeps, which takes long if many files have changed.
         #[arg(long)]
@@ -55,7 +57,8 @@ pub enum SnapshotVerb {
 /// The arguments that name a snapshot.
 #[derive(Args, Clone, Debug)]
 pub struct Named {
-    /// Path of the directory inside the cluster.
+    /// Path of the directory inside the cluster, or on a mount.
+    #[arg(add = DirectoryArg::Always)]
     path: String,
     /// Name of the snapshot.
     name: String,
@@ -70,6 +73,7 @@ pub struct RestoreArgs {
     file: Option<PathBuf>,
     /// The path that it gets inside the cluster. Default: the one that it had.
     #[arg(long, value_name = "PATH")]
+    #[arg(add = DirectoryArg::Always)]
     to: Option<String>,
     /// Replaces a file that has this path, atomically. A directory is never replaced.
     #[arg(long)]
