@@ -74,11 +74,12 @@ fn serve(context: &Context) -> Result<()> {
         maintenance_helper: super::hosts::maintenance::helper(context),
     });
     block_on_config(config, async |client| {
+        let stop = super::nbd::catch_stop_signal()?;
         eprintln!("agent of cluster {} is running", context.name()?);
-        match agent.run(&client, super::nbd::stop_signal()).await {
+        match agent.run(&client, stop).await {
             // The exit code follows from the type of the error.
             Err(cairn_agent::RunError::Revoked(error)) => Err(error.into()),
-            stopped => stopped?,
+            stopped => Ok(stopped?),
         }
     })
 }

@@ -123,7 +123,7 @@ pub fn run(context: &Context, command: &CsiCommand) -> Result<()> {
             )
         }
         CsiCommand::Node { socket, node } => block_on(async {
-            let (stop, listener) = (stop_signal()?, cairn_csi::listen(socket)?);
+            let (stop, listener) = (super::nbd::catch_stop_signal()?, cairn_csi::listen(socket)?);
             eprintln!("serving the CSI node plug-in on {}", socket.display());
             Ok(node::serve(&node.node_name, &node.state_dir, listener, stop).await?)
         }),
@@ -146,7 +146,7 @@ fn serve_controller(context: &Context, socket: &Path, settings: controller::Sett
     config.patience = PATIENCE_MAX;
     block_on_config(config, async |client| {
         let cluster = upgraded(&client).await?;
-        let (signal, listener) = (stop_signal()?, cairn_csi::listen(socket)?);
+        let (signal, listener) = (super::nbd::catch_stop_signal()?, cairn_csi::listen(socket)?);
         eprintln!("serving the CSI controller on {}", socket.display());
         let stop = or_revoked(signal, &client);
         controller::serve(Handle::attach(&client, &cluster), settings, listener, stop).await?;
@@ -186,7 +186,7 @@ fn serve_devices(
         created.with_context(|| format!("create {}", state_dir.display()))?;
         let (node, tag_prefix) = (node.node_name.clone(), tag_prefix.to_owned());
         let options = devices::Options { config, node, state_dir, tag_prefix, link_ip, keys_dir };
-        devices::serve(&local, options, mounter, or_revoked(stop_signal()?, &client)).await?;
+        devices::serve(&local, options, mounter, or_revoked(super::nbd::catch_stop_signal()?, &client)).await?;
         client.revoked().map_or(Ok(()), |session| Err(MdsError::SessionRevoked(session).into()))
     })
 }
@@ -201,16 +201,4 @@ async fn upgraded(client: &LocalClient) -> Result<cairn_export::Cluster> {
 
 fn block_on(work: impl Future<Output = Result<()>>) -> Result<()> {
     tokio::runtime::Builder::new_current_thread().enable_all().build().context("start the runtime")?.block_on(work)
-}
-
-/// Installs the handlers of SIGTERM and SIGINT at once, and returns a future that waits for either.
-fn stop_signal() -> Result<impl Future<Output = ()>> {
-    use futures::FutureExt;
-    let mut stop = Box::pin(super::nbd::stop_signal());
-    let early = (&mut stop).now_or_never().transpose()?;
-    Ok(async move {
-        if early.is_none() {
-            let _ = stop.await;
-        }
-    })
 }

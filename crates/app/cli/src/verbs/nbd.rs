@@ -315,6 +315,19 @@ pub async fn stop_signal() -> Result<()> {
     Ok(())
 }
 
+/// Installs the handlers of SIGTERM and SIGINT at once, and returns a future that waits for either. A server
+/// calls it before it listens, so that whoever sees it listen can stop it cleanly.
+pub fn catch_stop_signal() -> Result<impl Future<Output = ()>> {
+    use futures::FutureExt;
+    let mut stop = Box::pin(stop_signal());
+    let early = (&mut stop).now_or_never().transpose()?;
+    Ok(async move {
+        if early.is_none() {
+            let _ = stop.await;
+        }
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

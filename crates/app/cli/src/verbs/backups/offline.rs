@@ -6,7 +6,7 @@ use crate::context::Context;
 use crate::exit::usage;
 use crate::quote::escape;
 use crate::report::Report;
-use crate::verbs::nbd::{bind_unix, stop_signal};
+use crate::verbs::nbd::{bind_unix, catch_stop_signal};
 use crate::verbs::volume::images::{Meter, OutputArgs, stopped};
 use anyhow::{Context as _, Result, anyhow, bail};
 use cairn_admin::keys::SecretSource;
@@ -199,6 +199,7 @@ pub(super) fn serve(context: &Context, args: &ServeArgs) -> Result<()> {
         let options = ExportOptions { description: format!("backup {id}"), read_only: true };
         exports.insert(&name, Rc::new(BackupDevice::new(backup)), options)?;
         let server = NbdServer::new(exports);
+        let stop = catch_stop_signal()?;
         let (serving, url) = match &args.unix {
             Some(path) => {
                 let listener = bind_unix(path, SocketAccess { mode: Some(0o600), group: None })?;
@@ -212,15 +213,15 @@ pub(super) fn serve(context: &Context, args: &ServeArgs) -> Result<()> {
             }
         };
         eprintln!("serving backup {id} read-only at {}", escape(&url));
-        let outcome = tokio::select! {
+        tokio::select! {
             biased;
-            stop = stop_signal() => stop,
-            () = serving => Ok(()),
-        };
+            () = stop => {}
+            () = serving => {}
+        }
         if let Some(path) = &args.unix {
             // The next server replaces a socket that is left.
             let _ = std::fs::remove_file(path);
         }
-        outcome
+        Ok(())
     })?
 }
