@@ -18,7 +18,7 @@ pub struct Rename<'a> {
 
 /// A rewritten policy.
 pub struct Renamed {
-    /// Its document.
+    /// The JSON document with the new names.
     pub text: String,
     /// A variable stood for a part of the name. That cannot be rewritten, so the policy may allow less than before.
     pub is_stricter: bool,

@@ -124,7 +124,8 @@ impl Recovery<'_> {
                 self.meta.packs().set_pointer(file, None);
             }
         }
-        let (recovered_ns, recovered_into) = (self.options.wall_ns, self.directory.as_ref().map(|(id, _)| *id));
+        let recovered_ns = self.options.wall_ns;
+        let recovered_into = self.directory.as_ref().map(|(id, _)| *id);
         packs::change_sums(&mut self.meta.tx, |sums| {
             (sums.recovered_ns, sums.recovered_into) = (recovered_ns, recovered_into)
         });

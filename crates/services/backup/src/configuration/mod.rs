@@ -35,7 +35,7 @@ const MILLISECOND_NS: u64 = 1_000_000;
 /// A backup of the configuration.
 #[derive(Clone, Debug, Serialize, ToSchema)]
 pub struct ConfigurationBackup {
-    /// Its id.
+    /// Names the backup within its target.
     pub id: String,
     /// The id of the cluster that made it.
     pub cluster_id: String,

@@ -162,7 +162,7 @@ fn damaged_items_and_those_without_a_key_are_left_out_and_the_last_whole_backup_
     for name in ["data/small", "data/large"] {
         fs::remove_file(cluster.mount().join(name)).expect("remove");
     }
-    s3.put("/docs/bad", "mended").ok();
+    s3.put("/docs/bad", "repaired").ok();
     done(&cluster, "backup policy run p");
     done(&cluster, "job wait");
     assert_eq!([left_out("/data"), left_out("bucket/docs")], [json!([0]), json!([0])]);

@@ -27,7 +27,7 @@ pub enum ConfigurationCommand {
     Show {
         /// Id of the backup.
         id: String,
-        /// The target.
+        /// Where the backup is stored.
         #[command(flatten)]
         target: TargetName,
     },
