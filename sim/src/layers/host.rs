@@ -202,7 +202,7 @@ impl Backend for Simulated {
         let is_vote = matches!(request, MdsRequest::Layer(LayerRequest::CutReady { .. }));
         let is_critical = is_vote
             || matches!(request, MdsRequest::Layer(LayerRequest::CutBegin { .. } | LayerRequest::Rollback { .. }))
-            || matches!(request, MdsRequest::Job(JobRequest::Claim));
+            || matches!(request, MdsRequest::Job(JobRequest::Claim | JobRequest::ClaimRepair));
         let link = Rc::clone(&self.0);
         let done: CallDone = Box::new(move |result| {
             if is_critical && result.is_ok() {

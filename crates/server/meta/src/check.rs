@@ -33,6 +33,7 @@ impl<K: Kv> Meta<K> {
         check_leases(&self.tx, &self.sessions, &inodes);
         check_chunks(&self.tx, &self.fleet, &self.upkeep, &inodes);
         layers::check::check_layers(&self.tx, &inodes);
+        crate::jobs::index::check(&self.tx, &self.sessions);
         stripes::check::check_stripes(&self.tx, &self.fleet, &self.upkeep);
         crate::packs::check(&self.tx, &inodes);
         crate::directory_quotas::check(&self.tx);

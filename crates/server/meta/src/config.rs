@@ -1,7 +1,7 @@
 //! Reads, checks and sets the configuration parameters of the cluster.
 
 use crate::command::Answer;
-use crate::monitor::health_events;
+use crate::monitor::{audit_log, health_events};
 use crate::nodes::fleet::Fleet;
 use crate::nodes::sessions::Sessions;
 use crate::redundancy::background;
@@ -19,6 +19,7 @@ use std::collections::BTreeMap;
 fn known(level: Level) -> impl Iterator<Item = &'static Parameter> {
     let since = |key: &str| match key {
         _ if key.starts_with("gen.forward_port") => Level::FORWARD_PORTS,
+        audit_log::KEPT | audit_log::RETENTION => audit_log::LEVEL,
         crate::packs::ENABLED => Level::PACKS,
         crate::redundancy::probation::TERM_MAX => Level::PROBATION,
         crate::redundancy::locality::ENABLED => cairn_wire::mds::locality::LEVEL,

@@ -1,8 +1,14 @@
 //! The queue of jobs that agents run. A job belongs to a session, and is free for another agent when that has ended.
 
+pub(crate) mod index;
+pub(crate) mod locks;
+mod order;
+
+pub(crate) use cairn_wire::mds::jobs::LEVEL;
+
 use crate::command::Answer;
 use crate::handlers::{JobCallHandler, JobHandler};
-use crate::layers::files;
+use crate::layers::{self, files};
 use crate::moves;
 use crate::nodes::fleet::Fleet;
 use crate::nodes::sessions::{self, Sessions};
@@ -10,12 +16,16 @@ use crate::state::short;
 use crate::storage::keys;
 use crate::storage::kv::Kv;
 use crate::storage::versioned::{Job, decode_row};
+use crate::stripes;
 use crate::tx::Tx;
-use cairn_types::ClientId;
-use cairn_wire::mds::jobs::{JobInfo, JobKind, JobReply, JobRequest, JobState};
+use cairn_types::{ClientId, VolumeId};
+use cairn_wire::mds::jobs::{JobInfo, JobKind, JobReply, JobRequest, JobState, QUEUE_KEY};
 use cairn_wire::mds::layers::Marker;
+use cairn_wire::mds::services::Change;
+use cairn_wire::mds::stripes::SealEffort;
 use cairn_wire::mds::{MdsError, MdsReply, Severity};
-use std::collections::BTreeSet;
+use index::Index;
+use locks::JobLocks;
 
 /// Finished jobs are kept until so many later ones were queued.
 pub(crate) const HISTORY_MAX: u64 = 1000;
@@ -23,17 +33,19 @@ pub(crate) const HISTORY_MAX: u64 = 1000;
 const FAILURES_MAX: u32 = 5;
 /// Jobs in one answer.
 const PAGE_MAX: usize = 512;
-/// Only the oldest unfinished jobs can be claimed, which bounds the work of one command.
+/// Below [`LEVEL`], only the oldest unfinished jobs can be claimed, which bounds the work of one command.
 const WINDOW_MAX: usize = 1024;
 
 /// So many jobs that wait for space stay out of that window.
 const WAITING_MAX: usize = 32 * WINDOW_MAX;
-/// A repair that has found no space comes first again after this time.
-const REPAIR_TURN_NS: u64 = 30_000_000_000;
+
+fn is_indexed<K: Kv>(tx: &Tx<K>) -> bool {
+    tx.level() >= LEVEL
+}
 
 /// The key of the time at which a job last ended an attempt for lack of space.
 fn turn_key(id: u64) -> [u8; 17] {
-    keys::two(keys::UNFINISHED_JOB, 2, id)
+    Index::WaitingForSpace.key(id)
 }
 
 fn end_wait<K: Kv>(tx: &mut Tx<K>, id: u64) -> bool {
@@ -66,6 +78,10 @@ impl<K: Kv> JobHandler<'_, K> {
     pub(crate) fn put_job(&mut self, job: &Job) {
         let id = job.info.id;
         self.tx.put_row(&keys::one(keys::JOB, id), job);
+        index::update(self.tx, job);
+        if job.info.state == JobState::Queued && job.info.error.is_none() {
+            self.tx.note(Change::Key(QUEUE_KEY.to_owned()));
+        }
         if job.info.state.is_final() {
             self.tx.delete(&keys::two(keys::UNFINISHED_JOB, 0, id));
             end_wait(self.tx, id);
@@ -79,7 +95,9 @@ impl<K: Kv> JobHandler<'_, K> {
         let (id, created_ns) = (next_job(self.tx, self.sessions), self.tx.globals.wall_ns);
         let state = JobState::Queued;
         let info = JobInfo { id, kind, subject, state, owner: None, done: 0, total: 0, error: None, created_ns };
-        self.put_job(&Job { info, family, failures: 0, again: false });
+        let job = Job { info, family, failures: 0, again: false };
+        self.put_job(&job);
+        index::insert(self.tx, &job);
         self.tx.put_row(&keys::two(keys::UNFINISHED_JOB, 0, id), &id);
         id
     }
@@ -96,7 +114,27 @@ impl<K: Kv> JobHandler<'_, K> {
         true
     }
 
-    fn end_attempt(&mut self, mut job: Job, error: Option<String>) -> Job {
+    /// Ends a job whose subject is gone. If it runs, its agent learns that with its next report.
+    pub(crate) fn end_with_subject(&mut self, id: Option<u64>) {
+        let Some(mut job) = id.and_then(|id| self::job(self.tx, self.sessions, id).ok()) else { return };
+        if is_indexed(self.tx) && job.info.state == JobState::Queued {
+            job.info.state = JobState::Done;
+            job.info.error = None;
+            self.put_job(&job);
+        }
+    }
+
+    pub(crate) fn end_with_volume(&mut self, volume: VolumeId) {
+        for kind in [JobKind::Flatten { volume }, JobKind::Seal { volume, effort: SealEffort::Frozen }] {
+            self.end_with_subject(index::of_volume(self.tx, kind));
+        }
+    }
+
+    fn end_attempt(&mut self, mut job: Job, mut error: Option<String>) -> Job {
+        if has_lost_subject(self.tx, &job) {
+            error = None;
+            job.again = false;
+        }
         job.failures += u32::from(error.is_some());
         job.info.state = match (&error, job.info.state) {
             (None, JobState::Running) if job.again => JobState::Queued,
@@ -125,8 +163,16 @@ impl<K: Kv> JobHandler<'_, K> {
 impl<K: Kv> JobCallHandler<'_, K> {
     pub(crate) fn job_call(&mut self, client: ClientId, request: JobRequest) -> Answer {
         let job = match request {
-            JobRequest::Claim => {
-                let Some(mut job) = claimable(self.tx, &self.sessions) else { return reply(None) };
+            JobRequest::Claim | JobRequest::ClaimRepair => {
+                let next = match request {
+                    JobRequest::ClaimRepair => order::next_repair(self.tx, &self.sessions),
+                    _ => order::next_job(self.tx, &self.sessions),
+                };
+                let Some(mut job) = next else { return reply(None) };
+                if is_indexed(self.tx) {
+                    let locks = JobLocks::needed_by(self.tx, job.info.kind);
+                    index::set_locks(self.tx, job.info.id, &locks);
+                }
                 (job.info.owner, job.again) = (Some(client), false);
                 if job.info.state == JobState::Queued {
                     job.info.state = JobState::Running;
@@ -137,7 +183,12 @@ impl<K: Kv> JobCallHandler<'_, K> {
                 let mut job = owned_job(self.tx, &self.sessions, client, id)?;
                 (job.info.done, job.info.total) = (done, total);
                 job.info.error.take_if(|_| done > 0 && end_wait(self.tx, id));
-                job
+                self.jobs().put_job(&job);
+                if has_lost_subject(self.tx, &job) {
+                    // It stays running here, and keeps its locks, until its agent has stopped.
+                    job.info.state = JobState::Done;
+                }
+                return reply([job.info]);
             }
             JobRequest::Finish { id, error } => {
                 let job = owned_job(self.tx, &self.sessions, client, id)?;
@@ -157,7 +208,7 @@ impl<K: Kv> JobCallHandler<'_, K> {
                 if job.info.state.is_final() {
                     return Err(MdsError::Refused(format!("job {id} is {} already", job.info.state.name())));
                 }
-                // While its agent may still write, no other job of the family starts.
+                // While its agent may still write, it keeps its locks.
                 job.info.state = if job.info.owner.is_some() { JobState::Cancelling } else { JobState::Cancelled };
                 job
             }
@@ -207,8 +258,34 @@ fn unfinished_after<K: Kv>(tx: &Tx<K>, sessions: &Sessions, after: u64, limit: u
     ids.into_iter().map(move |id| job(tx, sessions, id).expect("the index names jobs that exist"))
 }
 
-pub(crate) fn unfinished_jobs<K: Kv>(tx: &Tx<K>, sessions: &Sessions) -> impl Iterator<Item = Job> {
+fn unfinished_jobs<K: Kv>(tx: &Tx<K>, sessions: &Sessions) -> impl Iterator<Item = Job> {
     window(tx).into_iter().map(move |id| job(tx, sessions, id).expect("the index names jobs that exist"))
+}
+
+/// The jobs that have an owner.
+pub(crate) fn running_jobs<K: Kv>(tx: &Tx<K>, sessions: &Sessions) -> impl Iterator<Item = Job> {
+    let ids = if is_indexed(tx) { Index::Claimed.numbers(tx).collect() } else { window(tx) };
+    let jobs = ids.into_iter().map(move |id| job(tx, sessions, id).expect("the index names jobs that exist"));
+    jobs.filter(|job| job.info.owner.is_some())
+}
+
+/// The unfinished jobs among which the seal or flatten of the volume in `kind` is, if it has one.
+pub(crate) fn candidates<K: Kv>(tx: &Tx<K>, sessions: &Sessions, kind: JobKind) -> impl Iterator<Item = Job> {
+    let ids = if is_indexed(tx) { Vec::from_iter(index::of_volume(tx, kind)) } else { window(tx) };
+    ids.into_iter().map(move |id| job(tx, sessions, id).expect("the index names jobs that exist"))
+}
+
+fn has_lost_subject<K: Kv>(tx: &Tx<K>, job: &Job) -> bool {
+    if !is_indexed(tx) || job.info.state != JobState::Running {
+        return false;
+    }
+    match job.info.kind {
+        JobKind::Merge { layer, .. } => layers::layer(tx, layer).is_err(),
+        JobKind::Flatten { volume } | JobKind::Seal { volume, .. } => files::layer_owner(tx, volume).is_err(),
+        JobKind::Repair { data } => stripes::sealed_in_use(tx, data).is_none(),
+        // A compaction frees its pack itself, and then still closes the packs that it has written.
+        JobKind::Compact { .. } | JobKind::Index => false,
+    }
 }
 
 pub(crate) fn is_unfinished<K: Kv>(tx: &Tx<K>, sessions: &Sessions, id: u64) -> bool {
@@ -235,19 +312,6 @@ pub(crate) fn next_job<K: Kv>(tx: &mut Tx<K>, sessions: &Sessions) -> u64 {
     id
 }
 
-/// The oldest job without an owner whose family has no running job. Repairs come first, and jobs that wait for
-/// space take turns behind all others.
-fn claimable<K: Kv>(tx: &Tx<K>, sessions: &Sessions) -> Option<Job> {
-    let (running, free): (Vec<Job>, Vec<Job>) = unfinished_jobs(tx, sessions).partition(|job| job.info.owner.is_some());
-    let busy: BTreeSet<Marker> = running.iter().map(|job| job.family).collect();
-    let free = free.into_iter().filter(|job| !busy.contains(&job.family));
-    free.min_by_key(|job| {
-        let is_repair = matches!(job.info.kind, JobKind::Repair { .. });
-        let is_behind = |at: &u64| !is_repair || tx.globals.wall_ns.abs_diff(*at) < REPAIR_TURN_NS;
-        (tx.row(&turn_key(job.info.id)).filter(is_behind), !is_repair)
-    })
-}
-
 pub(crate) fn job_query<K: Kv>(tx: &Tx<K>, sessions: &Sessions, fleet: &Fleet, request: &JobRequest) -> Answer {
     match *request {
         JobRequest::Get { id } => reply([self::job(tx, sessions, id)?.info]),
@@ -262,7 +326,7 @@ pub(crate) fn job_query<K: Kv>(tx: &Tx<K>, sessions: &Sessions, fleet: &Fleet, r
                 }),
             )
         }
-        JobRequest::Peek => reply(claimable(tx, sessions).map(|job| job.info)),
+        JobRequest::Peek => reply(order::next_job(tx, sessions).map(|job| job.info)),
         JobRequest::Moves { unfinished } => Ok(MdsReply::Job(JobReply::Moves(moves::list(tx, fleet, unfinished)))),
         _ => Err(MdsError::Invalid(format!("not a query: {request:?}"))),
     }

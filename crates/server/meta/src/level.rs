@@ -3,6 +3,10 @@
 //! I15: nothing of a level above the cluster's is ever in the log or in the image, but for the command that raises it.
 
 use crate::command::Answer;
+use crate::directory_snapshots;
+use crate::jobs;
+use crate::monitor::audit_log;
+use crate::nodes::sessions::Sessions;
 use crate::state::Meta;
 use crate::storage::kv::Kv;
 use crate::storage::record::{Globals, Server};
@@ -59,6 +63,20 @@ impl<K: Kv> Tx<K> {
     pub(crate) fn level(&self) -> Level {
         Level(self.globals.version)
     }
+}
+
+/// Raises the cluster, and adds the records that the new level expects.
+pub(crate) fn raise_and_migrate<K: Kv>(tx: &mut Tx<K>, sessions: &Sessions, level: Level) -> Answer {
+    let is_new = level > tx.level();
+    let reply = level_raise(tx, level)?;
+    directory_snapshots::note_earlier_writers(tx, sessions);
+    if is_new && level == jobs::LEVEL {
+        jobs::index::build(tx, sessions);
+    }
+    if is_new && level == audit_log::LEVEL {
+        audit_log::adopt(tx);
+    }
+    Ok(reply)
 }
 
 /// Raises the cluster. That everybody is at the new level the leader has made sure of, as far as it can be known.

@@ -402,8 +402,7 @@ impl<K: Kv> Meta<K> {
                 health_events::cs_missing(&mut self.tx, &mut self.fleet, host, &repository)
             }
             CsHeard { logs } => self.nodes().cs_heard(&logs),
-            LevelRaise { level } => level::level_raise(&mut self.tx, level)
-                .inspect(|_| directory_snapshots::note_earlier_writers(&mut self.tx, &self.sessions)),
+            LevelRaise { level } => level::raise_and_migrate(&mut self.tx, &self.sessions, level),
             CsHeartbeat { cs, boot, stats, done, damaged, failed } => {
                 let beat = crate::nodes::servers::Heartbeat { boot, stats, done, damaged, failed };
                 self.nodes().cs_heartbeat(cs, beat)

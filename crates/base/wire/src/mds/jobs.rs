@@ -1,8 +1,13 @@
 //! Jobs: long operations that agents claim from the metadata servers and resume after a crash.
 
 use super::stripes::SealEffort;
-use cairn_types::{ClientId, CsId, LayerId, VolumeId};
+use cairn_types::{ClientId, CsId, LayerId, Level, VolumeId};
 use serde::{Deserialize, Serialize};
+
+/// From this level on, jobs lock volumes instead of whole trees of layers, and end with their subjects.
+pub const LEVEL: Level = Level(6);
+/// The change feed names this key whenever a job enters the queue. It has no value.
+pub const QUEUE_KEY: &str = "job-queue";
 
 /// The purpose under which an agent opens its session.
 pub const AGENT_PURPOSE: &str = "agent";
@@ -181,7 +186,8 @@ pub enum JobRequest {
     Peek,
     /// Makes the caller's session the owner of the next job that may run, if any.
     Claim,
-    /// The owner reports progress and learns of a cancellation.
+    /// The owner reports progress and learns of a cancellation. The answer has [`JobState::Done`] if the subject is
+    /// gone: the owner then stops, and ends its attempt.
     Progress { id: u64, done: u64, total: u64 },
     /// The owner ends its attempt. After an error the job is queued again, a few times.
     Finish { id: u64, error: Option<String> },
@@ -193,6 +199,8 @@ pub enum JobRequest {
     Moves { unfinished: bool },
     /// The owner ends its attempt for lack of space. The job is queued behind the others, and has not failed.
     Wait { id: u64, reason: String },
+    /// As [`JobRequest::Claim`], for an agent that has a place only for a repair. Of [`LEVEL`].
+    ClaimRepair,
 }
 
 /// Replies to [`JobRequest`]. New variants go at the end.

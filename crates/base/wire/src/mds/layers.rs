@@ -220,6 +220,23 @@ pub enum LayerRequest {
     /// The holder of a block volume has copied its head into the parent. It holds both data volumes at these epochs,
     /// and goes on with that of the parent as the head.
     LiveMergeCommit { volume: VolumeId, head: (VolumeId, Epoch), parent: (VolumeId, Epoch) },
+    /// Some of the chains with [`CHAIN_DEPTH_LONG`] layers or more; answered by [`LayerReply::LongChains`]. Of
+    /// [`super::jobs::LEVEL`].
+    LongChains,
+}
+
+/// A chain with this many layers is reported, because it comes near [`CHAIN_DEPTH_MAX`].
+pub const CHAIN_DEPTH_LONG: usize = CHAIN_DEPTH_MAX * 4 / 5;
+
+/// A chain with [`CHAIN_DEPTH_LONG`] layers or more.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LongChain {
+    /// The block volume or file that has it.
+    pub volume: VolumeId,
+    /// The name of the volume, or `file` and its inode.
+    pub name: String,
+    /// The number of layers, with the head and those of its origins.
+    pub depth: u32,
 }
 
 /// Whether the holder of a volume may merge its head with the layer below. New variants go at the end.
@@ -270,6 +287,8 @@ pub enum LayerReply {
     Continuity(Continuity),
     /// Whether the holder of a volume may merge its head.
     LiveMerge(LiveMerge),
+    /// The first few long chains, by volume.
+    LongChains(Vec<LongChain>),
 }
 
 /// The start of the keys by which readers keep their place while they step aside for a snapshot of a volume.
@@ -282,6 +301,6 @@ impl LayerRequest {
     pub fn is_read(&self) -> bool {
         use LayerRequest::*;
         matches!(self, Chain(_) | Children { .. } | Map { .. } | SnapshotGet { .. } | SnapshotList { .. })
-            || matches!(self, File(FileLayerRequest::Get { .. }) | Continuity { .. } | LiveMergeGet { .. })
+            || matches!(self, File(FileLayerRequest::Get { .. }) | Continuity { .. } | LiveMergeGet { .. } | LongChains)
     }
 }

@@ -163,6 +163,22 @@ pub const PARAMETERS: &[Parameter] = &[
         doc: "1: data never leaves its tier; 0: a full tier spills to lower tiers, then to higher ones.",
     },
     Parameter {
+        key: "mds.audit.kept",
+        default: 1_000_000,
+        min: 1000,
+        max: 100_000_000,
+        unit: Unit::Count,
+        doc: "Most audit events of changes that are kept; refused requests get a tenth as many again.",
+    },
+    Parameter {
+        key: "mds.audit.retention",
+        default: 90 * 86_400,
+        min: 3600,
+        max: 3660 * 86_400,
+        unit: Unit::Seconds,
+        doc: "Seconds for which an audit event is kept, however many other events follow it.",
+    },
+    Parameter {
         key: "mds.events.kept",
         default: 10_000,
         min: 100,

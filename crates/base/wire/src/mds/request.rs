@@ -714,6 +714,7 @@ impl MdsRequest {
             )
             | Self::Stripe(super::stripes::StripeRequest::Pruned { .. })
             | Self::Job(jobs::JobRequest::Wait { .. }) => Level::RESERVE,
+            Self::Job(jobs::JobRequest::ClaimRepair) | Self::Layer(layers::LayerRequest::LongChains) => jobs::LEVEL,
             Self::Job(jobs::JobRequest::Moves { .. }) => Level::MOVE_JOBS,
             Self::Replicas(_) | Self::CsDurable { .. } | Self::MdsTopology => Level::COMPARISON,
             Self::Service(services::ServiceRequest::Watch { .. }) => Level::FEED_FILTERS,

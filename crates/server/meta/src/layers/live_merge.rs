@@ -41,12 +41,11 @@ pub(super) fn state<K: Kv>(tx: &Tx<K>, sessions: &Sessions, volume: VolumeId) ->
         return LiveMerge::Impossible;
     };
     // These jobs rely on the parent to stay frozen.
-    let is_in_use =
-        jobs::unfinished_jobs(tx, sessions).filter(|job| job.info.owner.is_some()).any(|job| match job.info.kind {
-            JobKind::Merge { layer, .. } => layer == id || Some(layer) == parent.parent,
-            JobKind::Flatten { volume: of } | JobKind::Seal { volume: of, .. } => of == volume,
-            JobKind::Repair { .. } | JobKind::Compact { .. } | JobKind::Index => false,
-        });
+    let is_in_use = jobs::running_jobs(tx, sessions).any(|job| match job.info.kind {
+        JobKind::Merge { layer, .. } => layer == id || Some(layer) == parent.parent,
+        JobKind::Flatten { volume: of } | JobKind::Seal { volume: of, .. } => of == volume,
+        JobKind::Repair { .. } | JobKind::Compact { .. } | JobKind::Index => false,
+    });
     let job = parent.job.and_then(|job| jobs::job(tx, sessions, job).ok());
     if is_in_use || layers::extras(tx, volume).cut.is_some() {
         LiveMerge::Busy

@@ -59,9 +59,14 @@ pub(super) fn merge_target<K: Kv>(
     child: &Layer,
 ) -> Option<(LayerId, Layer)> {
     let id = child.parent.filter(|_| reserve::is_enabled(tx) && stripes::sealed(tx, child.data).is_none())?;
-    let parent = layers::layer(tx, id).ok().filter(|parent| merge_source(tx, id, parent).is_some())?;
-    jobs::owned_job(tx, sessions, client, parent.job?).ok()?;
-    Some((id, parent))
+    let parent = layers::layer(tx, id).ok()?;
+    let job = jobs::owned_job(tx, sessions, client, parent.job?).ok()?;
+    may_merge(tx, sessions, job.info.id, id, &parent).then_some((id, parent))
+}
+
+fn may_merge<K: Kv>(tx: &Tx<K>, sessions: &Sessions, job: u64, id: LayerId, parent: &Layer) -> bool {
+    let child = merge_source(tx, id, parent).and_then(|child| layers::layer(tx, child).ok());
+    child.is_some_and(|child| jobs::locks::are_free(tx, sessions, job, &[parent.volume, child.volume]))
 }
 
 /// From now on the parent may have the only copy of a block of its child, wherever that lies.
@@ -102,8 +107,9 @@ impl<K: Kv> LayerHandler<'_, K> {
         let mut jobs = Vec::new();
         if let Some((_, root)) = clone_root(self.tx, volume) {
             let kind = JobKind::Flatten { volume };
-            let queued =
-                jobs::unfinished_jobs(self.tx, &self.sessions).find(|job| job.info.kind == kind).map(|job| job.info.id);
+            let queued = jobs::candidates(self.tx, &self.sessions, kind)
+                .find(|job| job.info.kind == kind)
+                .map(|job| job.info.id);
             jobs.push(queued.unwrap_or_else(|| self.jobs().queue_job(kind, name, root.marker)));
         }
         for (id, _) in layers::layers_of(self.tx, volume).collect::<Vec<_>>() {
@@ -203,7 +209,7 @@ impl<K: Kv> LayerHandler<'_, K> {
 }
 
 /// The lowest layer of a clone, whose parent belongs to another volume.
-fn clone_root<K: Kv>(tx: &Tx<K>, volume: VolumeId) -> Option<(LayerId, Layer)> {
+pub(crate) fn clone_root<K: Kv>(tx: &Tx<K>, volume: VolumeId) -> Option<(LayerId, Layer)> {
     let own = layers::ancestry(tx, layers::extras(tx, volume).head?).take_while(|(_, layer)| layer.volume == volume);
     own.last().filter(|(_, layer)| layer.parent.is_some())
 }
@@ -227,8 +233,8 @@ pub(super) fn may_rewrite<K: Kv>(
     if stripes::sealed(tx, layer.data).is_some() {
         return false;
     }
-    jobs::unfinished_jobs(tx, sessions).filter(|job| job.info.owner == Some(client)).any(|job| match job.info.kind {
-        JobKind::Merge { layer: target, .. } => target == id && merge_source(tx, id, layer).is_some(),
+    jobs::running_jobs(tx, sessions).filter(|job| job.info.owner == Some(client)).any(|job| match job.info.kind {
+        JobKind::Merge { layer: target, .. } => target == id && may_merge(tx, sessions, job.info.id, id, layer),
         JobKind::Flatten { volume } => clone_root(tx, volume).is_some_and(|(root, _)| root == id),
         JobKind::Seal { .. } | JobKind::Repair { .. } | JobKind::Compact { .. } | JobKind::Index => false,
     })

@@ -9,6 +9,7 @@ pub(crate) mod cut;
 pub(crate) mod files;
 pub(crate) mod lease;
 mod live_merge;
+mod long_chains;
 pub(crate) mod merge;
 pub(crate) mod query;
 mod receive;
@@ -89,6 +90,7 @@ impl<K: Kv> LayerHandler<'_, K> {
             | SnapshotGet { .. }
             | SnapshotList { .. }
             | Continuity { .. }
+            | LongChains
             | LiveMergeGet { .. } => query::layer_query(self.tx, &self.sessions, &self.fleet, &request),
         }
     }
@@ -98,6 +100,9 @@ impl<K: Kv> LayerHandler<'_, K> {
         let (key, old) = (keys::one(keys::EXTRAS, volume.0), extras(self.tx, volume));
         let mut new = old.clone();
         change(&mut new);
+        if old.head.is_some() && new.head.is_none() {
+            long_chains::forget(self.tx, volume);
+        }
         match new {
             _ if new == old => {}
             _ if new == VolumeExtras::default() => self.tx.delete(&key),
@@ -122,6 +127,9 @@ impl<K: Kv> LayerHandler<'_, K> {
             if layer.snapshot.is_some() {
                 self.tx.note(Change::Snapshots(layer.volume));
             }
+        }
+        if let Some(head) = new.filter(|layer| old.is_none() && layer.state == LayerState::Head) {
+            long_chains::note_new_head(self.tx, head);
         }
         let (old_data, new_data) = (old.map(|layer| layer.data), new.map(|layer| layer.data));
         if old_data != new_data {

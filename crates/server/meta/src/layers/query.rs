@@ -39,6 +39,7 @@ pub(crate) fn layer_query<K: Kv>(tx: &Tx<K>, sessions: &Sessions, fleet: &Fleet,
         LayerRequest::SnapshotList { volume, after, limit } => snapshot_list(tx, *volume, after.as_ref(), *limit),
         LayerRequest::File(FileLayerRequest::Get { file }) => files::file_layers(tx, *file),
         LayerRequest::Continuity { volume } => crate::volume::continuity::read(tx, *volume),
+        LayerRequest::LongChains => reply(LayerReply::LongChains(super::long_chains::list(tx))),
         LayerRequest::LiveMergeGet { volume } => {
             reply(LayerReply::LiveMerge(super::live_merge::state(tx, sessions, *volume)))
         }

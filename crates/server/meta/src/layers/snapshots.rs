@@ -84,6 +84,7 @@ impl<K: Kv> LayerHandler<'_, K> {
     pub(crate) fn drop_layer(&mut self, id: LayerId) -> Option<LayerId> {
         let layer = layers::layer(self.tx, id).expect("found by the caller");
         self.set_layer(id, None);
+        self.jobs().end_with_subject(layer.job);
         self.stripes().free_replaced(layer.data);
         layer.parent
     }
@@ -119,6 +120,7 @@ impl<K: Kv> LayerHandler<'_, K> {
         self.tx.delete(&keys::bytes(keys::NAME, &inode.text));
         self.change_extras(volume, |extras| *extras = Default::default());
         crate::volume::continuity::forget(self.tx, volume);
+        self.jobs().end_with_volume(volume);
         self.tx.globals.volumes -= 1;
         inode.text.clear();
         self.tx.put_inode(InodeId(volume.0), &inode);

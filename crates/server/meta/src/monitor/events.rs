@@ -1,5 +1,7 @@
-//! The event log. Events are numbered without gaps. The log is bounded and drops the oldest events first.
+//! The event log. Events are numbered without gaps. The log is bounded and drops the oldest events first,
+//! except those that the [`audit_log`] keeps.
 
+use super::audit_log;
 use crate::command::MetaEffect;
 use crate::state::decode_record;
 use crate::storage::keys;
@@ -22,13 +24,13 @@ impl<K: Kv> Tx<K> {
         self.globals.last_event = number;
         self.in_steps(|tx| {
             tx.put_record(&keys::one(keys::EVENT, number), &event);
+            audit_log::note(tx, &event);
             // Two at a time, so that a lowered limit is reached in the end.
             for _ in 0..2 {
                 if number - tx.globals.first_event >= tx.config("mds.events.kept") {
-                    tx.delete(&keys::one(keys::EVENT, tx.globals.first_event));
-                    let fact = keys::one(keys::EVENT_FACT, tx.globals.first_event);
-                    if tx.row::<EventFact>(&fact).is_some() {
-                        tx.delete(&fact);
+                    let oldest = tx.globals.first_event;
+                    if !audit_log::keeps(tx, oldest) {
+                        delete(tx, oldest);
                     }
                     tx.globals.first_event += 1;
                 }
@@ -45,6 +47,14 @@ impl<K: Kv> Tx<K> {
             let key = keys::one(keys::EVENT_FACT, self.globals.last_event);
             self.in_steps(|tx| tx.put_row(&key, &fact));
         }
+    }
+}
+
+pub(super) fn delete<K: Kv>(tx: &mut Tx<K>, number: u64) {
+    tx.delete(&keys::one(keys::EVENT, number));
+    let fact = keys::one(keys::EVENT_FACT, number);
+    if tx.row::<EventFact>(&fact).is_some() {
+        tx.delete(&fact);
     }
 }
 

@@ -1,5 +1,6 @@
 //! What operators see: the event log and the cluster summary.
 
+pub(crate) mod audit_log;
 pub(crate) mod census;
 mod changes;
 pub(crate) mod events;

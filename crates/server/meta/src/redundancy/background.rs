@@ -94,6 +94,7 @@ impl<K: Kv> Meta<K> {
         self.probation().tick();
         reach::tick(&mut self.tx, &mut self.fleet);
         crate::clock_steps::tick(&mut self.tx);
+        crate::monitor::audit_log::tick(&mut self.tx);
         self.session_handler().clear_sessions();
         self.layers().clear_abandoned();
         self.sweeps().run_sweeps(if budget.is_held { 0 } else { chunks });

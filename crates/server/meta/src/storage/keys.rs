@@ -93,8 +93,12 @@ pub const RECEIVE: u8 = b'p';
 pub const JOB: u8 = b'j';
 /// Job that moves replicas: job.
 pub const MOVE: u8 = b'>';
-/// Unfinished job: zero, job; one that moves replicas: one, job; the turn of one that waits for space: two, job.
+/// Indexes of the unfinished jobs: the number of the index, and a job or a volume.
 pub const UNFINISHED_JOB: u8 = b'q';
+/// Volume or file whose chain was long when it got its head: volume.
+pub const LONG_CHAIN: u8 = b'\'';
+/// When an audit event was added: class, number; the events of a class: zero, class; the last warning: zero, zero.
+pub const AUDIT: u8 = b'"';
 /// Template: name.
 pub const TEMPLATE: u8 = b'm';
 /// Scan for misplaced replicas: volume, or 0 for all; 0, 0: whose turn it is.

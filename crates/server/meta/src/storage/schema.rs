@@ -6,6 +6,7 @@ use crate::clock_steps::ClockAnchor;
 use crate::damage::losses::LostBlocks;
 use crate::directory_quotas::{Charge, Quota, QuotaId};
 use crate::directory_snapshots::{Attempt, Saved};
+use crate::jobs::locks::JobLocks;
 use crate::monitor::health_events::{FlapCounter, OutOfReach, Told};
 use crate::moves::Move;
 use crate::nodes::{lineage::Known, removal::Survey};
@@ -85,6 +86,7 @@ records! {
     DataRole,
     Draft,
     Job,
+    JobLocks,
     Layer,
     LayerId,
     Pack,

@@ -128,7 +128,7 @@ pub enum AttemptStage {
 pub struct Job {
     /// What users see.
     pub info: JobInfo,
-    /// Jobs of one family of layers run one at a time.
+    /// Below level 6, jobs of one family of layers run one at a time.
     pub family: Marker,
     /// Attempts that ended with an error.
     pub failures: u32,

@@ -208,7 +208,8 @@ impl<K: Kv> StripeHandler<'_, K> {
 
     /// A data volume is being freed. If it is that of a sealed layer, ticks free the groups.
     pub(crate) fn retire_groups(&mut self, data: VolumeId) {
-        if sealed(self.tx, data).is_some() {
+        if let Some(sealed) = sealed(self.tx, data) {
+            self.jobs().end_with_subject(sealed.repair.map(|(job, _)| job));
             self.tx.put(&keys::one(keys::RETIRED, data.0), Vec::new());
         }
     }
@@ -305,7 +306,7 @@ pub(crate) fn sealed<K: Kv>(tx: &Tx<K>, data: VolumeId) -> Option<Sealed> {
 }
 
 /// The record of a sealed layer that readers may use: it is neither a draft nor dropped.
-fn sealed_in_use<K: Kv>(tx: &Tx<K>, data: VolumeId) -> Option<Sealed> {
+pub(crate) fn sealed_in_use<K: Kv>(tx: &Tx<K>, data: VolumeId) -> Option<Sealed> {
     sealed(tx, data).filter(|_| matches!(layers::role(tx, data), Some(DataRole::Layer(_))))
 }
 

@@ -23,7 +23,9 @@ pub(crate) fn may_write<K: Kv>(tx: &Tx<K>, sessions: &Sessions, client: ClientId
         |kind| matches!(kind, JobKind::Seal { volume, .. } if volume == sealing::reading_volume(tx, id, layer));
     reserve::is_enabled(tx)
         && !config::on_hold(tx)
-        && jobs::unfinished_jobs(tx, sessions).any(|job| job.info.owner == Some(client) && is_its_job(job.info.kind))
+        && jobs::running_jobs(tx, sessions)
+            .filter(|job| job.info.owner == Some(client) && is_its_job(job.info.kind))
+            .any(|job| jobs::locks::is_run_free(tx, sessions, job.info.id, id, layer))
 }
 
 /// The same for the shards of a sealed layer, which nobody may read by itself.

@@ -36,8 +36,7 @@ impl<K: Kv> StripeHandler<'_, K> {
     /// Looks at the next unhealthy groups, and queues a job for those that can be repaired.
     pub(super) fn run_shard_repair(&mut self) {
         let from: GroupId = self.tx.row(&[keys::UNHEALTHY_CURSOR]).unwrap_or_default();
-        let groups = unhealthy(self.tx, from, &[keys::UNHEALTHY + 1]);
-        let next = groups.get(step_looks() - 1).map_or(GroupId::default(), |(data, group)| (*data, group + 1));
+        let (groups, next) = next_to_examine(self.tx, &self.sessions, from);
         if next != from {
             self.tx.put_row(&[keys::UNHEALTHY_CURSOR], &next);
         }
@@ -169,6 +168,23 @@ fn replacements<K: Kv>(
 
 fn unhealthy<K: Kv>(tx: &Tx<K>, from: GroupId, end: &[u8]) -> Vec<GroupId> {
     tx.kv().scan(&group_key(keys::UNHEALTHY, from), end, step_looks()).iter().map(|(key, _)| group_id(key)).collect()
+}
+
+/// The unhealthy groups for one tick, and where the next tick goes on.
+fn next_to_examine<K: Kv>(tx: &Tx<K>, sessions: &Sessions, mut from: GroupId) -> (Vec<GroupId>, GroupId) {
+    let mut groups = Vec::new();
+    while groups.len() < step_looks() {
+        let Some((key, _)) = tx.kv().scan(&group_key(keys::UNHEALTHY, from), &[keys::UNHEALTHY + 1], 1).pop() else {
+            return (groups, GroupId::default());
+        };
+        let (data, group) = group_id(&key);
+        groups.push((data, group));
+        // The job of a layer looks at all its groups. Those of a large one must not keep other layers from theirs.
+        let repair = stripes::sealed(tx, data).and_then(|sealed| sealed.repair);
+        let has_job = repair.is_some_and(|(job, _)| jobs::is_unfinished(tx, sessions, job));
+        from = if has_job && tx.level() >= jobs::LEVEL { (VolumeId(data.0 + 1), 0) } else { (data, group + 1) };
+    }
+    (groups, from)
 }
 
 /// Why a group is not repaired, if only an operator can change that. The first groups speak for the others.

@@ -75,7 +75,8 @@ impl<K: Kv> StripeHandler<'_, K> {
 
     /// Makes sure that a volume has a sealing job. With `again`, one that is running makes another pass.
     pub(crate) fn queue_seal(&mut self, volume: VolumeId, effort: SealEffort, again: bool) -> u64 {
-        let found = jobs::unfinished_jobs(self.tx, &self.sessions).find_map(|job| match job.info.kind {
+        let kind = JobKind::Seal { volume, effort };
+        let found = jobs::candidates(self.tx, &self.sessions, kind).find_map(|job| match job.info.kind {
             JobKind::Seal { volume: of, effort } if of == volume && job.info.state != JobState::Cancelling => {
                 Some((job, effort))
             }
@@ -84,7 +85,7 @@ impl<K: Kv> StripeHandler<'_, K> {
         let Some((mut job, before)) = found else {
             let family = layers::head(self.tx, volume).map_or(own_family(volume), |(_, head)| head.marker);
             let subject = files::owner_name(self.tx, volume);
-            return self.jobs().queue_job(JobKind::Seal { volume, effort }, subject, family);
+            return self.jobs().queue_job(kind, subject, family);
         };
         let is_running = job.info.state == JobState::Running;
         if again || !is_running {
@@ -181,13 +182,25 @@ pub(super) fn sole_reader<K: Kv>(tx: &Tx<K>, id: LayerId, layer: &Layer) -> Opti
 
 /// The volume whose sealing job has this layer in a run.
 pub(super) fn reading_volume<K: Kv>(tx: &Tx<K>, id: LayerId, layer: &Layer) -> VolumeId {
-    let readers = std::iter::successors(Some((id, layer.clone())), |(id, it)| sole_reader(tx, *id, it));
-    readers.last().map_or(layer.volume, |(_, layer)| layer.volume)
+    reading_volumes(tx, id, layer).last().unwrap_or(layer.volume)
+}
+
+/// The volumes of the layers from this one to the top of its run.
+pub(crate) fn reading_volumes<K: Kv>(tx: &Tx<K>, id: LayerId, layer: &Layer) -> impl Iterator<Item = VolumeId> {
+    let readers = std::iter::successors(Some((id, layer.clone())), |(id, layer)| sole_reader(tx, *id, layer));
+    readers.map(|(_, layer)| layer.volume)
 }
 
 pub(super) fn seal_plan<K: Kv>(tx: &Tx<K>, fleet: &Fleet, volume: VolumeId) -> Result<SealPlan, MdsError> {
     files::layer_owner(tx, volume)?;
-    let (form, mut runs) = (form_of(tx, volume), Vec::new());
+    let form = form_of(tx, volume);
+    Ok(SealPlan { form, obstacle: obstacle(tx, fleet, form), runs: runs(tx, volume) })
+}
+
+/// The runs of a volume, newest first.
+pub(crate) fn runs<K: Kv>(tx: &Tx<K>, volume: VolumeId) -> Vec<LayerRun> {
+    let form = form_of(tx, volume);
+    let mut runs = Vec::new();
     for (id, layer) in layers::layers_of(tx, volume).filter(|(id, layer)| sole_reader(tx, *id, layer).is_none()) {
         let below = layer.parent.into_iter().flat_map(|parent| layers::ancestry(tx, parent));
         let below = below.take_while(|(id, layer)| sole_reader(tx, *id, layer).is_some());
@@ -201,7 +214,7 @@ pub(super) fn seal_plan<K: Kv>(tx: &Tx<K>, fleet: &Fleet, volume: VolumeId) -> R
         }));
     }
     runs.reverse();
-    Ok(SealPlan { form, obstacle: obstacle(tx, fleet, form), runs })
+    runs
 }
 
 pub(super) fn encoded_volumes<K: Kv>(tx: &Tx<K>, after: VolumeId) -> StripeReply {

@@ -265,6 +265,7 @@ impl<K: Kv> VolumeHandler<'_, K> {
         if let Some(head) = layers::extras(self.tx, volume).head {
             return self.layers().delete_layered(volume, inode, head);
         }
+        self.layers().jobs().end_with_volume(volume);
         self.layers().change_extras(volume, |extras| *extras = VolumeExtras::default());
         super::continuity::forget(self.tx, volume);
         self.tx.delete(&keys::bytes(keys::NAME, &inode.text));

@@ -45,7 +45,7 @@ pub(crate) fn refuse_if_locked<K: Kv>(
     volume: VolumeId,
 ) -> Result<(), MdsError> {
     let get = |key: String| service_entries(tx, sessions, ServiceRequest::Get { key });
-    let runs_job = || jobs::unfinished_jobs(tx, sessions).any(|job| job.info.owner == Some(client));
+    let runs_job = || jobs::running_jobs(tx, sessions).any(|job| job.info.owner == Some(client));
     crate::safeguards::refuse_if_trashed(tx, volume).or_else(|error| runs_job().then_some(()).ok_or(error))?;
     let lock = get(lock_key(volume));
     if lock.is_empty() || get(unlock_key(volume)).iter().any(|entry| entry.owner == Some(client)) || runs_job() {

@@ -1,10 +1,12 @@
 //! The state machine from outside: commands in, answers and effects out.
 
+mod audit_log;
 mod backlog;
 mod bugs;
 mod directory_quotas;
 mod directory_snapshots;
 mod health_events;
+mod jobs;
 mod leases;
 mod live_merge;
 mod locality;

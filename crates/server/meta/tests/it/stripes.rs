@@ -417,3 +417,21 @@ fn stat_counts_shards_and_groups_before_the_sweeps_reach_them() {
         assert_eq!(early_groups, groups(&cluster));
     }
 }
+
+#[test]
+fn a_repair_comes_before_any_number_of_routine_jobs() {
+    let mut cluster = Cluster::new(7);
+    let mut operator = crate::jobs::Operator::at(jobs::LEVEL, &mut cluster.world);
+    let (_, [golden]) = operator.image();
+    for _ in 0..1300 {
+        operator.flattened_clone(golden);
+    }
+    assert_eq!(cluster.job(JobRequest::ClaimRepair), None);
+    cluster.fail(cluster.placed()[0][0], CsState::Offline);
+    cluster.world.tick(SECOND);
+    for request in [JobRequest::Peek, JobRequest::ClaimRepair] {
+        assert_eq!(cluster.job(request).unwrap().kind, JobKind::Repair { data: cluster.data });
+    }
+    assert_eq!(cluster.job(JobRequest::ClaimRepair), None);
+    cluster.world.meta.check();
+}

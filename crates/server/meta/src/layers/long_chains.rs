@@ -1,0 +1,55 @@
+//! The volumes and files whose chains come near [`cairn_wire::mds::layers::CHAIN_DEPTH_MAX`].
+//!
+//! A chain grows only by a new head, so it is marked then. Merges shorten it, so a query counts it again.
+
+use crate::layers::{self, files};
+use crate::storage::keys;
+use crate::storage::kv::Kv;
+use crate::storage::versioned::Layer;
+use crate::tx::Tx;
+use cairn_types::VolumeId;
+use cairn_wire::mds::jobs::LEVEL;
+use cairn_wire::mds::layers::{CHAIN_DEPTH_LONG, LongChain};
+
+/// Chains in one answer, and the layers that are read for it.
+const LISTED_MAX: usize = 8;
+const LAYERS_MAX: usize = 32_768;
+
+fn key(volume: VolumeId) -> [u8; 9] {
+    keys::one(keys::LONG_CHAIN, volume.0)
+}
+
+pub(super) fn note_new_head<K: Kv>(tx: &mut Tx<K>, head: &Layer) {
+    if tx.level() < LEVEL {
+        return;
+    }
+    let depth = 1 + head.parent.map_or(0, |parent| layers::ancestry(tx, parent).count());
+    if depth >= CHAIN_DEPTH_LONG {
+        tx.put(&key(head.volume), Vec::new());
+    } else {
+        forget(tx, head.volume);
+    }
+}
+
+pub(super) fn forget<K: Kv>(tx: &mut Tx<K>, volume: VolumeId) {
+    if tx.kv().get(&key(volume)).is_some() {
+        tx.delete(&key(volume));
+    }
+}
+
+pub(super) fn list<K: Kv>(tx: &Tx<K>) -> Vec<LongChain> {
+    let mut chains = Vec::new();
+    let mut layer_count = 0;
+    for (key, _) in tx.kv().scan(&[keys::LONG_CHAIN], &[keys::LONG_CHAIN + 1], LAYERS_MAX) {
+        let volume = VolumeId(keys::number(&key, 1));
+        let depth = layers::extras(tx, volume).head.map_or(0, |head| layers::ancestry(tx, head).count());
+        if depth >= CHAIN_DEPTH_LONG {
+            chains.push(LongChain { volume, name: files::owner_name(tx, volume), depth: depth as u32 });
+        }
+        layer_count += depth;
+        if chains.len() == LISTED_MAX || layer_count >= LAYERS_MAX {
+            break;
+        }
+    }
+    chains
+}
