@@ -501,7 +501,8 @@ pub async fn remove(local: &Local, info: &VolumeInfo, snapshots: &[SnapshotInfo]
         )));
     }
     let steps = async {
-        for snapshot in snapshots.iter().rev() {
+        // Oldest first: an agent that begins to merge meanwhile then copies each layer once.
+        for snapshot in snapshots {
             cluster.delete_snapshot(snapshot.layer).await?;
         }
         let deleted = cluster.call_when_released(MdsRequest::VolumeDelete { volume: info.volume }).await;

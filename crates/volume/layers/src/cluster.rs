@@ -6,12 +6,14 @@ use crate::volume::OpenVolumes;
 use crate::{Backend, Error};
 use cairn_env::block::BlockError;
 use cairn_types::{Duration, Instant, LayerId, Level, VolumeId};
-use cairn_wire::mds::layers::{Chain, ChainOf, LayerInfo, LayerReply, LayerRequest, LiveMerge};
+use cairn_wire::mds::layers::{Chain, ChainOf, LayerInfo, LayerReply, LayerRequest, LiveMerge, LongChain};
+use cairn_wire::mds::services::{Change, ServiceReply, ServiceRequest};
 use cairn_wire::mds::{MdsReply, MdsRequest};
 use futures::FutureExt;
 use futures::channel::oneshot;
 use std::cell::{Cell, RefCell};
 use std::rc::{Rc, Weak};
+use std::task::Poll;
 
 /// How long a client goes on without continuity before it asks whether the cluster has been upgraded.
 const LEVEL_AGE_MAX: Duration = Duration::from_secs(300);
@@ -37,6 +39,19 @@ pub(crate) fn callback<T: 'static>(start: impl FnOnce(Box<dyn FnOnce(T)>)) -> An
     let (sender, receiver) = oneshot::channel();
     start(Box::new(move |value| drop(sender.send(value))));
     receiver.map(|result| result.map_err(|_| BlockError::Closed.into()))
+}
+
+/// Lets the other tasks of the thread, and the time limit of this one, have their turn.
+pub(crate) async fn yield_now() {
+    let mut has_yielded = false;
+    std::future::poll_fn(|context| {
+        if std::mem::replace(&mut has_yielded, true) {
+            return Poll::Ready(());
+        }
+        context.waker().wake_by_ref();
+        Poll::Pending
+    })
+    .await;
 }
 
 /// Pauses that double, for polling and retrying.
@@ -246,15 +261,28 @@ impl Cluster {
         self.ask(request, |reply| if let LayerReply::Layers(layers) = reply { Ok(layers) } else { Err(reply) }).await
     }
 
-    pub(crate) async fn children(&self, layer: LayerId) -> Result<Vec<LayerInfo>, Error> {
-        let mut all: Vec<LayerInfo> = Vec::new();
-        loop {
-            let after = all.last().map_or(LayerId(0), |last| last.layer);
-            let page = self.layers(LayerRequest::Children { layer, after }).await?;
-            if page.is_empty() {
-                return Ok(all);
-            }
-            all.extend(page);
+    /// The first page of the children of a layer, which tells whether it has one or several.
+    pub(crate) async fn first_children(&self, layer: LayerId) -> Result<Vec<LayerInfo>, Error> {
+        self.layers(LayerRequest::Children { layer, after: LayerId(0) }).await
+    }
+
+    /// Some of the chains that come near their limit.
+    ///
+    /// # Errors
+    /// As [`Cluster::call`].
+    pub async fn long_chains(&self) -> Result<Vec<LongChain>, Error> {
+        if !self.reaches(cairn_wire::mds::jobs::LEVEL, Duration::ZERO).await? {
+            return Ok(Vec::new());
+        }
+        let pick = |reply| if let LayerReply::LongChains(chains) = reply { Ok(chains) } else { Err(reply) };
+        self.ask(LayerRequest::LongChains, pick).await
+    }
+
+    /// Reads the change feed: the position reached, the changes, and whether some were missed.
+    pub(crate) async fn feed(&self, request: ServiceRequest) -> Result<(u64, Vec<(u64, Change)>, bool), Error> {
+        match self.call(MdsRequest::Service(request)).await? {
+            MdsReply::Service(ServiceReply::Changes { position, changes, missed }) => Ok((position, changes, missed)),
+            other => Err(Error::unexpected(&other)),
         }
     }
 }

@@ -324,6 +324,17 @@ impl OpenLayer {
         Ok(mapped)
     }
 
+    /// A lower bound of the first of `blocks` that is mapped, or their end.
+    pub(crate) async fn hole_end(&self, blocks: Blocks) -> Result<u64, Error> {
+        if blocks.is_empty() {
+            return Ok(blocks.start);
+        }
+        let op = BlockOp::Extents { offset: blocks.start * BLOCK_SIZE_U64, len: blocks::bytes(&blocks) };
+        let BlockReply::Extents(extents) = self.run(op).await? else { unreachable!("extents were asked for") };
+        let hole = extents.iter().take_while(|extent| !extent.data).last();
+        Ok(hole.map_or(blocks.start, |hole| (hole.offset + hole.len) / BLOCK_SIZE_U64))
+    }
+
     /// The footprint within one window.
     pub(crate) async fn footprint(&self, blocks: Blocks) -> Result<Footprint, Error> {
         let data = self.mapped(blocks.clone()).await?;

@@ -1,8 +1,8 @@
 //! Where two snapshots differ: wherever a layer between them and their common ancestor has data or a whiteout.
 
-use crate::blocks::{self, BlockSet, Blocks, WINDOW};
+use crate::blocks::{self, BlockSet, Blocks};
 use crate::cluster::Backoff;
-use crate::read::{Cancel, FrozenLayer, FrozenStack};
+use crate::read::{Cancel, FrozenLayer, FrozenStack, Windows};
 use crate::{Cluster, Error};
 use cairn_env::block::Extent;
 use cairn_types::{BLOCK_SIZE_U64, Duration};
@@ -71,22 +71,35 @@ impl Diff {
     /// [`Error::Mds`] when a snapshot was deleted meanwhile, [`Error::Block`] when a layer is damaged.
     pub async fn next(&mut self) -> Result<Option<Vec<Extent>>, Error> {
         let (mut backoff, mut attempts) = (Backoff::up_to(Duration::from_millis(500)), 0);
-        while let Some(window) = blocks::split(self.rest.clone(), WINDOW).next() {
-            match self.window(window.clone()).await {
+        while !self.rest.is_empty() {
+            match self.next_window().await {
                 Err(Error::Stale) if attempts < ATTEMPTS_MAX => {
                     attempts += 1;
                     backoff.pause(&self.cluster).await;
                     self.load().await?;
                 }
-                found => {
-                    self.rest.start = window.end;
-                    if let Some(extents) = Some(found?).filter(|extents| !extents.is_empty()) {
-                        return Ok(Some(extents));
-                    }
-                }
+                Ok(extents) if extents.is_empty() => {}
+                found => return found.map(Some),
             }
         }
         Ok(None)
+    }
+
+    /// Moves past the next window that may differ, unless the chains must be read again.
+    async fn next_window(&mut self) -> Result<Vec<Extent>, Error> {
+        let layers: Vec<&FrozenLayer> = match self.from {
+            Some(_) => self.apart.iter().collect(),
+            None => self.target.layers().collect(),
+        };
+        let Some(window) = Windows::within(self.rest.clone()).next(layers).await? else {
+            self.rest.start = self.rest.end;
+            return Ok(Vec::new());
+        };
+        let found = self.window(window.clone()).await;
+        if !matches!(found, Err(Error::Stale)) {
+            self.rest.start = window.end;
+        }
+        found
     }
 
     async fn window(&self, window: Blocks) -> Result<Vec<Extent>, Error> {

@@ -2,13 +2,13 @@
 
 use super::space::{Demand, FreeSpace};
 use super::{Progress, ROUNDS_MAX};
-use crate::blocks::{self, Stored, WINDOW, marker_block};
+use crate::blocks::{self, Stored, marker_block};
 use crate::cluster::Backoff;
 use crate::open_layer::{OpenLayer, WriteMode};
-use crate::read::{Cancel, FrozenLayer, FrozenStack, View};
+use crate::read::{Cancel, FrozenLayer, FrozenStack, View, Windows};
 use crate::{Cluster, Error};
 use cairn_env::block::BlockOp;
-use cairn_types::{BLOCK_SIZE, BLOCK_SIZE_U64, Duration, VolumeId};
+use cairn_types::{BLOCK_SIZE, Duration, VolumeId};
 use cairn_wire::layer_header::LayerHeader;
 use cairn_wire::mds::layers::{Chain, ChainOf, LayerInfo, LayerRequest, LayerState};
 use cairn_wire::mds::{LeaseMode, MdsError};
@@ -55,10 +55,10 @@ async fn flatten(
 ) -> Result<(), Error> {
     let (root, marker, cancel) = (&chain.layers[position], chain.marker.ok_or(Error::Stale)?, Cancel::default());
     let origin = FrozenStack::empty().updated(cluster, &chain.layers[position + 1..], chain.chunk_size, &cancel);
-    let windows = blocks::split(0..root.span / BLOCK_SIZE_U64, WINDOW);
     let (before, mut total) = (FrozenLayer::new(cluster, root.clone(), chain.chunk_size, &cancel), 0);
     let mut added = 0;
-    for window in windows.clone() {
+    let mut windows = Windows::up_to(root.span);
+    while let Some(window) = windows.next(origin.layers()).await? {
         let own = before.footprint(window.clone()).await?;
         let shown = blocks::without(origin.allocated(window).await?, &own.whiteouts);
         total += blocks::bytes_in(&shown);
@@ -71,7 +71,8 @@ async fn flatten(
         (Rc::new(OpenLayer::open(cluster, root.data, LeaseMode::Exclusive).await?), marker_block(&marker));
     target.join_chain(Some(&marker_block));
     let view = View { open: vec![Rc::clone(&target)], frozen: Rc::clone(&origin), marker: Some(marker_block) };
-    for window in windows {
+    let mut windows = Windows::up_to(root.span);
+    while let Some(window) = windows.next(origin.layers()).await? {
         let whiteouts = target.whiteouts(window.start).await?.covered(window.clone());
         // What is read through the layer is written back to it, so it reads the same at every moment.
         let copy = async |piece: blocks::Blocks| {
@@ -109,7 +110,8 @@ pub(super) async fn undo(cluster: &Cluster, volume: VolumeId) -> Result<(), Erro
     target.join_chain(origin.marker.as_ref());
     // The flatten may have told a recovery already that the layer has no parent.
     target.write_header(LayerHeader::of(root, marker)).await?;
-    for window in blocks::split(0..root.span / BLOCK_SIZE_U64, WINDOW) {
+    let mut windows = Windows::up_to(root.span);
+    while let Some(window) = windows.next(origin.frozen.layers()).await? {
         let own = target.footprint(window.clone()).await?;
         let both = &blocks::without(own.data, &own.whiteouts) & &origin.allocated(window).await?;
         for piece in blocks::pieces(&both) {

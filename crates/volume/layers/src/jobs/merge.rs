@@ -9,10 +9,10 @@ pub(super) mod head;
 
 use super::space::{Demand, FreeSpace};
 use super::{Progress, ROUNDS_MAX};
-use crate::blocks::{self, BlockSet, Blocks, Stored, WINDOW, marker_block};
+use crate::blocks::{self, BlockSet, Blocks, Stored, marker_block};
 use crate::cluster::Backoff;
 use crate::open_layer::{OpenLayer, WriteMode};
-use crate::read::{Cancel, FrozenLayer};
+use crate::read::{Cancel, FrozenLayer, Windows};
 use crate::{Cluster, Error};
 use cairn_env::block::BlockOp;
 use cairn_stdx::planted;
@@ -37,7 +37,7 @@ pub(super) async fn run(
             Err(error) if error.is_not_found() => return Ok(()),
             chain => chain?,
         };
-        let children = cluster.children(layer).await?;
+        let children = cluster.first_children(layer).await?;
         let is_only = children.len() == 1 || planted!("merge_ignores_second_child");
         let Some(child) = children.first().filter(|child| is_only && child.state != LayerState::Receiving) else {
             return Ok(());
@@ -111,14 +111,11 @@ impl<'a> Merge<'a> {
         Ok(Self { cluster, parent: parent.clone(), child, marker, chunk_size, progress })
     }
 
-    fn windows(&self) -> impl Iterator<Item = Blocks> + use<> {
-        blocks::split(0..self.child.info.span / BLOCK_SIZE_U64, WINDOW)
-    }
-
     async fn overlap(&self) -> Result<Overlap, Error> {
         let parent = FrozenLayer::new(self.cluster, self.parent.clone(), self.chunk_size, &Cancel::default());
         let mut sums = Overlap::default();
-        for window in self.windows() {
+        let mut windows = Windows::up_to(self.child.info.span);
+        while let Some(window) = windows.next([&self.child]).await? {
             let child = self.child.footprint(window.clone()).await?;
             let touched = child.touched();
             if !touched.is_empty() {
@@ -188,7 +185,8 @@ impl<'a> Merge<'a> {
 
     /// Makes all of the child durable in the parent.
     async fn copy_all(&self, target: &OpenLayer) -> Result<(), Error> {
-        for window in self.windows() {
+        let mut windows = Windows::up_to(self.child.info.span);
+        while let Some(window) = windows.next([&self.child]).await? {
             let footprint = self.child.footprint(window).await?;
             self.copy_whiteouts(target, &footprint.whiteouts).await?;
             self.copy(target, &footprint.data).await?;

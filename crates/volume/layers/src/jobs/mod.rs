@@ -3,6 +3,7 @@
 //! A job can be stopped at any point and started again from the beginning: it writes only blocks that no reader sees,
 //! or that read the same afterwards, and one commit ends it.
 
+mod agent;
 mod compact;
 mod flatten;
 mod merge;
@@ -15,6 +16,7 @@ mod seal;
 mod sealer;
 pub(crate) mod space;
 
+pub use agent::{run_agent, run_observed_agent};
 pub(crate) use merge::head::HeadMerge;
 pub use sealer::{SealPolicy, run_observed_sealer, run_sealer};
 pub use space::domain_of;
@@ -24,14 +26,9 @@ use crate::{Cluster, Error};
 use cairn_types::{Duration, Instant};
 use cairn_wire::mds::jobs::{JobInfo, JobKind, JobRequest, JobState};
 use cairn_wire::mds::layers::Chain;
-use futures::future::LocalBoxFuture;
 use futures::{FutureExt, StreamExt, TryStreamExt};
-use std::cell::{Cell, RefCell};
-use std::collections::BTreeSet;
-use std::rc::Rc;
+use std::cell::Cell;
 
-/// Jobs that one agent runs at once. Repairs may use as many places again, so that long jobs do not delay them.
-const JOBS_MAX: usize = 4;
 /// Pieces that one job copies at once.
 const PIECES_IN_FLIGHT_MAX: usize = 4;
 /// How often a job starts over because its layers were not ready or have changed.
@@ -92,73 +89,6 @@ pub enum Round<'a> {
 /// Is told of each [`Round`].
 pub type Observer = Box<dyn FnMut(Round<'_>)>;
 
-/// Runs jobs for as long as it is polled.
-pub fn run_agent(cluster: Cluster) -> LocalBoxFuture<'static, ()> {
-    run_observed_agent(cluster, Box::new(|_| ()))
-}
-
-/// As [`run_agent`]. The failures of a job are stored with the job, and `observe` is not told of them.
-pub fn run_observed_agent(cluster: Cluster, mut observe: Observer) -> LocalBoxFuture<'static, ()> {
-    Box::pin(async move {
-        let running: Rc<RefCell<BTreeSet<u64>>> = Rc::default();
-        let rests_until = Rc::new(Cell::new(Instant(0)));
-        // Set while this session may own a job that it does not run.
-        let mut is_unsure = false;
-        loop {
-            observe(Round::Begun);
-            let claimed = match running.clone() {
-                running if running.borrow().len() >= 2 * JOBS_MAX => Ok(None),
-                running if is_unsure => {
-                    find_owned(&cluster, &running).await.inspect(|found| is_unsure = found.is_some())
-                }
-                running => {
-                    let is_busy = running.borrow().len() >= JOBS_MAX;
-                    claim(&cluster, is_busy, rests_until.get())
-                        .await
-                        .inspect_err(|error| is_unsure = error.is_unavailable())
-                }
-            };
-            observe(Round::Ended(claimed.as_ref().err()));
-            let Ok(Some(job)) = claimed else {
-                cluster.backend().sleep(POLL_EVERY).await;
-                continue;
-            };
-            // It may still be running from an earlier session, and is about to stop.
-            while !running.borrow_mut().insert(job.id) {
-                cluster.backend().sleep(POLL_EVERY).await;
-            }
-            let (theirs, running, rests_until) = (cluster.clone(), Rc::clone(&running), Rc::clone(&rests_until));
-            cluster.backend().spawn(Box::pin(async move {
-                run_job(&theirs, &job, &rests_until).await;
-                running.borrow_mut().remove(&job.id);
-            }));
-        }
-    })
-}
-
-async fn claim(cluster: &Cluster, only_repair: bool, rests_until: Instant) -> Result<Option<JobInfo>, Error> {
-    // Asked first without a commit, so that an idle agent writes nothing to the log.
-    let next = cluster.job_call(JobRequest::Peek).await?.pop();
-    let is_resting = |job: &JobInfo| job.error.is_some() && cluster.backend().now() < rests_until;
-    if next.is_none_or(|job| is_resting(&job) || (only_repair && !matches!(job.kind, JobKind::Repair { .. }))) {
-        return Ok(None);
-    }
-    Ok(cluster.job_call(JobRequest::Claim).await?.pop())
-}
-
-/// Finds a job whose claim was not answered: only its owner can report progress.
-async fn find_owned(cluster: &Cluster, running: &RefCell<BTreeSet<u64>>) -> Result<Option<JobInfo>, Error> {
-    for JobInfo { id, owner, done, total, .. } in cluster.jobs(true).await? {
-        if owner.is_some() && !running.borrow().contains(&id) {
-            match cluster.job_call(JobRequest::Progress { id, done, total }).await {
-                Err(error) if !error.is_unavailable() => {}
-                owned => return Ok(owned?.pop()),
-            }
-        }
-    }
-    Ok(None)
-}
-
 async fn run_job(cluster: &Cluster, job: &JobInfo, rests_until: &Cell<Instant>) {
     let (id, progress) = (job.id, Progress::default());
     let title = format!("job {id} ({} of {})", job.kind.name(), job.subject);
@@ -170,6 +100,7 @@ async fn run_job(cluster: &Cluster, job: &JobInfo, rests_until: &Cell<Instant>) 
         cluster.job_call(JobRequest::Progress { id, done, total }).await
     };
     let attempt = async || match job.kind {
+        _ if job.state == JobState::Done => Ok(()),
         _ if job.state == JobState::Cancelling => Err(Error::Failed("cancelled".into())),
         JobKind::Merge { layer, may_freeze } => merge::run(cluster, id, layer, may_freeze, &progress).await,
         JobKind::Flatten { volume } => flatten::run(cluster, id, volume, &progress).await,
@@ -195,16 +126,18 @@ async fn run_job(cluster: &Cluster, job: &JobInfo, rests_until: &Cell<Instant>) 
             cluster.backend().sleep(POLL_EVERY).await;
             match report().await {
                 Ok(jobs) if jobs.iter().any(|job| job.state == JobState::Cancelling) => {
-                    break Error::Failed("cancelled".into());
+                    break Err(Error::Failed("cancelled".into()));
                 }
-                Err(error) if !error.is_unavailable() => break error,
+                // Its subject is gone.
+                Ok(jobs) if jobs.iter().any(|job| job.state == JobState::Done) => break Ok(()),
+                Err(error) if !error.is_unavailable() => break Err(error),
                 _ => {}
             }
         }
     };
     let outcome = futures::select_biased! {
         outcome = Box::pin(work).fuse() => outcome,
-        error = Box::pin(watch).fuse() => Err(error),
+        outcome = Box::pin(watch).fuse() => outcome,
     };
     if progress.total.get() > 0 {
         let _ = report().await;

@@ -43,7 +43,7 @@ pub(super) async fn gains_by_cut(cluster: &Cluster, chain: &Chain, count: usize)
 /// Prunes the layers of a run below its top. It fails for lack of space only after it has freed all that it can.
 pub(super) async fn run(cluster: &Cluster, layers: &[LayerInfo], progress: &Progress) -> Result<(), Error> {
     for layer in &layers[1..] {
-        if layer.snapshot.is_some() || cluster.children(layer.layer).await?.len() != 1 {
+        if layer.snapshot.is_some() || cluster.first_children(layer.layer).await?.len() != 1 {
             return Err(Error::Stale);
         }
     }

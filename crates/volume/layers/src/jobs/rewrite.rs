@@ -8,7 +8,7 @@ use super::packer::Packer;
 use super::space::{Demand, FreeSpace};
 use crate::blocks::{self, BlockSet, Blocks, Footprint, PIECE, Stored, WHITEOUT_BLOCK, WINDOW, WhiteoutPage};
 use crate::geometry::{IndexPage, PAGE_SPAN};
-use crate::read::{Cancel, FrozenLayer};
+use crate::read::{Cancel, FrozenLayer, Windows};
 use crate::{Cluster, Error};
 use cairn_env::Buf;
 use cairn_stdx::planted;
@@ -36,8 +36,8 @@ impl Sources {
         Self(infos.iter().map(|info| FrozenLayer::new(cluster, info.clone(), chunk_size, &cancel)).collect())
     }
 
-    fn windows(&self) -> impl Iterator<Item = Blocks> + use<> {
-        blocks::split(0..self.0[0].info.span / BLOCK_SIZE_U64, WINDOW)
+    fn windows(&self) -> Windows {
+        Windows::up_to(self.0[0].info.span)
     }
 
     async fn footprints(&self, window: &Blocks) -> Result<Vec<Footprint>, Error> {
@@ -46,7 +46,8 @@ impl Sources {
 
     pub(super) async fn weigh(&self) -> Result<Vec<Weight>, Error> {
         let mut weights = vec![Weight::default(); self.0.len()];
-        for window in self.windows() {
+        let mut windows = self.windows();
+        while let Some(window) = windows.next(&self.0).await? {
             let mut hidden = BlockSet::new();
             for (footprint, weight) in self.footprints(&window).await?.iter().zip(&mut weights) {
                 weight.stored += blocks::bytes_in(&footprint.data);
@@ -60,7 +61,8 @@ impl Sources {
     /// The bytes in which the first layer differs from its parent.
     pub(super) async fn touched(&self) -> Result<u64, Error> {
         let mut bytes = 0;
-        for window in self.windows() {
+        let mut windows = self.windows();
+        while let Some(window) = windows.next(&self.0).await? {
             bytes += blocks::bytes_in(&self.0[0].footprint(window).await?.touched());
         }
         Ok(bytes)
@@ -181,7 +183,8 @@ pub(super) async fn run(
         packer: form.map(|form| Packer::new(cluster, data, form, chain.chunk_size)),
         page: Default::default(),
     };
-    for window in sources.windows() {
+    let mut windows = sources.windows();
+    while let Some(window) = windows.next(&sources.0).await? {
         copy(&sources, window, (&blocks::marker_block(&marker), parent.is_some()), &mut draft, progress).await?;
     }
     let blocks = draft.finish(&LayerHeader { parent, ..LayerHeader::of(&infos[0], marker) }).await?;

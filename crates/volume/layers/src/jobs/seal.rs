@@ -1,6 +1,8 @@
 //! The sealing job of a volume: it freezes the head, and rewrites the frozen layers that are not in the volume's form
 //! or that break the bounds on space and depth. Where space is short, it [prunes](prune) them first.
 
+mod tiers;
+
 use super::rewrite::{self, Sources, Weight, is_conflict};
 use super::space::{Demand, FreeSpace};
 use super::{Progress, ROUNDS_MAX, prune};
@@ -18,8 +20,8 @@ const LIVE_PERCENT_MIN: u64 = 67;
 const LIVE_PERCENT_FULL: u64 = 98;
 /// Most unnamed layers below a head.
 const HEAD_DEPTH_MAX: usize = 8;
-/// Most layers that make up one snapshot.
-const SNAPSHOT_DEPTH_MAX: usize = 3;
+/// A snapshot may always have this many layers. It has no more when an operator asks.
+const SNAPSHOT_DEPTH_MIN: usize = 3;
 
 pub(super) async fn run(
     cluster: &Cluster,
@@ -52,7 +54,7 @@ pub(super) async fn run(
             // A run that finds no space must not hold up one that would free some.
             let mut shortage = None;
             for run in &plan.runs {
-                match seal_run(cluster, job, run, (plan.form, effort), progress).await {
+                match seal_run(cluster, job, run, &plan, effort, progress).await {
                     Err(error) if error.lacks_space() => shortage = Some(error),
                     outcome => outcome?,
                 }
@@ -167,21 +169,28 @@ async fn seal_run(
     cluster: &Cluster,
     job: u64,
     planned: &LayerRun,
-    (form, effort): (Option<SealedForm>, SealEffort),
+    plan: &SealPlan,
+    effort: SealEffort,
     progress: &Progress,
 ) -> Result<(), Error> {
+    let form = plan.form;
     // Replicated layers are merged in place, by other jobs.
     if planned.is_in_form && (planned.count == 1 || form.is_none()) {
         return Ok(());
     }
-    let count_of = |run: &Run, weights: &[Weight]| match run.unfit == run.chain.layers.len() || form.is_none() {
-        true => run.chain.layers.len(),
-        false => choose(
-            weights,
-            run.unfit,
-            if effort == SealEffort::Full { LIVE_PERCENT_FULL } else { LIVE_PERCENT_MIN },
-            if planned.is_below_head { HEAD_DEPTH_MAX } else { SNAPSHOT_DEPTH_MAX },
-        ),
+    let count_of = |run: &Run, weights: &[Weight]| {
+        if run.unfit == run.chain.layers.len() || form.is_none() {
+            return run.chain.layers.len();
+        }
+        if effort == SealEffort::Full {
+            let depth_max = if planned.is_below_head { HEAD_DEPTH_MAX } else { SNAPSHOT_DEPTH_MIN };
+            return choose(weights, run.unfit, LIVE_PERCENT_FULL, depth_max);
+        }
+        if planned.is_below_head {
+            return choose(weights, run.unfit, LIVE_PERCENT_MIN, HEAD_DEPTH_MAX);
+        }
+        let deep_count = plan.runs.iter().filter(|run| run.count > 1).count();
+        tiers::choose(weights, run.unfit, tiers::depth_max(plan.runs.len() - deep_count, deep_count))
     };
     let may_prune = planned.count > 1 && may_prune(cluster).await?;
     let mut run = Run::load(cluster, planned, form, may_prune).await?;

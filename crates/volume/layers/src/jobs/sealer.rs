@@ -11,9 +11,8 @@ use crate::{Cluster, Error};
 use cairn_types::{Duration, Epoch, Instant, VolumeId};
 use cairn_wire::mds::jobs::JobState;
 use cairn_wire::mds::layers::ChainOf;
-use cairn_wire::mds::services::{Change, Filter, ServiceReply, ServiceRequest};
+use cairn_wire::mds::services::{Change, Filter, ServiceRequest};
 use cairn_wire::mds::stripes::SealEffort;
-use cairn_wire::mds::{MdsReply, MdsRequest};
 use futures::future::LocalBoxFuture;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -98,22 +97,15 @@ struct Sealer {
 }
 
 impl Sealer {
-    async fn feed(&self, request: ServiceRequest) -> Result<(u64, Vec<(u64, Change)>, bool), Error> {
-        match self.cluster.call(MdsRequest::Service(request)).await? {
-            MdsReply::Service(ServiceReply::Changes { position, changes, missed }) => Ok((position, changes, missed)),
-            other => Err(Error::unexpected(&other)),
-        }
-    }
-
     /// Makes the volumes due that have changed. Below level 4 that is not known, and all are.
     async fn catch_up(&mut self) -> Result<(), Error> {
         let end = match self.cluster.has_feed_filters().await? {
-            true => Some(self.feed(ServiceRequest::Changes { after: None }).await?.0),
+            true => Some(self.cluster.feed(ServiceRequest::Changes { after: None }).await?.0),
             false => None,
         };
         while let Some(after) = self.position.filter(|position| Some(*position) != end) {
             let filter = Filter { encoded: true, ..Filter::default() };
-            let (position, changes, missed) = self.feed(ServiceRequest::Watch { after, filter }).await?;
+            let (position, changes, missed) = self.cluster.feed(ServiceRequest::Watch { after, filter }).await?;
             for (_, change) in changes {
                 if let Change::Encoded(volume) = change {
                     self.due.insert(volume, Instant(0));

@@ -222,17 +222,48 @@ impl FrozenLayer {
         Ok(mapped)
     }
 
+    async fn whiteout_pages(&self) -> Result<Rc<BlockSet>, Error> {
+        let bitmap = WHITEOUT_BLOCK..WHITEOUT_BLOCK + LAYERED_SIZE_MAX / BLOCK_SIZE_U64 / WINDOW;
+        self.whiteout_index.get(0, async || Ok((self.mapped(bitmap).await?, 1))).await
+    }
+
+    /// A lower bound of the first of `blocks` that the layer has or whites out; none if it has nothing there.
+    pub(super) async fn first_used(&self, blocks: Blocks) -> Result<Option<u64>, Error> {
+        let stored = match &self.sealed {
+            Some(sealed) => sealed.first_indexed(self, &blocks).await?,
+            None => self.first_in_chunk(&blocks).await?,
+        };
+        let mut whiteout = None;
+        if self.info.parent.is_some() {
+            let wanted = WHITEOUT_BLOCK + blocks.start / WINDOW..u64::MAX;
+            let pages = self.whiteout_pages().await?;
+            whiteout = pages.overlapping(&wanted).next().map(|run| (run.start - WHITEOUT_BLOCK) * WINDOW);
+        }
+        let first = stored.into_iter().chain(whiteout).min();
+        Ok(first.map(|first| first.max(blocks.start)).filter(|first| *first < blocks.end))
+    }
+
+    /// The start of the first chunk that overlaps `blocks`.
+    async fn first_in_chunk(&self, blocks: &Blocks) -> Result<Option<u64>, Error> {
+        let mut index = blocks.start / self.chunk_blocks;
+        let end = blocks.end.div_ceil(self.chunk_blocks);
+        while index < end {
+            let page = self.page(index).await?;
+            if let Some((found, _)) = page.entries.range(index..end).next() {
+                return Ok(Some(found * self.chunk_blocks));
+            }
+            index = page.end;
+        }
+        Ok(None)
+    }
+
     /// The whiteouts of the window that contains `block`.
     pub(crate) async fn whiteouts(&self, block: u64) -> Result<WhiteoutPage, Error> {
         if self.info.parent.is_none() {
             return Ok(WhiteoutPage::default());
         }
-        let bitmap = WHITEOUT_BLOCK..WHITEOUT_BLOCK + LAYERED_SIZE_MAX / BLOCK_SIZE_U64 / WINDOW;
-        let (index, at) = (
-            self.whiteout_index.get(0, async || Ok((self.mapped(bitmap).await?, 1))).await?,
-            WHITEOUT_BLOCK + block / WINDOW,
-        );
-        if !index.contains(&at) {
+        let at = WHITEOUT_BLOCK + block / WINDOW;
+        if !self.whiteout_pages().await?.contains(&at) {
             return Ok(WhiteoutPage::default());
         }
         let load = async || Ok((WhiteoutPage::read(&self.read_replicated(at..at + 1).await?), BLOCK_SIZE));

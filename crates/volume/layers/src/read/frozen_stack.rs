@@ -50,6 +50,10 @@ impl FrozenStack {
         Rc::new(Self { layers: infos.iter().map(layer).collect(), plans: Cache::new(PLAN_BYTES_MAX) })
     }
 
+    pub(crate) fn layers(&self) -> impl Iterator<Item = &FrozenLayer> {
+        self.layers.iter().map(Rc::as_ref)
+    }
+
     /// False when a writer may have left blocks on only some replicas of a layer, or may still add some.
     pub(super) fn is_settled(&self) -> bool {
         self.layers.iter().all(|layer| layer.info.clean && !layer.info.held)

@@ -8,6 +8,7 @@ use crate::geometry::{IndexPage, PAGE_SPAN};
 use cairn_env::block::BlockError;
 use cairn_env::{Buf, BufMut};
 use cairn_types::{BLOCK_SIZE, BLOCK_SIZE_U64};
+use cairn_wire::mds::layers::LAYERED_SIZE_MAX;
 use futures::future::try_join_all;
 use std::rc::Rc;
 
@@ -20,11 +21,24 @@ pub(super) struct Sealed {
     blocks: u64,
     /// A page is absent where the layer has no blocks.
     pages: Cache<Option<Box<IndexPage>>>,
+    /// The numbers of the pages that are mapped, under key zero.
+    page_numbers: Cache<BlockSet>,
 }
 
 impl Sealed {
     pub(super) fn new(shards: ShardReader, blocks: u64) -> Self {
-        Self { shards, blocks, pages: Cache::new(INDEX_BYTES_MAX) }
+        Self { shards, blocks, pages: Cache::new(INDEX_BYTES_MAX), page_numbers: Cache::new(1) }
+    }
+
+    async fn page_numbers(&self, layer: &FrozenLayer) -> Result<Rc<BlockSet>, Error> {
+        let all = 0..LAYERED_SIZE_MAX / BLOCK_SIZE_U64 / PAGE_SPAN;
+        self.page_numbers.get(0, async || Ok((layer.mapped(all).await?, 1))).await
+    }
+
+    /// The first block of the first run of pages that overlaps `blocks`.
+    pub(super) async fn first_indexed(&self, layer: &FrozenLayer, blocks: &Blocks) -> Result<Option<u64>, Error> {
+        let wanted = blocks.start / PAGE_SPAN..blocks.end.div_ceil(PAGE_SPAN);
+        Ok(self.page_numbers(layer).await?.overlapping(&wanted).next().map(|run| run.start * PAGE_SPAN))
     }
 
     async fn page(&self, layer: &FrozenLayer, number: u64) -> Result<Rc<Option<Box<IndexPage>>>, Error> {
@@ -81,9 +95,13 @@ impl Sealed {
     /// The same as ascending runs, each with the number of its stripe.
     pub(super) async fn stripes(&self, layer: &FrozenLayer, blocks: Blocks) -> Result<Vec<(u64, Blocks)>, Error> {
         let numbers = blocks.start / PAGE_SPAN..blocks.end.div_ceil(PAGE_SPAN);
-        let numbers = if numbers.end - numbers.start > 1 { layer.mapped(numbers).await? } else { [numbers].into() };
+        let mut numbers = Vec::from_iter(numbers);
+        if numbers.len() > 1 {
+            let mapped = self.page_numbers(layer).await?;
+            numbers.retain(|number| mapped.contains(number));
+        }
         let mut present = Vec::new();
-        for number in numbers.into_iter().flatten() {
+        for number in numbers {
             if let Some(page) = self.page(layer, number).await?.as_deref() {
                 let span = (number * PAGE_SPAN).max(blocks.start)..((number + 1) * PAGE_SPAN).min(blocks.end);
                 present.extend(page.kept(span, self.shards.geometry.width()));

@@ -1,8 +1,8 @@
 //! A chain as it was at one moment: the layers under a lease, then the frozen ones.
 
-use super::FrozenStack;
+use super::{FrozenStack, Windows};
 use crate::Error;
-use crate::blocks::{self, BlockSet, Blocks, PIECE, Stored, WhiteoutPage};
+use crate::blocks::{self, BlockSet, Blocks, PIECE, Stored, WINDOW, WhiteoutPage};
 use crate::open_layer::OpenLayer;
 use cairn_env::Buf;
 use futures::future::try_join_all;
@@ -98,6 +98,31 @@ impl View {
             Ok(is_hidden || (is_known && self.frozen.allocated(blocks).await?.is_empty()))
         };
         look.await.or_else(|error: Error| if error.is_damaged() { Ok(false) } else { Err(error) })
+    }
+
+    /// The parts of `blocks` in which the head needs whiteouts to hide the layers below it.
+    pub(crate) async fn used_below(&self, blocks: Blocks) -> Result<BlockSet, Error> {
+        let is_known = self.open.len() == 1 && self.frozen.is_settled();
+        if !is_known || blocks.end - blocks.start < WINDOW / 2 {
+            return Ok([blocks].into());
+        }
+        let mut used = BlockSet::new();
+        let mut windows = Windows::within(blocks);
+        while let Some(window) = windows.next(self.frozen.layers()).await? {
+            used.insert(window);
+        }
+        Ok(used)
+    }
+
+    /// A lower bound of the end of the hole at the start of `blocks`.
+    pub(crate) async fn hole_end(&self, mut blocks: Blocks) -> Result<u64, Error> {
+        if let Some(window) = Windows::within(blocks.clone()).next(self.frozen.layers()).await? {
+            blocks.end = window.start;
+        }
+        for layer in &self.open {
+            blocks.end = layer.hole_end(blocks.clone()).await?;
+        }
+        Ok(blocks.end)
     }
 
     /// An upper bound of the blocks within one window that are not zeros.

@@ -221,8 +221,15 @@ impl Shared {
                 rest = if edge.start == rest.start { edge.end..rest.end } else { rest.start..edge.start };
             }
         }
-        if !rest.is_empty() {
-            head.zero_within(rest, self.size.get().div_ceil(BLOCK_SIZE_U64), mode, is_discard).await?;
+        if rest.is_empty() {
+            return Ok(());
+        }
+        let used = view.used_below(rest.clone()).await?;
+        for run in used.iter() {
+            head.zero_within(run.clone(), self.size.get().div_ceil(BLOCK_SIZE_U64), mode, is_discard).await?;
+        }
+        for run in used.gaps(&rest) {
+            head.unmap(run, fua, is_discard).await?;
         }
         Ok(())
     }
@@ -262,10 +269,13 @@ fn clip(mut pieces: Vec<Buf>, bytes: &Range<u64>) -> Vec<Buf> {
     pieces
 }
 
-/// The extents of `bytes`, as far as the window of its start reaches.
+/// The extents of `bytes`, as far as the window of its start reaches, or the hole that fills this window.
 async fn extents(view: &View, bytes: Range<u64>) -> Result<BlockReply, Error> {
-    let blocks = blocks::split(cover(&bytes), WINDOW).next().expect("the range is not empty");
+    let mut blocks = blocks::split(cover(&bytes), WINDOW).next().expect("the range is not empty");
     let allocated = view.allocated(blocks.clone()).await?;
+    if allocated.is_empty() {
+        blocks.end = view.hole_end(blocks.end..cover(&bytes).end).await?;
+    }
     let extent = |run: Blocks, data: bool| {
         let offset = (run.start * BLOCK_SIZE_U64).max(bytes.start);
         Extent { offset, len: (run.end * BLOCK_SIZE_U64).min(bytes.end) - offset, data }

@@ -9,7 +9,7 @@ use super::Merge;
 use crate::Error;
 use crate::blocks::{self, BlockSet, PIECE, WHITEOUT_BLOCK, WINDOW};
 use crate::open_layer::OpenLayer;
-use crate::read::{Cancel, FrozenLayer};
+use crate::read::{Cancel, FrozenLayer, Windows};
 use cairn_env::block::BlockOp;
 use cairn_stdx::planted;
 use cairn_types::BLOCK_SIZE_U64;
@@ -29,7 +29,8 @@ impl Merge<'_> {
         assert_eq!(self.child.info.state, LayerState::Frozen, "only a frozen layer is drained");
         let mut target = self.move_whiteouts(target).await?;
         let (mut batch, mut size) = (BlockSet::new(), 0);
-        for window in self.windows() {
+        let mut windows = Windows::up_to(self.child.info.span);
+        while let Some(window) = windows.next([&self.child]).await? {
             let data = self.child.footprint(window.clone()).await?.data;
             let both = if data.is_empty() { data } else { &data & &target.footprint(window).await?.data };
             for piece in blocks::pieces(&both) {
@@ -48,7 +49,8 @@ impl Merge<'_> {
         let (chunk_blocks, mut start) = (self.chunk_size / BLOCK_SIZE_U64, 0);
         // A write finds space as a whole or not at all.
         let unit = (batch_size / 4 / BLOCK_SIZE_U64).clamp(1, PIECE);
-        for window in self.windows() {
+        let mut windows = Windows::up_to(self.child.info.span);
+        while let Some(window) = windows.next([&self.child]).await? {
             let data = self.child.footprint(window).await?.data;
             for piece in data.iter().flat_map(|run| blocks::split(run.clone(), unit)) {
                 size += blocks::bytes(&piece);
@@ -67,7 +69,8 @@ impl Merge<'_> {
     /// An agent that died may have removed the whiteouts from only some replicas.
     async fn move_whiteouts(&mut self, target: OpenLayer) -> Result<OpenLayer, Error> {
         let mut is_due = !self.child.info.clean || self.child.info.held;
-        for window in self.windows() {
+        let mut windows = Windows::up_to(self.child.info.span);
+        while let Some(window) = windows.next([&self.child]).await? {
             let whiteouts = self.child.whiteouts(window.start).await?.covered(window);
             is_due |= !whiteouts.is_empty();
             self.copy_whiteouts(&target, &whiteouts).await?;

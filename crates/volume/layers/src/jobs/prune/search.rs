@@ -1,9 +1,9 @@
 //! Finds the blocks of a layer that the layers above it hide.
 
-use crate::blocks::{self, BlockSet, Blocks, Stored, WINDOW};
+use crate::blocks::{self, BlockSet, Blocks, Stored};
 use crate::geometry::Geometry;
 use crate::jobs::space::Demand;
-use crate::read::{Cancel, FrozenLayer};
+use crate::read::{Cancel, FrozenLayer, Windows};
 use crate::{Cluster, Error};
 use cairn_types::BLOCK_SIZE_U64;
 use cairn_wire::mds::layers::Chain;
@@ -77,9 +77,8 @@ impl Search {
         (Geometry::new(sealed.form.encoding, self.chunk_size), sealed.blocks)
     }
 
-    fn windows(&self, from: u64) -> impl Iterator<Item = Blocks> + use<> {
-        let end = self.target().info.span / BLOCK_SIZE_U64;
-        blocks::split(from.min(end)..end, WINDOW)
+    fn windows(&self, from: u64) -> Windows {
+        Windows::within(from..self.target().info.span / BLOCK_SIZE_U64)
     }
 
     /// Upper bounds of what the top layer hides within a window, and of what all layers above the target hide.
@@ -133,7 +132,8 @@ impl Search {
         from: u64,
         pick: fn((BlockSet, BlockSet)) -> BlockSet,
     ) -> Result<Option<BlockSet>, Error> {
-        for window in self.windows(from) {
+        let mut windows = self.windows(from);
+        while let Some(window) = windows.next([self.target()]).await? {
             let mapped = self.target().mapped(window.clone()).await?;
             let found = if mapped.is_empty() { mapped } else { &mapped & &pick(self.hidden(&window).await?) };
             if !found.is_empty() {
@@ -160,7 +160,8 @@ impl Search {
     ) -> Result<Vec<Stripe>, Error> {
         let (geometry, total) = self.layout();
         let (mut found, mut live_size, mut stripe, mut count) = (Vec::new(), 0, Stripe::default(), 0);
-        for window in self.windows(from) {
+        let mut windows = self.windows(from);
+        while let Some(window) = windows.next([self.target()]).await? {
             let runs = self.target().stripes(window.clone()).await?;
             let (by_top, by_all) = if runs.is_empty() { Default::default() } else { self.hidden(&window).await? };
             for (number, run) in runs {
