@@ -32,7 +32,7 @@ const ROUND_TIME: Duration = Duration::from_secs(1);
 /// The size of a strip in a sealed layer.
 const STRIP_SIZE: usize = 256 << 10;
 /// Chunk servers report their counters at least this often.
-const REPORT_TIME: Duration = Duration::from_secs(12);
+pub(super) const REPORT_TIME: Duration = Duration::from_secs(12);
 
 /// Runs the suite, always in a quickstart cluster of its own: it kills a chunk server.
 pub fn run(context: &Context, args: &BenchArgs) -> Result<Report> {
@@ -165,7 +165,7 @@ async fn sealing_line(cluster: &Cluster, loaded: &Volume, span: u64) -> Result<L
 
 /// Kills the chunk server that has the first data shard of a volume.
 #[expect(unsafe_code, reason = "kill(2)")]
-async fn kill_a_server_with_data(cluster: &Cluster, client: &LocalClient, volume: VolumeId) -> Result<()> {
+pub(super) async fn kill_a_server_with_data(cluster: &Cluster, client: &LocalClient, volume: VolumeId) -> Result<()> {
     let chain = cluster.chain(ChainOf::Volume(volume)).await?;
     let data = chain.layers.iter().rfind(|layer| layer.sealed.is_some()).context("the volume is sealed")?.data;
     let shards = cluster.stripe_group(data, 0).await?;

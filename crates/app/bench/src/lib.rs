@@ -19,6 +19,7 @@ mod congestion;
 pub mod cpu;
 mod encoding;
 mod files;
+mod fleet;
 mod growth;
 mod journal;
 pub mod load;
@@ -59,7 +60,7 @@ use std::time::Duration;
 pub const SERVER_ROLES: [&str; 2] = ["mds", "cs"];
 
 const SUITES: &str = "core, paths, pauses, recovery, congestion, files, snapshots, encoding, management, overhead, \
-    targets, bridge, security, journal, aged, scale, s3 or backup";
+    targets, bridge, security, journal, aged, scale, fleet, s3 or backup";
 
 /// Part of a volume that is used.
 const SIZE_DEFAULT: u64 = 1 << 30;
@@ -106,14 +107,15 @@ pub struct BenchArgs {
     fsync: u32,
     /// Runs a suite: `core` or `paths` (in a temporary quickstart cluster unless a cluster is named), `recovery`,
     /// `pauses`, `congestion`, `files`, `snapshots`, `encoding`, `management`, `overhead`, `targets`, `bridge`,
-    /// `security`, `s3` or `backup` (always in a temporary one). `congestion` needs `unshare` and `tc` on the PATH,
-    /// `s3` needs `minio`, and `backup` needs `rclone` for volumes, and uses `restic` for files.
+    /// `security`, `fleet`, `s3` or `backup` (always in a temporary one). `congestion` needs `unshare` and `tc` on the
+    /// PATH, `s3` needs `minio`, and `backup` needs `rclone` for volumes, and uses `restic` for files.
     /// `journal`, `aged` and `scale` need no cluster, and work in `--raw-dir`.
     #[arg(long)]
     suite: Option<String>,
     /// With `--suite management`: percentage of the hosts, volumes and subscribers to use. With `--suite files`,
     /// `backup` or `targets`: of the files. With `--suite scale`: of the hosts, replicas and writers. With
-    /// `--suite s3`: of the keys. With `--suite aged`: of the disks and the requests.
+    /// `--suite s3`: of the keys. With `--suite aged`: of the disks and the requests. With `--suite fleet`: of the
+    /// clones.
     #[arg(long, value_name = "PERCENT", default_value_t = 100, value_parser = clap::value_parser!(u8).range(1..=100))]
     scale: u8,
     /// With `--suite s3`: keys in the large bucket. Default: a million, or fewer with a smaller `--size`.
@@ -262,6 +264,7 @@ pub fn run(cluster: &Cluster, args: &BenchArgs) -> Result<Report> {
             "recovery" => recovery::run(cluster, args),
             "congestion" => congestion::run(cluster, args),
             "files" => files::run(cluster, args),
+            "fleet" => fleet::run(cluster, args),
             "s3" => s3::run(cluster, args),
             "security" => security::run(cluster, args),
             "snapshots" => snapshots::run(cluster, args),
