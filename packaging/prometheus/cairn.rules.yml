@@ -386,6 +386,18 @@ groups:
         annotations:
           summary: "A job cannot go on, as for lack of space."
           command: "cairn -c {{ $labels.cluster }} explain {{ $labels.alert }}"
+      # job-backlog
+      - alert: CairnJobBacklog
+        expr: max by (cluster, alert, severity, subject, host) (cairn_alert_active{rule="job-backlog"})
+        annotations:
+          summary: "20 or more jobs have waited for 10 minutes, without a break."
+          command: "cairn -c {{ $labels.cluster }} explain {{ $labels.alert }}"
+      # chain-long
+      - alert: CairnChainLong
+        expr: max by (cluster, alert, severity, subject, host) (cairn_alert_active{rule="chain-long"})
+        annotations:
+          summary: "A volume or file has 800 of its 1,000 layers. Critical from 950."
+          command: "cairn -c {{ $labels.cluster }} explain {{ $labels.alert }}"
       # job-failed
       - alert: CairnJobFailed
         expr: max by (cluster, alert, severity, subject, host) (cairn_alert_active{rule="job-failed"})

@@ -1022,6 +1022,42 @@ tests:
             exp_annotations:
               summary: "A job cannot go on, as for lack of space."
               command: "cairn -c bad explain job-waiting"
+  - name: CairnJobBacklog
+    interval: 1m
+    input_series:
+      - series: 'cairn_alert_active{cluster="bad",instance="a",alert="job-backlog",rule="job-backlog",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="bad",instance="b",alert="job-backlog",rule="job-backlog",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="good",instance="c",alert="other",rule="other",severity="warning"}'
+        values: _ 1+0x5
+    alert_rule_test:
+      - {alertname: CairnJobBacklog, eval_time: 0m, exp_alerts: []}
+      - alertname: CairnJobBacklog
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: "bad", alert: "job-backlog"}
+            exp_annotations:
+              summary: "20 or more jobs have waited for 10 minutes, without a break."
+              command: "cairn -c bad explain job-backlog"
+  - name: CairnChainLong
+    interval: 1m
+    input_series:
+      - series: 'cairn_alert_active{cluster="bad",instance="a",alert="chain-long",rule="chain-long",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="bad",instance="b",alert="chain-long",rule="chain-long",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="good",instance="c",alert="other",rule="other",severity="warning"}'
+        values: _ 1+0x5
+    alert_rule_test:
+      - {alertname: CairnChainLong, eval_time: 0m, exp_alerts: []}
+      - alertname: CairnChainLong
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: "bad", alert: "chain-long"}
+            exp_annotations:
+              summary: "A volume or file has 800 of its 1,000 layers. Critical from 950."
+              command: "cairn -c bad explain chain-long"
   - name: CairnJobFailed
     interval: 1m
     input_series:

@@ -16,6 +16,7 @@ import { Explanation } from "../ui/Findings";
 import { Empty, Loaded, Page, Panel, Tabs } from "../ui/layout";
 import { State } from "../ui/states";
 import { type Columns, Table } from "../ui/Table";
+import { AuditSyslog } from "./AuditSyslog";
 
 type Event = Schemas["Event"];
 
@@ -105,6 +106,7 @@ export function Events({ audit }: { audit: boolean }) {
             />
           </>
         )}
+        {audit && <AuditSyslog />}
         <span className="push" />
         <Button blocked={!cursor && "These are the newest entries."} onClick={() => turn("")}>
           Newest

@@ -84,7 +84,7 @@ impl Agent {
 
     fn run_duties(self, client: &LocalClient) -> LocalBoxFuture<'static, ()> {
         let local = Local { client: client.clone(), cluster: cairn_export::attach(client) };
-        let Self { options: Options { host_id, client: config, route, command, .. }, host, .. } = self;
+        let Self { options: Options { cluster, host_id, client: config, route, command, .. }, host, .. } = self;
         Box::pin(async move {
             let handle = Handle::attach(&local.client, &local.cluster);
             let alerts = cairn_alerts::Alerts::new(&handle);
@@ -94,6 +94,7 @@ impl Agent {
                 never = cairn_ha::host::end_holds(&local) => match never {},
                 () = cairn_hardware::survey::answer(handle.clone(), host_id) => {}
                 () = cairn_admin::trash::run_expiry(handle.clone()) => {}
+                () = cairn_admin::syslog::run(&local, handle.clone(), &cluster) => {}
                 never = cairn_nfs::run_reaper(handle.clone()) => match never {},
                 () = host.run(&local, route, forget) => {}
                 never = attachments::run(&local, &command) => match never {},

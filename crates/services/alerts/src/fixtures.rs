@@ -51,6 +51,7 @@ pub fn view() -> View {
             ..Timeline::default()
         },
         jobs: Vec::new(),
+        long_chains: Vec::new(),
         level: Level::CURRENT,
         leader_level: Level::CURRENT,
         recovery_hold: false,

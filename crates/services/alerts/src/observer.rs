@@ -147,6 +147,7 @@ impl Observer {
             quota: cairn_admin::license::quota(&config),
             stat,
             jobs,
+            long_chains: local.cluster.long_chains().await?,
             level,
             leader_level,
             failing_channels: Vec::new(),

@@ -15,6 +15,8 @@ pub struct View {
     pub timeline: Timeline,
     /// The jobs that the cluster remembers, by id.
     pub jobs: Vec<JobInfo>,
+    /// Some of the chains of layers that come near their limit.
+    pub long_chains: Vec<cairn_wire::mds::layers::LongChain>,
     /// Release level of the cluster.
     pub level: Level,
     /// Release level of the metadata leader.

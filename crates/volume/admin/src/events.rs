@@ -27,7 +27,7 @@ const SCAN_MAX: u64 = 100_000;
 /// An entry of the event log.
 #[derive(Clone, Debug, Serialize, ToSchema)]
 pub struct Event {
-    /// Its number, from 1, without gaps.
+    /// Its number, from 1. Audit events outlast the others, so the oldest numbers have gaps.
     pub number: u64,
     /// Its time in nanoseconds since 1970.
     pub wall_ns: u64,
@@ -150,7 +150,7 @@ pub async fn audits(client: &LocalClient, events: &[ClusterEvent]) -> Result<BTr
 }
 
 /// The number of the newest event, found by bisection.
-async fn newest_number(client: &LocalClient) -> Result<u64> {
+pub async fn newest_number(client: &LocalClient) -> Result<u64> {
     let (mut known, mut step) = (0_u64, u64::from(PAGE_SIZE));
     loop {
         match after(client, known.saturating_add(step), 1).await?.pop() {
@@ -159,6 +159,31 @@ async fn newest_number(client: &LocalClient) -> Result<u64> {
             None => return Ok(after(client, known, PAGE_SIZE).await?.pop().map_or(known, |event| event.number)),
         }
     }
+}
+
+/// The events right before the number `end`, newest first; none at the start of the log.
+///
+/// The log can be read only forward, and its old part has gaps. `span` is the range of numbers that is expected to fill
+/// a page, and follows what was found.
+async fn before(client: &LocalClient, mut end: u64, span: &mut u64) -> Result<Vec<ClusterEvent>> {
+    while end > 1 {
+        let start = (end - 1).saturating_sub(*span);
+        let mut page = after(client, start, PAGE_SIZE).await?;
+        if page.get(PAGE_SIZE as usize - 1).is_some_and(|last| last.number < end - 1) {
+            *span /= 2;
+            continue;
+        }
+        page.retain(|event| event.number < end);
+        if page.len() < PAGE_SIZE as usize / 4 {
+            *span = span.saturating_mul(2);
+        }
+        if !page.is_empty() {
+            page.reverse();
+            return Ok(page);
+        }
+        end = start + 1;
+    }
+    Ok(Vec::new())
 }
 
 /// Up to `limit` wanted events beyond the number `from`, and the number from which the search continues, if it does.
@@ -175,13 +200,13 @@ pub async fn search(
         None => 0,
     };
     let mut found = Vec::new();
+    let mut span = u64::from(PAGE_SIZE);
     for _ in 0..SCAN_MAX / u64::from(PAGE_SIZE) {
-        let start = if newest_first { position.saturating_sub(u64::from(PAGE_SIZE) + 1) } else { position };
-        let mut page = after(client, start, PAGE_SIZE).await?;
-        if newest_first {
-            page.retain(|event| event.number < position);
-            page.reverse();
-        }
+        let page = if newest_first {
+            before(client, position, &mut span).await?
+        } else {
+            after(client, position, PAGE_SIZE).await?
+        };
         if page.is_empty() {
             return Ok((found, None));
         }

@@ -43,6 +43,7 @@ pub mod settings;
 pub mod snapshot_protection;
 pub mod snapshots;
 pub mod space;
+pub mod syslog;
 pub mod templates;
 pub mod transfer;
 pub mod trash;

@@ -6,13 +6,13 @@ use crate::quote::escape;
 use crate::report::{Listing, Report, Stream};
 use crate::thing::Thing;
 use anyhow::Result;
-use cairn_admin::events::severity_word;
+use cairn_admin::events::{self, severity_word};
+use cairn_admin::syslog::{self, AuditSyslog};
 use cairn_client::LocalClient;
-use cairn_command::facts::{Facts, Stdout};
+use cairn_command::facts::{Api, Facts, Mark, Stdout};
 use cairn_wire::mds::{ClusterEvent, MdsError, MdsReply, MdsRequest, SessionKind};
 use clap::{Args, Subcommand};
 use serde_json::json;
-use std::collections::VecDeque;
 
 const EVENT: Thing = Thing::new("event", "event").by(&["number"]);
 
@@ -31,6 +31,13 @@ pub enum EventCommand {
         /// Number of the event.
         number: String,
     },
+    /// Shows where the audit log is sent, or changes that.
+    #[command(add = Facts::READS)]
+    Syslog {
+        /// `tcp://HOST:PORT`, `udp://HOST:PORT`, `local` for the host of the agent that sends, or `off`.
+        #[arg(long, value_name = "DESTINATION", add = Mark::Changes(Api::Route("PATCH /syslog")))]
+        to: Option<String>,
+    },
 }
 
 /// Options of `event list`.
@@ -45,6 +52,9 @@ pub struct GetEventArgs {
     /// Shows only events with this code. MDS-3005, for example, is the history of space usage.
     #[arg(long)]
     code: Option<String>,
+    /// Shows only audit events: who has changed what, and who was refused.
+    #[arg(long)]
+    audit: bool,
     /// Keeps running, and prints new events as they happen.
     #[arg(short = 'f', long)]
     follow: bool,
@@ -59,6 +69,29 @@ pub fn run(context: &Context, command: &EventCommand) -> Result<Report> {
             let events = context.block_on(async |client| page(&client, after).await)?;
             EVENT.show(events.iter().take(1).map(describe), number)
         }
+        EventCommand::Syslog { to } => {
+            let status = context.with_cluster(async |client, cluster| {
+                let local = cairn_admin::Local { client: client.clone(), cluster: cluster.clone() };
+                if let Some(destination) = to {
+                    syslog::set(&local, destination).await?;
+                }
+                Ok(syslog::status(&local).await?)
+            })?;
+            Ok(Report::new(status, print_syslog))
+        }
+    }
+}
+
+fn print_syslog(status: AuditSyslog) {
+    let Some(destination) = status.destination else {
+        return println!("The audit log is not sent to syslog; name a server with --to.");
+    };
+    println!("Destination: {destination}");
+    if let Some(since_ns) = status.waiting_since_ns {
+        println!("Not sent yet: the events since {} UTC; an agent sends them", utc(since_ns));
+    }
+    if let Some(error) = status.error {
+        println!("Last error: {}", escape(&error));
     }
 }
 
@@ -108,6 +141,7 @@ async fn follow(
 impl GetEventArgs {
     fn wants(&self, event: &ClusterEvent) -> bool {
         self.code.as_deref().is_none_or(|code| event.code.eq_ignore_ascii_case(code))
+            && (!self.audit || events::is_audit(event))
     }
 }
 
@@ -140,12 +174,17 @@ async fn page(client: &LocalClient, after: u64) -> Result<Vec<ClusterEvent>> {
 
 /// The newest of the events asked for. It advances `after` to the end of the log.
 async fn read(client: &LocalClient, args: &GetEventArgs, after: &mut u64) -> Result<Vec<ClusterEvent>> {
-    let mut newest = VecDeque::new();
-    loop {
-        let page = page(client, *after).await?;
-        let Some(last) = page.last() else { return Ok(newest.into()) };
-        *after = last.number;
-        newest.extend(page.into_iter().filter(|event| args.wants(event)));
-        newest.drain(..newest.len().saturating_sub(args.count as usize));
+    *after = events::newest_number(client).await?.max(args.after);
+    let count = args.count as usize;
+    // An event up to `--after` counts as found, which ends the search there.
+    let is_found = |event: &ClusterEvent| args.wants(event) || event.number <= args.after;
+    let mut newest = Vec::new();
+    let mut end = Some(after.saturating_add(1));
+    while newest.len() < count && end.is_some_and(|end| end > args.after) {
+        let (found, next) = events::search(client, end, true, count - newest.len(), is_found).await?;
+        newest.extend(found.into_iter().filter(|event| event.number > args.after));
+        end = next;
     }
+    newest.reverse();
+    Ok(newest)
 }

@@ -1,5 +1,6 @@
 //! The catalogue of alert rules. Each rule is a pure function of a [`View`].
 
+mod backlog;
 mod backups;
 pub(crate) mod data;
 mod drives;
@@ -299,6 +300,10 @@ pub static RULES: &[Rule] = &[
         "Background work of an agent, a gateway or another service has failed or stalled for 5 minutes."),
     rule("job-waiting", &[Warning], 5 * MINUTE, Check::State(upkeep::waiting),
         "A job cannot go on, as for lack of space."),
+    rule("job-backlog", &[Warning], 120 * MINUTE, Check::State(backlog::queue),
+        "20 or more jobs have waited for 10 minutes, without a break."),
+    rule("chain-long", &[Warning, Critical], 5, Check::State(backlog::chains),
+        "A volume or file has 800 of its 1,000 layers. Critical from 950."),
     rule("job-failed", &[Warning], 5, Check::State(upkeep::jobs),
         "A job of the last 7 days has failed and was not retried."),
     rule("clock-wrong", &[Warning, Critical], 20, Check::State(network::wrong_clocks),

@@ -18,6 +18,18 @@ fn job(view: &mut View, state: JobState) {
     view.jobs.push(JobInfo { id, kind, subject, state, owner: None, done: 0, total: 0, error: None, created_ns: 0 });
 }
 
+fn queue(view: &mut View, count: usize, waited_seconds: u64) {
+    for _ in 0..count {
+        job(view, JobState::Queued);
+    }
+    view.timeline.now_ns = waited_seconds * crate::timeline::SECOND_NS;
+}
+
+fn long_chain(view: &mut View, depth: u32) {
+    let volume = cairn_types::VolumeId(5);
+    view.long_chains.push(cairn_wire::mds::layers::LongChain { volume, name: "vm1".to_owned(), depth });
+}
+
 fn replication(view: &mut View, state: &'static str, late_ns: Option<u64>) {
     view.protection.replications.push(cairn_bridge::replication::Replication { state, late_ns, ..Default::default() });
 }
@@ -253,6 +265,11 @@ const CASES: &[Case] = &[
     (|v| v.stat.cs[0].state = CsState::Draining, "drain-stalled:1025 WARNING"),
     (|v| (v.stat.cs[0].state, v.stat.chunks.replicating) = (CsState::Draining, 1), ""),
     (|v| job(v, JobState::Queued), "agent-missing WARNING"),
+    (|v| queue(v, 20, 599), "agent-missing WARNING"),
+    (|v| queue(v, 19, 600), "agent-missing WARNING"),
+    (|v| queue(v, 20, 600), "agent-missing WARNING, job-backlog WARNING"),
+    (|v| long_chain(v, 949), "chain-long WARNING"),
+    (|v| long_chain(v, 950), "chain-long CRITICAL"),
     (|v| job(v, JobState::Failed), "job-failed:1 WARNING"),
     (
         |v| {

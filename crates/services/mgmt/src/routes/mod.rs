@@ -48,6 +48,7 @@ mod snapshots;
 mod space;
 mod sso;
 mod stream;
+mod syslog;
 mod templates;
 pub(crate) mod trash;
 mod users;
@@ -84,6 +85,7 @@ fn api() -> OpenApiRouter<App> {
         files::routes,
         kv::routes,
         retention::routes,
+        syslog::routes,
         csi::routes,
         services::routes,
         volume_list::routes,

@@ -1,0 +1,166 @@
+//! Sends the audit log to a syslog server. One agent does it, and records how far it has come, so that no restart and
+//! no outage of the server skips an event. Format: `docs/formats/management.md`.
+
+mod destination;
+
+use crate::{Error, Local, Result, events, keys};
+use cairn_env_real::runtime;
+use cairn_service::{Backoff, Batch, Duty, Handle, Leadership, Record, Store};
+use cairn_types::Level;
+use destination::Destination;
+use serde::{Deserialize, Serialize};
+use std::time::Duration;
+use utoipa::ToSchema;
+
+const KEY: &str = "syslog";
+/// An agent of an earlier release would send nothing.
+const LEVEL: Level = Level(6);
+const BATCH_MAX: u32 = 1000;
+const PERIOD: Duration = Duration::from_secs(1);
+const BACKOFF: Backoff = Backoff::new(PERIOD, Duration::from_secs(30));
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct SyslogRecord {
+    destination: String,
+    /// No audit event up to this number is left to send.
+    position: u64,
+    #[serde(default)]
+    error: Option<String>,
+}
+
+impl Record for SyslogRecord {}
+
+/// Where the audit log is sent, and how far that has come.
+#[derive(Clone, Debug, Default, Serialize, ToSchema)]
+pub struct AuditSyslog {
+    /// `tcp://HOST:PORT`, `udp://HOST:PORT` or `local`; null while nothing is sent.
+    pub destination: Option<String>,
+    /// The time of the oldest audit event that waits to be sent, in nanoseconds since 1970.
+    pub waiting_since_ns: Option<u64>,
+    /// Why the last attempt has failed.
+    pub error: Option<String>,
+}
+
+/// Reads the destination, and looks for an event that waits.
+pub async fn status(local: &Local) -> Result<AuditSyslog> {
+    let Some(stored) = keys::store(local).get::<SyslogRecord>(KEY).await? else { return Ok(AuditSyslog::default()) };
+    let SyslogRecord { destination, position, error } = stored.value;
+    let (waiting, _) = events::search(&local.client, Some(position), false, 1, events::is_audit).await?;
+    let waiting_since_ns = waiting.first().map(|event| event.wall_ns);
+    Ok(AuditSyslog { destination: Some(destination), waiting_since_ns, error })
+}
+
+/// Sends the events from now on to `destination`, and those that still wait for an earlier one. `off` stops
+/// sending.
+pub async fn set(local: &Local, destination: &str) -> Result<()> {
+    let store = keys::store(local);
+    if destination.trim().eq_ignore_ascii_case("off") {
+        store.commit(Batch::new().delete(KEY)).await?;
+        return Ok(());
+    }
+    let destination = Destination::parse(destination)?.to_string();
+    if crate::cluster::level(&local.client).await? < LEVEL {
+        return Err(Error::Refused(format!("syslog needs {LEVEL}; run `cairn upgrade --finalize`")));
+    }
+    let position = match store.get::<SyslogRecord>(KEY).await? {
+        Some(stored) => stored.value.position,
+        None => events::newest_number(&local.client).await?,
+    };
+    store.commit(Batch::new().put(KEY, &SyslogRecord { destination, position, error: None })).await?;
+    Ok(())
+}
+
+/// Sends the audit log of `cluster` for as long as it is polled. Without a destination it causes no work.
+pub async fn run(local: &Local, handle: Handle, cluster: &str) {
+    let duty = Duty::new("syslog", "could not send the audit log", BACKOFF);
+    let sender = Sender { local, store: handle.store(), cluster, duty: &duty };
+    match duty.run(|| Box::pin(sender.lead(&handle))).await {}
+}
+
+struct Sender<'a> {
+    local: &'a Local,
+    store: Store,
+    cluster: &'a str,
+    duty: &'a Duty,
+}
+
+impl Sender<'_> {
+    /// A failure gives up the lead, so that an agent on another host can try.
+    async fn lead(&self, handle: &Handle) -> Result<()> {
+        let mut changes = handle.subscribe_keys(&[KEY]).await?;
+        while self.store.get::<SyslogRecord>(KEY).await?.is_none() {
+            self.duty.note_success("");
+            changes.key_changed(KEY).await?;
+        }
+        let succeeds_elsewhere = async {
+            loop {
+                changes.key_changed(KEY).await?;
+                if self.store.get::<SyslogRecord>(KEY).await?.is_none_or(|stored| stored.value.error.is_none()) {
+                    self.duty.note_success("");
+                }
+            }
+        };
+        let leadership = tokio::select! {
+            biased;
+            leadership = handle.lead(KEY) => leadership?,
+            failure = succeeds_elsewhere => return failure,
+        };
+        tokio::select! {
+            biased;
+            () = leadership.lost() => Ok(()),
+            ended = self.follow(&leadership) => ended,
+        }
+    }
+
+    /// Sends until the destination changes.
+    async fn follow(&self, leadership: &Leadership) -> Result<()> {
+        let Some(first) = self.store.get::<SyslogRecord>(KEY).await? else { return Ok(()) };
+        let mut record = first.value;
+        while let Some(stored) = self.store.get::<SyslogRecord>(KEY).await?
+            && stored.value.destination == record.destination
+        {
+            let before = record.position;
+            let sent = self.duty.step(self.send_next(&mut record)).await;
+            record.error = sent.as_ref().err().map(Error::to_string);
+            if matches!(sent, Ok(1..)) || record.error != stored.value.error {
+                match self.store.commit(leadership.batch().expect(KEY, stored.revision).put(KEY, &record)).await {
+                    Ok(_) | Err(cairn_service::Error::Conflict { .. }) => {}
+                    Err(error) => return Err(error.into()),
+                }
+            }
+            sent?;
+            if record.position - before < u64::from(BATCH_MAX) {
+                runtime::sleep(PERIOD).await;
+            }
+        }
+        // The old server should learn who has ended its log, and that event follows the change.
+        runtime::sleep(PERIOD).await;
+        self.duty.step(self.send_next(&mut record)).await.map(drop)
+    }
+
+    /// Sends the audit events in the next page of the log, and returns how many there were.
+    async fn send_next(&self, record: &mut SyslogRecord) -> Result<usize> {
+        let mut page = events::after(&self.local.client, record.position, BATCH_MAX).await?;
+        let end = page.last().map_or(record.position, |event| event.number);
+        page.retain(events::is_audit);
+        if !page.is_empty() {
+            let destination = Destination::parse(&record.destination)?;
+            let sent = destination.send(self.cluster, &page).await;
+            sent.map_err(|error| cairn_export::Error::Failed(format!("send to {destination}: {error}")))?;
+        }
+        record.position = end;
+        Ok(page.len())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stored_record_is_read() {
+        let record: SyslogRecord =
+            serde_json::from_str(r#"{"destination":"local","position":7,"error":null}"#).unwrap();
+        assert_eq!(record, SyslogRecord { destination: "local".to_owned(), position: 7, error: None });
+    }
+}
