@@ -1,5 +1,6 @@
 //! High availability with real agents and supervisors. The watchdog action is a script that records its calls.
 
+mod initiators;
 mod machines;
 mod network;
 mod nfs;

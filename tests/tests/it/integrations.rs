@@ -72,6 +72,13 @@ fn cinders_api_and_scheduler_manage_transfer_and_attach_volumes() {
 }
 
 #[test]
+#[ignore = "soak"]
+fn a_gateway_serves_two_thousand_attachments_of_cinder() {
+    needs!("python3");
+    run_suite(&cluster_with_both_gateways(), "capacity");
+}
+
+#[test]
 fn the_opennebula_drivers_clone_migrate_and_snapshot_disks() {
     needs!("python3", "qemu-io", "qemu-img", "mkfs.ext4");
     run_suite(&cluster_with_gateway().0, "opennebula");

@@ -6,6 +6,7 @@ mod encryption;
 mod failover;
 mod full;
 mod http;
+mod inputs;
 mod management;
 mod objects;
 mod sample;

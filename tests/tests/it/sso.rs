@@ -46,3 +46,21 @@ fn people_log_in_through_a_provider_and_their_groups_give_the_role() {
     let session = api.anonymous().with_header("cookie", &cookie).get("/session").expect(200);
     assert_eq!((&session["user"], &session["role"]), (&"sso:sample".into(), &"operator".into()));
 }
+
+#[test]
+#[ignore = "soak"]
+fn people_log_in_at_lemonldap_with_secrets_that_it_does_not_decode() {
+    needs!("plackup", "openssl", "python3", "apt-get");
+    let cluster = Cluster::start(HANGS);
+    let dir = cluster.beside("provider");
+    std::fs::create_dir(&dir).expect("make a directory");
+    let mut python = cluster.command("python3");
+    python
+        .arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/lemonldap.py"))
+        .arg(cairn_testkit::reserve_port().to_string())
+        .current_dir(&dir)
+        .env("CAIRN_API", &Api::of(&cluster).url)
+        .env("CAIRN_BIN", process::binary());
+    process::die_with_test(&mut python, libc::SIGTERM);
+    process::run(&mut python, HANGS).must_succeed("lemonldap.py");
+}

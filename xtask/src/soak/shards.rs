@@ -60,7 +60,7 @@ pub const ALL: &[Shard] = &[
     matching("lab-watching", "test(high_availability_watches_its_hosts)"),
     matching("lab-interrupted", "test(a_stop_a_start_and_an_upgrade_with_systemd)"),
     matching("lab-upgrade", "test(a_rolling_upgrade_from_the_last_release)"),
-    modules("vm-targets", &["iscsi::linux", "nvme::linux", "clusters::mirrors::paths"]),
+    modules("vm-targets", &["ha::initiators", "iscsi::linux", "nvme::linux", "clusters::mirrors::paths"]),
     modules("vm-devices", &["attach", "csi::linux", "virtual_machine"]),
     modules("vhost", &["vhost"]),
     modules("kubernetes", &["csi"]),

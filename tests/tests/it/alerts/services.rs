@@ -38,6 +38,13 @@ fn a_dead_gateway_among_several_raises_an_alert_until_it_returns_or_is_forgotten
         }
     }
     cluster.cairn(&["alert", "forget", &id(gateways[0])]).must_fail("it runs", 1, "is running");
+    let port_id = |(kind, port): (&str, u16)| {
+        let listed = api.list(&format!("/{kind}/gateways"));
+        let gateway = listed.iter().find(|gateway| gateway["addresses"][0] == format!("127.0.0.1:{port}"));
+        gateway.map(|gateway| gateway["port"].to_string())
+    };
+    let nvme_id = port_id(gateways[1]).expect("it is listed");
+    cluster.cairn(&["nvme", "gateway", "delete", &nvme_id]).must_fail("it runs", 1, "stop it first");
     gateways.iter().for_each(|(kind, _)| assert!(cluster.stop_by_hand(kind).success()));
     gateways.into_iter().for_each(|gateway| drop(wait_for_alert(&api, &id(gateway))));
     assert_eq!(api.list("/alerts").len(), gateways.len());
@@ -48,12 +55,16 @@ fn a_dead_gateway_among_several_raises_an_alert_until_it_returns_or_is_forgotten
     );
     assert!(page.contains("cairn_alerts{severity=\"warning\"} 4"), "{page}");
 
+    assert!(port_id(gateways[0]).is_some(), "a stopped gateway is expected back");
     let forgotten = cluster.cairn(&["alert", "forget", &id(gateways[0])]);
     assert!(forgotten.code == 0 && forgotten.stderr.contains("may stay listed"), "{}", forgotten.text());
     api.post(&format!("/alerts/{}/forget", id(gateways[3])), json!({})).expect(204);
+    cluster.cairn(&["nvme", "gateway", "delete", &nvme_id]).must_succeed("gateway delete");
+    assert_eq!([port_id(gateways[0]), port_id(gateways[1])], [None, None]);
     gateways[1..3].iter().for_each(|(kind, port)| serve(&mut cluster, kind, &format!("{kind} serve"), *port));
     gateways.into_iter().for_each(|gateway| wait_for_end(&api, &id(gateway)));
 
+    assert_eq!(poll("the gateway is back", HANGS, || port_id(gateways[1])), nvme_id);
     serve(&mut cluster, "iscsi", "iscsi serve", gateways[0].1);
     is_known(&cluster, id(gateways[0]));
     assert!(cluster.stop_by_hand("iscsi").success());

@@ -109,6 +109,20 @@ fn nvme_and_iscsi_portals_spread_over_the_nodes_and_restart_when_their_gateway_d
         owners.sort_unstable();
         (owners == [0, 1, 2]).then_some(())
     });
+
+    site.done("ha set-config REBALANCE_PORTALS=0");
+    let port_on = |node: usize| {
+        wait("the gateway is listed", || {
+            let gateways = site.nodes[0].json(&["nvme", "gateway", "list"]);
+            let is_there = |gateway: &&serde_json::Value| gateway["host"] == NAMES[node] && gateway["up"] == true;
+            gateways.as_array()?.iter().find(is_there).map(|gateway| gateway["port"].clone())
+        })
+    };
+    let from = site.runs("10.77.0.62", None);
+    let before = port_on(from);
+    let to = (from + 1) % NAMES.len();
+    site.done(&format!("ha move 10.77.0.62 {} --wait", NAMES[to]));
+    assert_eq!(port_on(to), before, "a portal keeps its port id");
 }
 
 #[test]
@@ -160,7 +174,7 @@ fn an_nfs_portal_answers_on_its_floating_address() {
     assert_eq!(reply[..], record[4..]);
 }
 
-fn start_servers(site: &mut Site, index: usize) {
+pub fn start_servers(site: &mut Site, index: usize) {
     site.nodes[index].run("mds", &format!("mds{}", index + 1));
     site.nodes[index].run("cs", &format!("cs{}", index + 1));
 }
@@ -179,7 +193,7 @@ pub fn add_servers(site: &mut Site, hosts: &[Host]) {
     }
 }
 
-fn wait_until_healthy(site: &Site) {
+pub fn wait_until_healthy(site: &Site) {
     wait("the cluster is healthy", || {
         site.nodes[0].stat().filter(|it| it["health"] == "healthy" && it["chunks"]["total"] == it["chunks"]["healthy"])
     });

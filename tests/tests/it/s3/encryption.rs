@@ -103,6 +103,10 @@ fn objects_are_encrypted_as_the_client_or_the_bucket_asks() {
     s3.send("PUT", "/kms/k", &[("x-amz-copy-source", "default/small")], "").ok();
     let plain = s3.get("/kms/k").ok();
     assert!(plain.body == body[..4096] && plain.header(ALGORITHM).is_empty(), "a copy does not inherit encryption");
+    let bucket_key = ("x-amz-server-side-encryption-bucket-key-enabled", "true");
+    let context = ("x-amz-server-side-encryption-context", "e30=");
+    let written = s3.send("PUT", "/kms/k", &[(ALGORITHM, "aws:kms"), (KEY_ID, "main"), bucket_key, context], "").ok();
+    assert_eq!([written.header(context.0), s3.get("/kms/k").header(bucket_key.0)], [context.1, bucket_key.1]);
     assert_eq!(cluster.json(&["key", "list"]).expect("the keys")[0]["used_by"][0], "bucket kms");
     cluster.cairn(&["key", "delete", "main", "-y"]).must_fail("a key of objects", 1, "in bucket kms needs it");
 }

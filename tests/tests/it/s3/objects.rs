@@ -16,6 +16,7 @@ fn objects_are_the_same_through_any_gateway() {
     bad_input(&a);
     bucket_deletion(&a, &b);
     object_lock(&a);
+    inputs::are_read_back(&a, &b);
     // The other gateway takes over all shards, and its days are short.
     assert!(cluster.stop_by_hand("s3").success());
     poll("one gateway is left", HANGS, || {
