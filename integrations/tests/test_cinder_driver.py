@@ -3,6 +3,7 @@
 import importlib
 import sys
 import unittest
+import uuid
 from types import SimpleNamespace
 from unittest import mock
 
@@ -114,6 +115,70 @@ class DriverTest(unittest.TestCase):
     def test_an_unreachable_api_is_an_error_of_cinder(self):
         with self.assertRaisesRegex(BackendError, "does not answer"):
             new_driver(DEAD_URL).create_volume(new_volume("never", 1))
+
+
+class OverlapTest(unittest.TestCase):
+    """Cinder changes the row of an attachment only after the driver has returned."""
+
+    def setUp(self):
+        self.driver = new_driver(URL, "nvme-tcp")
+        self.volume = new_volume("overlap", 1)
+        self.rows = []
+        cinder.objects.VolumeAttachmentList.get_all_by_volume_id.return_value = self.rows
+        self.driver.create_volume(self.volume)
+
+    def tearDown(self):
+        self.rows.clear()
+        self.driver.delete_volume(self.volume)
+
+    def reserve(self):
+        self.rows.append(SimpleNamespace(id=str(uuid.uuid4()), connector=None, instance_uuid="vm", created_at=0))
+        return self.rows[-1]
+
+    def begin_attach(self, host, device):
+        row = self.reserve()
+        row.sent = {"nqn": f"nqn.2026-01.org.example:{host}", "mountpoint": device}
+        self.driver.initialize_connection(self.volume, row.sent)
+        return row
+
+    def attach(self, host, device):
+        row = self.begin_attach(host, device)
+        row.connector = row.sent
+        return row
+
+    def detach(self, row):
+        self.driver.terminate_connection(self.volume, row.sent)
+        return self.admitted()
+
+    def admitted(self):
+        if "cinder-overlap" not in names("/nvme/subsystems"):
+            return []
+        return [nqn.rpartition(":")[2] for nqn in api("GET", "/nvme/subsystems/cinder-overlap")["hosts"]]
+
+    def test_the_second_of_two_detaches_removes_the_host(self):
+        first = self.attach("a", "vdb")
+        second = self.attach("a", "vdc")
+        self.assertEqual([self.detach(row) for row in (first, first, second)], [["a"], ["a"], []])
+        self.assertEqual(set(api("GET", "/volumes/cinder-overlap")["tags"]), {"cairn.sector-size", "cinder.project"})
+
+    def test_an_attach_in_progress_keeps_only_its_own_host(self):
+        on_a = self.attach("a", "vdb")
+        on_b = self.attach("b", "vdb")
+        self.reserve()
+        new = self.begin_attach("a", "vdc")
+        self.assertEqual([self.detach(on_a), self.detach(on_b)], [["a", "b"], ["a"]])
+        new.connector = new.sent
+        self.assertEqual(self.detach(new), [])
+
+    def test_equal_connectors_keep_their_host_until_the_rows_are_gone(self):
+        first = self.attach("a", "vdb")
+        second = self.attach("a", "vdb")
+        self.assertEqual([self.detach(first), self.detach(second)], [["a"], ["a"]])
+        self.rows.clear()
+        restarted = new_driver(URL, "nvme-tcp")
+        restarted.update_provider_info([self.volume], [])
+        restarted._update_volume_stats()
+        self.assertEqual(self.admitted(), [])
 
 
 if __name__ == "__main__":

@@ -18,6 +18,7 @@ from cairn_client.generated.api.volumes import update_volume
 from cairn_client.generated.models import NewVolume, Snapshot, SnapshotName, Volume, VolumeUpdate
 
 from .adoption import PROJECT_TAG, Obstacles, all_volumes, reference_of
+from .overlaps import Overlaps, has_notes
 
 LOG = log.getLogger(__name__)
 
@@ -51,6 +52,8 @@ class CairnDriver(driver.VolumeDriver):
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         self.configuration.append_config_values(OPTIONS)
+        # The volumes that have notes about overlapping calls, by id.
+        self._unsettled: dict[str, Any] = {}
 
     @staticmethod
     def get_driver_options() -> list[Any]:
@@ -80,6 +83,11 @@ class CairnDriver(driver.VolumeDriver):
     def _update_volume_stats(self) -> None:
         with _reporting("read the capacity"):
             cluster = unwrap(get_cluster.sync(client=self._client))
+        for volume in list(self._unsettled.values()):
+            try:
+                self._revisit(volume)
+            except CairnError as error:
+                LOG.warning("Cairn cannot check which hosts still use %s: %s", _name(volume), error)
         self._stats = {
             "volume_backend_name": self.configuration.safe_get("volume_backend_name") or "cairn",
             "vendor_name": "Cairn",
@@ -131,7 +139,7 @@ class CairnDriver(driver.VolumeDriver):
     def delete_volume(self, volume: Any) -> None:
         with _reporting(f"delete {_name(volume)}"):
             try:
-                self._withdraw_unused(_name(volume))
+                self._withdraw_unused(volume)
                 volumes.remove(self._client, _name(volume))
             except CairnError as error:
                 if error.code not in ("in_use", "refused"):
@@ -145,9 +153,12 @@ class CairnDriver(driver.VolumeDriver):
 
     def update_provider_info(self, cinder_volumes: list[Any], snapshots: list[Any]) -> tuple[None, None]:
         """Corrects the project's tag at the start, because a transfer can fail in Cinder after the tag has changed."""
+        by_name = {_name(volume): volume for volume in cinder_volumes}
         projects = {_name(it): it.project_id for it in cinder_volumes}
         try:
             for found in all_volumes(self._client) if projects else ():
+                if found.name in by_name and has_notes(found.tags.to_dict()):
+                    self._unsettled[by_name[found.name].id] = by_name[found.name]
                 if found.name in projects and found.tags.to_dict().get(PROJECT_TAG) != projects[found.name]:
                     volumes.tag(self._client, found.name, {PROJECT_TAG: projects[found.name]})
         except CairnError as error:
@@ -183,7 +194,7 @@ class CairnDriver(driver.VolumeDriver):
     def unmanage(self, volume: Any) -> None:
         """The volume keeps its name and its data."""
         with _reporting(f"unmanage {_name(volume)}"), ignoring("not_found"):
-            self._withdraw_unused(_name(volume))
+            self._withdraw_unused(volume)
             volumes.tag(self._client, _name(volume), {PROJECT_TAG: None, volumes.VM_TAG: None})
 
     def get_manageable_snapshots(self, cinder_snapshots: list[Any], *page: Any) -> list[Entry]:
@@ -229,7 +240,7 @@ class CairnDriver(driver.VolumeDriver):
     @coordination.synchronized(VOLUME_LOCK)
     def revert_to_snapshot(self, context: Any, volume: Any, snapshot: Any) -> None:
         with _reporting(f"revert {_name(volume)}"):
-            self._withdraw_unused(_name(volume))
+            self._withdraw_unused(volume)
             volumes.roll_back(self._client, _name(volume), _snapshot_name(snapshot))
             volumes.grow(self._client, _name(volume), volume.size * GIB)
 
@@ -251,7 +262,9 @@ class CairnDriver(driver.VolumeDriver):
     def initialize_connection(self, volume: Any, connector: Connector) -> dict[str, Any]:
         self.validate_connector(connector)
         with _reporting(f"attach {_name(volume)}"):
-            self._tag_instance(volume, _attachments(volume))
+            overlaps = self._overlaps(volume)
+            overlaps.attach(connector, connector["nqn" if self._uses_nvme else "initiator"])
+            self._settle(volume, overlaps)
             return self._connect_nvme(volume, connector) if self._uses_nvme else self._connect_iscsi(volume, connector)
 
     def _connect_nvme(self, volume: Any, connector: Connector) -> dict[str, Any]:
@@ -290,21 +303,45 @@ class CairnDriver(driver.VolumeDriver):
     def terminate_connection(self, volume: Any, connector: Connector | None, **kwargs: Any) -> None:
         """Takes a host's access away with its last attachment. Without a connector, all hosts lose access."""
         with _reporting(f"detach {_name(volume)}"):
+            overlaps = self._overlaps(volume)
             if connector:
-                remaining = _attachments(volume)
-                ending = next((it for it in remaining if it.connector == connector), None)
-                remaining = [it for it in remaining if it is not ending]
-                # The attachment may be from before a change of `cairn_protocol`.
-                for key, revoke in (("initiator", exports.revoke), ("nqn", subsystems.revoke)):
-                    host = connector.get(key)
-                    if host and all((it.connector or {}).get(key) != host for it in remaining):
-                        revoke(self._client, _name(volume), host)
+                overlaps.detach(connector)
             else:
-                remaining = []
                 exports.withdraw(self._client, _name(volume), force=True)
                 subsystems.withdraw(self._client, _name(volume))
-            with ignoring("not_found"):
-                self._tag_instance(volume, remaining)
+                overlaps.forget()
+            self._settle(volume, overlaps)
+
+    def _overlaps(self, volume: Any) -> Overlaps:
+        found = volumes.find(self._client, _name(volume))
+        return Overlaps(_attachments(volume), found.tags.to_dict() if found else {})
+
+    @coordination.synchronized(VOLUME_LOCK)
+    def _revisit(self, volume: Any) -> None:
+        self._settle_if_outdated(volume)
+
+    def _settle_if_outdated(self, volume: Any) -> None:
+        overlaps = self._overlaps(volume)
+        if overlaps.tag_changes():
+            self._settle(volume, overlaps)
+        elif not overlaps.tags():
+            self._unsettled.pop(volume.id, None)
+
+    def _settle(self, volume: Any, overlaps: Overlaps) -> None:
+        """Takes the access of the released hosts away, and stores the notes and the instance."""
+        name = _name(volume)
+        if overlaps.has_released_hosts:
+            # An attachment may be from before a change of `cairn_protocol`.
+            for initiator in filter(overlaps.is_released, exports.initiators(self._client, name)):
+                exports.revoke(self._client, name, initiator)
+            subsystem = subsystems.find(self._client, name)
+            for nqn in filter(overlaps.is_released, subsystem.hosts if subsystem else []):
+                subsystems.revoke(self._client, name, nqn)
+        instance = next((row.instance_uuid for row in overlaps.live_rows if row.instance_uuid), None)
+        with ignoring("not_found"):
+            volumes.tag(self._client, name, {volumes.VM_TAG: instance, **overlaps.tag_changes()})
+        if overlaps.tags():
+            self._unsettled[volume.id] = volume
 
     @property
     def _chap_user(self) -> str | None:
@@ -314,8 +351,10 @@ class CairnDriver(driver.VolumeDriver):
     def _uses_nvme(self) -> bool:
         return bool(self.configuration.cairn_protocol == NVME)
 
-    def _withdraw_unused(self, name: str) -> None:
+    def _withdraw_unused(self, volume: Any) -> None:
         """Deletes a target that is left over. Cairn does not tell whether the hosts of a subsystem are connected."""
+        self._settle_if_outdated(volume)
+        name = _name(volume)
         if subsystem := subsystems.find(self._client, name):
             if subsystem.running:
                 hosts = ", ".join(subsystem.hosts)
@@ -343,10 +382,6 @@ class CairnDriver(driver.VolumeDriver):
             reason = "Cinder manages it already" if found else f"the volume {name} has no such snapshot"
             raise exception.ManageExistingInvalidReference(existing_ref=existing_ref, reason=reason)
         return Snapshot.from_dict(found.to_dict())
-
-    def _tag_instance(self, volume: Any, attachments: list[Any]) -> None:
-        instance = next((it.instance_uuid for it in attachments if it.instance_uuid), None)
-        volumes.tag(self._client, _name(volume), {volumes.VM_TAG: instance})
 
 
 @contextlib.contextmanager

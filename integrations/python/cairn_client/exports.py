@@ -42,6 +42,13 @@ def find(client: Client, volume: str) -> Export | None:
     return None
 
 
+def initiators(client: Client, volume: str) -> list[str]:
+    """The allow-list of a volume's target."""
+    with ignoring("not_found"):
+        return unwrap(get_iscsi_target.sync(volume, client=client)).allow or []
+    return []
+
+
 def grant(client: Client, volume: str, initiator: str, chap_user: str | None, *, exclusive: bool = False) -> Export:
     """Lets an initiator use a volume. With `exclusive`, all other initiators lose access and are disconnected."""
     initiator = _checked(initiator)
