@@ -126,6 +126,21 @@ fn is_counter(attribute: &Value, id: u64, names: &[&str]) -> bool {
     }
 }
 
+/// Reads one of [`LIFE_LEFT`]. Some controllers keep the percentage in the raw value instead.
+fn life_left_percent(json: &Value, attribute: &Value) -> Option<u64> {
+    let normalized = attribute["value"].as_u64()?;
+    let has = |key: &str, word: &str| json[key].as_str().is_some_and(|text| text.contains(word));
+    // Depending on the firmware, the normalized value of these counts up, counts down or stays at 100.
+    let is_phison = has("model_family", "Phison") || has("model_name", "KINGSTON SA400");
+    match (attribute["name"].as_str()?, normalized, count(attribute)) {
+        // Either the drive is worn out, or it is new and has no raw value.
+        ("SSD_Life_Left", 100, Some(0)) if is_phison => None,
+        ("SSD_Life_Left", _, Some(raw @ 1..=100)) if is_phison => Some(raw),
+        ("Remaining_Lifetime_Perc", 100, Some(raw @ 1..=100)) => Some(raw),
+        _ => Some(normalized),
+    }
+}
+
 fn wear_percent(json: &Value) -> Option<u64> {
     // As attribute 230, Media_Wearout_Indicator counts up on some drives and down on others.
     let attributes = || items(&json["ata_smart_attributes"]["table"]).filter(|it| it["id"] != 230);
@@ -134,7 +149,7 @@ fn wear_percent(json: &Value) -> Option<u64> {
         &json["nvme_smart_health_information_log"]["percentage_used"],
         &json["scsi_percentage_used_endurance_indicator"],
     ];
-    let left = || LIFE_LEFT.iter().find_map(named)?["value"].as_u64();
+    let left = || life_left_percent(json, LIFE_LEFT.iter().find_map(named)?);
     let used = stated.iter().find_map(|it| it.as_u64()).or_else(|| LIFE_USED.iter().find_map(named).and_then(count));
     used.or_else(|| Some(100u64.saturating_sub(left()?))).or(json["endurance_used"]["current_percent"].as_u64())
 }
@@ -215,6 +230,26 @@ mod tests {
             (202, "Percent_Lifetime_Used", "", Some(96)),
         ] {
             assert_eq!(with(id, name), (warning.to_owned(), wear), "{name}");
+        }
+    }
+
+    #[test]
+    fn wear_is_right_whichever_way_the_normalized_value_counts() {
+        for (family, name, value, raw, wear) in [
+            ("Phison Driven SSDs", "SSD_Life_Left", 0, 100, Some(0)),
+            ("Phison Driven SSDs", "SSD_Life_Left", 2, 98, Some(2)),
+            ("Phison Driven SSDs", "SSD_Life_Left", 95, 5, Some(95)),
+            ("Phison Driven SSDs", "SSD_Life_Left", 98, 98, Some(2)),
+            ("Phison Driven SSDs", "SSD_Life_Left", 0, 0, Some(100)),
+            ("Phison Driven SSDs", "SSD_Life_Left", 100, 0, None),
+            ("Phison Driven OEM SSDs", "SSD_Life_Left", 100, 5, Some(95)),
+            ("SandForce Driven SSDs", "SSD_Life_Left", 100, 0, Some(0)),
+            ("Silicon Motion based SSDs", "Remaining_Lifetime_Perc", 100, 5, Some(95)),
+            ("Crucial/Micron Client SSDs", "Percent_Lifetime_Remain", 98, 2, Some(2)),
+        ] {
+            let table = json!([{"id": 231, "name": name, "value": value, "raw": {"value": raw}}]);
+            let reading = read(json!({"model_family": family, "ata_smart_attributes": {"table": table}}));
+            assert_eq!(reading.wear_percent, wear, "{family} {value} {raw}");
         }
     }
 
