@@ -145,8 +145,9 @@ fn open_device(options: &OpenOptions, path: &Path, direct: bool) -> Result<(File
 /// Locks a disk. The kernel may hold the lock of a process that has just died a little longer than the process lived,
 /// until its last writes are done.
 fn lock(file: &File, path: &Path, shared: bool) -> Result<(), OpenDiskError> {
+    let is_device = device::is_device(path);
     for attempt in 1.. {
-        match if shared { file.try_lock_shared() } else { file.try_lock() } {
+        match try_lock(file, shared, is_device) {
             Ok(()) => break,
             Err(TryLockError::WouldBlock) if attempt < LOCK_ATTEMPTS_MAX => pause(LOCK_PAUSE),
             Err(TryLockError::WouldBlock) => return Err(OpenDiskError::InUse { path: path.to_owned() }),
@@ -154,6 +155,15 @@ fn lock(file: &File, path: &Path, shared: bool) -> Result<(), OpenDiskError> {
         }
     }
     Ok(())
+}
+
+/// udev postpones the events of a device while anybody has an exclusive flock(2) on it. So a device gets a record lock,
+/// and a shared flock only to keep out the servers of release 0.4 and earlier.
+fn try_lock(file: &File, shared: bool, is_device: bool) -> Result<(), TryLockError> {
+    if is_device {
+        sys::try_lock_records(file, shared)?;
+    }
+    if shared || is_device { file.try_lock_shared() } else { file.try_lock() }
 }
 
 #[expect(clippy::disallowed_methods, reason = "opening happens before any reactor turns")]
@@ -273,4 +283,21 @@ fn create(path: &Path, size: u64, fill: impl FnOnce(&Path) -> io::Result<()>) ->
     finish().inspect_err(|_| {
         let _ = std::fs::remove_file(&unfinished);
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_lock_of_a_device_admits_udev_but_no_other_user_of_the_store() {
+        let disk = tempfile::NamedTempFile::new().unwrap();
+        try_lock(disk.as_file(), false, true).unwrap();
+        let other = || disk.reopen().unwrap();
+        other().try_lock_shared().expect("udev gets its lock");
+        assert!(matches!(other().try_lock(), Err(TryLockError::WouldBlock)), "a server of an earlier release");
+        for shared in [false, true] {
+            assert!(matches!(try_lock(&other(), shared, true), Err(TryLockError::WouldBlock)));
+        }
+    }
 }

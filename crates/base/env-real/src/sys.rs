@@ -3,7 +3,7 @@
 
 use cairn_types::Instant;
 use std::ffi::CString;
-use std::fs::File;
+use std::fs::{File, TryLockError};
 use std::io;
 use std::net::TcpStream;
 use std::os::fd::{AsRawFd, BorrowedFd};
@@ -266,6 +266,18 @@ pub fn block_device_size(file: &File) -> io::Result<u64> {
     // SAFETY: BLKGETSIZE64 writes one u64 through the pointer.
     check(unsafe { libc::ioctl(file.as_raw_fd(), BLKGETSIZE64 as _, &raw mut size) })?;
     Ok(size)
+}
+
+/// Takes an open file description lock on the whole file. It is independent of flock(2).
+pub fn try_lock_records(file: &File, shared: bool) -> Result<(), TryLockError> {
+    let kind = if shared { libc::F_RDLCK } else { libc::F_WRLCK };
+    let whole = libc::flock { l_type: kind as libc::c_short, l_whence: 0, l_start: 0, l_len: 0, l_pid: 0 };
+    // SAFETY: F_OFD_SETLK reads one `flock` through the pointer.
+    match check(unsafe { libc::fcntl(file.as_raw_fd(), libc::F_OFD_SETLK, &raw const whole) }) {
+        Ok(_) => Ok(()),
+        Err(error) if error.kind() == io::ErrorKind::WouldBlock => Err(TryLockError::WouldBlock),
+        Err(error) => Err(TryLockError::Error(error)),
+    }
 }
 
 fn fallocate_mode(file: &File, mode: libc::c_int, offset: u64, len: u64) -> io::Result<()> {

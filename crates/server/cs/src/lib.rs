@@ -14,6 +14,7 @@ pub mod journal;
 mod lineage;
 mod links;
 mod marks;
+mod port;
 pub mod repository;
 pub mod salvage;
 pub mod scan;

@@ -7,6 +7,7 @@
 //! DIR/cs.conf   who the server is: `key = value` lines, replaced as a whole; written last of all by `cs create`
 //! DIR/options.json  how it is to run, for whoever runs it
 //! DIR/settings.conf  its memory and scrub period, if an operator has set them
+//! DIR/port      the port that the server keeps, unless one is configured
 //! DIR/store     the chunk store: a preallocated file, or a link to a raw block device
 //! DIR/lock      locked while a process uses the directory
 //! DIR/journal   a link to the journal, if `cs.conf` names one

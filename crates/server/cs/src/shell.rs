@@ -55,7 +55,7 @@ pub struct CsRunConfig {
     pub key: ClusterKey,
     /// Addresses of metadata servers.
     pub mds: Vec<SocketAddr>,
-    /// Address to listen on; port 0 takes any free one, none any address.
+    /// Address to listen on; port 0 takes a free one and keeps it, none any address.
     pub listen: Option<SocketAddr>,
     /// Name of this host, for people.
     pub host_name: String,
@@ -158,7 +158,8 @@ pub async fn start(config: &CsRunConfig) -> Result<RunningCs, CsRunError> {
     };
     let journal = identity.journal.zip(log.as_ref()).map(|(id, log)| journal::config(id, log.size(), disk.size()));
     let wanted = config.listen.unwrap_or((Ipv4Addr::UNSPECIFIED, 0).into());
-    let listener = TcpListener::bind(wanted).map_err(|source| CsRunError::Listen { addr: wanted, source })?;
+    let listener = crate::port::listen(&config.dir, wanted).await;
+    let listener = listener.map_err(|source| CsRunError::Listen { addr: wanted, source })?;
     let some_mds = *config.mds.first().or(mds_known.first()).expect("looked at above");
     let addr = announced_address(&listener, some_mds).map_err(|source| CsRunError::Listen { addr: wanted, source })?;
     let options =
