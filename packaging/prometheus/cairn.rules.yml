@@ -428,6 +428,18 @@ groups:
         annotations:
           summary: "All clocks have stepped by more than a day, so nothing expires until the time is confirmed."
           command: "cairn -c {{ $labels.cluster }} explain {{ $labels.alert }}"
+      # replicas-colocated
+      - alert: CairnReplicasColocated
+        expr: max by (cluster, alert, severity, subject, host) (cairn_alert_active{rule="replicas-colocated"})
+        annotations:
+          summary: "Some chunks have several replicas in one failure domain, as after a disk has moved to another host."
+          command: "cairn -c {{ $labels.cluster }} explain {{ $labels.alert }}"
+      # metadata-writes-lost
+      - alert: CairnMetadataWritesLost
+        expr: max by (cluster, alert, severity, subject, host) (cairn_alert_active{rule="metadata-writes-lost"})
+        annotations:
+          summary: "A metadata server has lost acknowledged writes within the last 7 days."
+          command: "cairn -c {{ $labels.cluster }} explain {{ $labels.alert }}"
       # recovery-hold
       - alert: CairnRecoveryHold
         expr: max by (cluster, alert, severity, subject, host) (cairn_alert_active{rule="recovery-hold"})

@@ -1148,6 +1148,42 @@ tests:
             exp_annotations:
               summary: "All clocks have stepped by more than a day, so nothing expires until the time is confirmed."
               command: "cairn -c bad explain clock-stepped"
+  - name: CairnReplicasColocated
+    interval: 1m
+    input_series:
+      - series: 'cairn_alert_active{cluster="bad",instance="a",alert="replicas-colocated",rule="replicas-colocated",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="bad",instance="b",alert="replicas-colocated",rule="replicas-colocated",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="good",instance="c",alert="other",rule="other",severity="warning"}'
+        values: _ 1+0x5
+    alert_rule_test:
+      - {alertname: CairnReplicasColocated, eval_time: 0m, exp_alerts: []}
+      - alertname: CairnReplicasColocated
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: "bad", alert: "replicas-colocated"}
+            exp_annotations:
+              summary: "Some chunks have several replicas in one failure domain, as after a disk has moved to another host."
+              command: "cairn -c bad explain replicas-colocated"
+  - name: CairnMetadataWritesLost
+    interval: 1m
+    input_series:
+      - series: 'cairn_alert_active{cluster="bad",instance="a",alert="metadata-writes-lost",rule="metadata-writes-lost",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="bad",instance="b",alert="metadata-writes-lost",rule="metadata-writes-lost",severity="warning"}'
+        values: _ 1+0x5
+      - series: 'cairn_alert_active{cluster="good",instance="c",alert="other",rule="other",severity="warning"}'
+        values: _ 1+0x5
+    alert_rule_test:
+      - {alertname: CairnMetadataWritesLost, eval_time: 0m, exp_alerts: []}
+      - alertname: CairnMetadataWritesLost
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: "bad", alert: "metadata-writes-lost"}
+            exp_annotations:
+              summary: "A metadata server has lost acknowledged writes within the last 7 days."
+              command: "cairn -c bad explain metadata-writes-lost"
   - name: CairnRecoveryHold
     interval: 1m
     input_series:

@@ -25,6 +25,7 @@ pub mod quotas;
 pub mod replicas;
 mod reply;
 mod request;
+pub mod risks;
 pub mod safeguards;
 pub mod services;
 pub mod small_files;

@@ -217,6 +217,9 @@ impl<B: Base> MdsCore<B> {
             if source == crate::group::ADDRESS_REPORT {
                 return self.address_reported(link, &body);
             }
+            if source == crate::lost_writes::REPORT {
+                return self.lost_writes_reported(now, link, &body);
+            }
             if source == crate::liveness::CALLERS_REPORT {
                 return self.callers_reported(now, link, &body);
             }

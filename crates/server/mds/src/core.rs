@@ -108,6 +108,8 @@ pub struct MdsCore<B: Base> {
     pub(crate) leading: bool,
     /// The log goes on after what the lost state contained: another server must give the state.
     pub(crate) state_lost: bool,
+    /// What this process found missing from its log.
+    pub(crate) lost_writes: Option<cairn_meta::LostWrites>,
     /// Last log index applied here, whatever kind of entry it was.
     pub(crate) applied: u64,
     rng: Rng,
@@ -148,6 +150,7 @@ impl<B: Base> MdsCore<B> {
             idle_from: Instant(0),
             leading: false,
             state_lost: false,
+            lost_writes: None,
             applied,
             rng,
             out: Output::default(),
@@ -330,6 +333,7 @@ impl<B: Base> MdsCore<B> {
     /// The disk lost what this server promised. Nothing is lost with it, and it does no harm: it asks the others first.
     fn log_went_back(&mut self, back: &WentBack, effects: &mut Effects) {
         let WentBack { term, last, promised_term, promised, known_by } = back;
+        self.lost_writes.get_or_insert(cairn_meta::LostWrites { found_index: *last, acknowledged_index: *promised });
         effects.log.push(format!(
             "THE DISK OF THIS METADATA SERVER LOST WHAT IT HAD WRITTEN: its log ends at entry {last} of term {term}, \
              but {known_by} knows of entry {promised} of term {promised_term}. The other servers will send the \

@@ -102,6 +102,7 @@ impl<B: Base> MdsCore<B> {
         }
         self.rooms.looked = Some(now.mono);
         self.follow_moves(effects);
+        self.report_lost_writes(now, effects);
         let room = self.meta.kv().base().room();
         let before = std::mem::replace(&mut self.rooms.own, room);
         let (free, dir) = (format_size(room.free), &self.config.repository);

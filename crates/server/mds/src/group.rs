@@ -178,7 +178,7 @@ impl Group {
 }
 
 /// Sends a report to another metadata server, which does not answer it.
-fn send_report(link: LinkId, source: &str, body: Vec<u8>, effects: &mut Effects) {
+pub(crate) fn send_report(link: LinkId, source: &str, body: Vec<u8>, effects: &mut Effects) {
     let request = MdsRequest::Service(ServiceRequest::Report { source: source.to_owned(), body });
     let call = Call { session: ClientId(0), sequence: 0, acknowledged: 0, wall_ns: 0, request };
     effects.send(link, FrameKind::MdsCall, 0, cairn_wire::encode(&call));

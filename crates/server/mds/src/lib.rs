@@ -33,6 +33,7 @@ mod image_sender;
 mod leader_tasks;
 mod levels;
 mod liveness;
+mod lost_writes;
 mod marks;
 mod network;
 mod probe;

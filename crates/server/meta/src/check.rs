@@ -36,6 +36,7 @@ impl<K: Kv> Meta<K> {
         crate::jobs::index::check(&self.tx, &self.sessions);
         stripes::check::check_stripes(&self.tx, &self.fleet, &self.upkeep);
         crate::packs::check(&self.tx, &inodes);
+        crate::redundancy::colocation::check(&self.tx, &self.fleet);
         crate::directory_quotas::check(&self.tx);
         directory_snapshots::check(&self.tx);
     }

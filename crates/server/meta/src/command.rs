@@ -144,6 +144,15 @@ pub enum Command {
         /// The server.
         cs: CsId,
     },
+    /// A metadata server has found that its disk lost acknowledged writes.
+    MdsLostWrites {
+        /// The server.
+        mds: MdsId,
+        /// What it found.
+        loss: crate::LostWrites,
+        /// The leader's clock.
+        wall_ns: u64,
+    },
 }
 
 /// Bytes that are no command.
@@ -176,6 +185,7 @@ impl Command {
             Self::CsMarks { .. } | Self::ShortTick { .. } => Level::COMPARISON,
             Self::MassSilence { .. } => Level::BRAKES,
             Self::FailingPaths(_) | Self::ReplaceReplicas { .. } => cairn_wire::mds::network::LEVEL,
+            Self::MdsLostWrites { .. } => cairn_wire::mds::risks::LEVEL,
             Self::Bootstrap { .. }
             | Self::SessionExpired { .. }
             | Self::LeasesFree { .. }

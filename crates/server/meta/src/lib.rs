@@ -53,6 +53,7 @@ pub use command::{
 };
 pub use namespace::inodes::SIZE_MAX;
 pub use nodes::comparison::Expected;
+pub use nodes::lost_writes::LostWrites;
 pub use nodes::servers::REPORT_MAX;
 pub use redundancy::placement;
 pub use redundancy::reach::FailingPaths;

@@ -303,7 +303,7 @@ impl Recovery<'_> {
         for table in [DROP, HANDLE, HANDLE_OF, LEASE, OFFLINE, SESSION].into_iter().chain(of_servers).chain(of_damage) {
             self.clear(table);
         }
-        for table in [keys::BACKOFF, keys::FAILING_PATHS, keys::SALVAGED] {
+        for table in [keys::BACKOFF, keys::FAILING_PATHS, keys::LOST_WRITES, keys::SALVAGED] {
             self.clear(table);
         }
         self.meta.fleet.reach = Default::default();

@@ -16,6 +16,7 @@ use crate::nodes::removal;
 use crate::nodes::sessions::Sessions;
 use crate::nodes::topology::TopologyChanges;
 use crate::redundancy::background::{self, Budget};
+use crate::redundancy::colocation::{self, Colocation};
 use crate::redundancy::orders;
 use crate::redundancy::probation::Probation;
 use crate::redundancy::queue::QueueHeads;
@@ -138,6 +139,7 @@ impl<K: Kv> Meta<K> {
         self.tx.snapshots = DirectorySnapshots::load(self.tx.kv());
         self.fleet.probation = Probation::load(self.tx.kv());
         self.fleet.reach = crate::redundancy::reach::Reach::load(self.tx.kv());
+        self.fleet.colocation = Colocation::load(self.tx.kv());
         self.upkeep.damage = DamageIndex::load(self.tx.kv());
         for (key, value) in self.tx.kv().scan(&[keys::SERVER], &[keys::SERVER + 1], usize::MAX) {
             let cs = CsId(u32::from_be_bytes(key[1..5].try_into().expect("four bytes")));
@@ -255,6 +257,10 @@ impl<K: Kv> Meta<K> {
             }
             Command::FailingPaths(paths) => self.probation().set_failing_paths(paths),
             Command::ReplaceReplicas { volume, cs } => self.probation().replace_unreachable(volume, cs),
+            Command::MdsLostWrites { mds, loss, wall_ns } => {
+                self.tx.globals.wall_ns = wall_ns;
+                crate::nodes::lost_writes::record(&mut self.tx, mds, loss);
+            }
             Command::CsMarks { marks } => {
                 for (cs, boot, durable) in marks {
                     self.nodes().cs_mark(cs, boot, durable, false)?;
@@ -402,7 +408,9 @@ impl<K: Kv> Meta<K> {
                 health_events::cs_missing(&mut self.tx, &mut self.fleet, host, &repository)
             }
             CsHeard { logs } => self.nodes().cs_heard(&logs),
-            LevelRaise { level } => level::raise_and_migrate(&mut self.tx, &self.sessions, level),
+            // Disks may have moved while an earlier release ran.
+            LevelRaise { level } => level::raise_and_migrate(&mut self.tx, &self.sessions, level)
+                .inspect(|_| colocation::schedule(&mut self.tx, &mut self.fleet, None)),
             CsHeartbeat { cs, boot, stats, done, damaged, failed } => {
                 let beat = crate::nodes::servers::Heartbeat { boot, stats, done, damaged, failed };
                 self.nodes().cs_heartbeat(cs, beat)
@@ -413,7 +421,10 @@ impl<K: Kv> Meta<K> {
             }
             CsRemove { cs, force, cancel } => self.nodes().cs_remove(cs, force, cancel),
             ConfigSet { pairs } => config::config_set(&mut self.tx, &self.sessions, &mut self.fleet, client, &pairs)
-                .inspect(|_| self.tx.note(Change::Config)),
+                .inspect(|_| {
+                    self.tx.note(Change::Config);
+                    colocation::config_changed(&mut self.tx, &mut self.fleet, &pairs);
+                }),
             MdsAdd { addr, repository, nonce } => self.membership().mds_add(addr, repository, nonce),
             MdsRemove { mds } => self.membership().mds_remove(mds),
             KvPut { key, value, expected } => userkv::user_put(&mut self.tx, &key, value, expected),
@@ -436,6 +447,9 @@ impl<K: Kv> Meta<K> {
             Resolve { path } => tree::resolve(&self.tx, path),
             Lookup { parent, name } => tree::lookup(&self.tx, *parent, name),
             Damage(DamageRequest::List { from }) => damage::listing::list(&self.tx, &self.fleet, &self.upkeep, *from),
+            Risk(request) => {
+                Ok(MdsReply::Risk(crate::monitor::risks::query(&self.tx, &self.fleet, &self.upkeep, request)))
+            }
             CsExamine { cs, volume, index } => {
                 removal::cs_examine(&self.tx, &self.fleet, &self.upkeep, *cs, *volume, *index)
             }

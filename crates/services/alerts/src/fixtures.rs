@@ -68,6 +68,7 @@ pub fn view() -> View {
         duties: Vec::new(),
         network: Default::default(),
         clocks: Default::default(),
+        risks: Default::default(),
         figures: None,
     }
 }

@@ -159,6 +159,7 @@ impl Observer {
             duties,
             network: cairn_admin::network::report(client).await?,
             clocks: cairn_admin::clocks::report(local).await?,
+            risks: cairn_admin::risks::status(client).await?,
             figures: None,
         })
     }

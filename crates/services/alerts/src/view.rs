@@ -49,6 +49,8 @@ pub struct View {
     pub network: cairn_admin::network::NetworkReport,
     /// The agreed time, and the clocks that are wrong.
     pub clocks: cairn_admin::clocks::ClockReport,
+    /// Risks that the counts of replicas do not show.
+    pub risks: cairn_wire::mds::risks::Risks,
     /// Performance figures. Only a management instance has them.
     pub figures: Option<Figures>,
 }

@@ -36,6 +36,7 @@ pub mod outbound;
 pub mod placement;
 pub mod protection;
 pub mod quotas;
+pub mod risks;
 pub mod rollback;
 pub mod secrets;
 pub mod servers;

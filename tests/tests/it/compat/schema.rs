@@ -95,6 +95,8 @@ fn trace_all(schema: &mut Schema) {
         cairn_telemetry::history::Series,
         cairn_wire::layer_header::StripeHeader,
         cairn_wire::mds::clocks::ClockRequest,
+        cairn_wire::mds::risks::RiskRequest,
+        cairn_wire::mds::risks::RiskReply,
         cairn_wire::mds::damage::DamageReply,
         cairn_wire::mds::damage::DamageRequest,
         cairn_wire::mds::damage::LossCause,

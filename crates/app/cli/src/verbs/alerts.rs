@@ -7,6 +7,7 @@ use crate::context::unexpected;
 use crate::units::format_seconds;
 use anyhow::Result;
 use cairn_admin::Local;
+use cairn_admin::risks::{self, AbsentReplicas};
 use cairn_admin::space::{self, SpaceReport};
 use cairn_alerts::{Timeline, newest_events};
 use cairn_client::LocalClient;
@@ -37,6 +38,8 @@ pub struct Details {
     repair_warning: Option<String>,
     /// What holds the space. It is counted only when space is short.
     pub space: Option<SpaceReport>,
+    /// Chunks that have several replicas in one failure domain.
+    colocated_chunks: u64,
 }
 
 impl Details {
@@ -68,6 +71,7 @@ impl Details {
             shortfalls: if has_chunk_servers(stat) { shortfalls(client, &layout, root).await? } else { Vec::new() },
             missing_agent: super::job::missing_agent(&local.cluster, stat).await?,
             repair_warning,
+            colocated_chunks: risks::status(client).await?.colocated_chunks,
             space: if is_short { Some(space::report(&local, space::BRIEF).await?) } else { None },
         })
     }
@@ -108,6 +112,10 @@ impl Details {
         if let Some(why) = stat.stuck.as_ref().filter(|_| stat.brake.is_none()) {
             lines.push(format!("Repair cannot proceed: {why}"));
         }
+        if self.colocated_chunks > 0 {
+            let chunks = chunks(self.colocated_chunks);
+            lines.push(format!("Replicas of {chunks} share a failure domain; see `cairn explain replicas-colocated`"));
+        }
         lines.extend(stat.cs.iter().filter(|cs| is_down(cs)).map(|cs| self.cs_line(stat, cs)));
         lines.extend(down_mds(stat).map(|mds| self.mds_line(mds)));
         lines.extend(self.shortfalls.iter().chain(&self.missing_agent).chain(&self.repair_warning).cloned());
@@ -125,10 +133,14 @@ impl Details {
                 format!("the rebuild of its replicas starts once it is down for {}", format_seconds(after / SECOND_NS))
             }
             (CsState::Inactive, None, None) => "the rebuild of its replicas has not started".to_owned(),
-            _ if stat.chunks.degraded + stat.chunks.urgent + stat.chunks.blocked + stat.chunks.offline == 0 => {
-                "no chunk needs it any more".to_owned()
+            _ => match AbsentReplicas::of(stat) {
+                AbsentReplicas::MayBeLastIntact => {
+                    "keep its disk, which may have the last intact copy of damaged blocks"
+                }
+                AbsentReplicas::Missed => "its replicas are rebuilt on other servers where possible",
+                AbsentReplicas::Replaced => "no chunk needs it any more",
             }
-            _ => "its replicas are rebuilt on other servers where possible".to_owned(),
+            .to_owned(),
         };
         format!("{} on {} is down{}; {rebuild}", cs.cs, cs.location.host_name, self.since(self.down_since_ns(cs)))
     }

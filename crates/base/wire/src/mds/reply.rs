@@ -220,4 +220,6 @@ pub enum MdsReply {
     Network(super::network::NetworkReply),
     /// About the clocks.
     Clocks(super::clocks::ClockStatus),
+    /// About risks.
+    Risk(super::risks::RiskReply),
 }

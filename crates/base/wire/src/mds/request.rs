@@ -663,6 +663,8 @@ pub enum MdsRequest {
         /// The chunk.
         index: u64,
     },
+    /// Risks that the counts of replicas do not show. Of [`super::risks::LEVEL`].
+    Risk(super::risks::RiskRequest),
 }
 
 /// What [`MdsRequest::CreateWith`] gives its inode, which is never seen without them.
@@ -734,6 +736,7 @@ impl MdsRequest {
             Self::CreateWith { .. } => Level::PRESETS,
             Self::Network(_) | Self::ChunkWrite { .. } => network::LEVEL,
             Self::Clock(_) => clocks::LEVEL,
+            Self::Risk(_) => super::risks::LEVEL,
             Self::TopologySince { .. } => Level::BRAKES,
             Self::SessionDead { .. } | Self::SessionContest { .. } => Level::TAKE_OVER,
             Self::SessionOpen { .. }
@@ -861,6 +864,7 @@ impl MdsRequest {
             Damage(request) => return request.is_read(),
             DirectorySnapshot(request) => return request.is_read(),
             Clock(request) => return *request != clocks::ClockRequest::Confirm,
+            Risk(_) => return true,
             Replicas(request) => return !matches!(request, replicas::ReplicaRequest::Differences { .. }),
             _ => {}
         }

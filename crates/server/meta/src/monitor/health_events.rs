@@ -120,6 +120,9 @@ pub(crate) fn tell_health<K: Kv>(
         "the cluster is degraded with {active} active, {inactive} inactive and {offline} offline chunk servers; \
          {lacking} chunks lack replicas"
     );
+    if let colocated @ 1.. = crate::redundancy::colocation::fault_count(tx, fleet) {
+        text.push_str(&format!("; {colocated} chunks have several replicas in one failure domain"));
+    }
     if !away.is_empty() {
         text.push_str(&format!("; not active: {away}"));
     }

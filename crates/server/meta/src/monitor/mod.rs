@@ -5,4 +5,5 @@ pub(crate) mod census;
 mod changes;
 pub(crate) mod events;
 pub(crate) mod health_events;
+pub(crate) mod risks;
 pub(crate) mod stat;

@@ -6,7 +6,7 @@ use crate::nodes::mds_health::UnhealthyMds;
 use crate::nodes::{members, servers};
 use crate::quota;
 use crate::redundancy::upkeep::Upkeep;
-use crate::redundancy::{placement, queue};
+use crate::redundancy::{colocation, placement, queue};
 use crate::state::Meta;
 use crate::storage::keys;
 use crate::storage::kv::Kv;
@@ -142,6 +142,7 @@ fn health_with<K: Kv>(
     } else if fleet.servers.values().any(|server| ill(server.state()))
         || !unhealthy.is_empty()
         || upkeep.damage.has_losses()
+        || colocation::fault_count(tx, fleet) > 0
         || fleet.probation.is_any_unhealthy(tx.globals.clock_ns)
         || !tx.kv().scan(&[keys::UNHEALTHY], &[keys::UNHEALTHY + 1], 1).is_empty()
         || counts.offline + counts.blocked + counts.urgent + counts.degraded + counts.standby > 0

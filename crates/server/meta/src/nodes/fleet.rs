@@ -1,6 +1,7 @@
 //! The chunk servers as they are kept in memory, with what placement derives from them.
 
 use crate::command::{MetaEffect, Recipient};
+use crate::redundancy::colocation::Colocation;
 use crate::redundancy::placement::{Domains, Slot};
 use crate::redundancy::probation::Probation;
 use crate::redundancy::reach::Reach;
@@ -24,6 +25,7 @@ pub(crate) struct Fleet {
     pub slots: OnceCell<Vec<Slot>>,
     pub probation: Probation,
     pub reach: Reach,
+    pub colocation: Colocation,
 }
 
 impl Fleet {

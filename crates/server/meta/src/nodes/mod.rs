@@ -4,6 +4,7 @@ pub(crate) mod comparison;
 pub(crate) mod fleet;
 pub(crate) mod legacy_wording;
 pub(crate) mod lineage;
+pub(crate) mod lost_writes;
 pub(crate) mod mds_health;
 pub(crate) mod members;
 pub(crate) mod removal;

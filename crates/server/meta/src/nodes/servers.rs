@@ -9,7 +9,7 @@ use crate::nodes::fleet::{self, Fleet};
 use crate::nodes::{lineage, removal};
 use crate::recover::{NO_STORE, freed};
 use crate::redundancy::placement::{self, Domains, Slot, TIER_MAX};
-use crate::redundancy::{background, damaged, orders, repair};
+use crate::redundancy::{background, colocation, damaged, orders, repair};
 use crate::state::{Meta, short};
 use crate::storage::keys;
 use crate::storage::kv::Kv;
@@ -145,6 +145,9 @@ impl<K: Kv> NodeHandler<'_, K> {
         fleet::topology_changed(self.tx, self.fleet);
         if !is_new && state != was {
             self.server_state_changed(cs, was);
+        }
+        if has_moved {
+            colocation::schedule(self.tx, self.fleet, Some(cs));
         }
         if has_moved && stripes::stripe_counts(self.tx).groups > 0 {
             // Its shards may now share a failure domain with others.

@@ -11,7 +11,7 @@ use crate::nodes::fleet::{self, Fleet};
 use crate::nodes::servers;
 use crate::nodes::sessions::session_clear_step;
 use crate::redundancy::placement::Domains;
-use crate::redundancy::{queue, reach, repair, unwritten};
+use crate::redundancy::{colocation, queue, reach, repair, unwritten};
 use crate::state::{Meta, decode_record};
 use crate::storage::keys;
 use crate::storage::kv::Kv;
@@ -106,12 +106,14 @@ impl<K: Kv> Meta<K> {
         self.volumes().run_exclusions(budget);
         self.nodes().run_surveys();
         self.redundancy().run_retarget(chunks);
+        colocation::examine(&mut self.tx, &mut self.fleet, chunks);
         if budget.is_held {
             self.redundancy().run_blocked(plans);
         } else {
             self.redundancy().run_queue(plans);
         }
         if budget.allows_moves() {
+            self.redundancy().run_separation();
             self.redundancy().run_relocation();
             self.redundancy().run_balance();
         }
@@ -133,6 +135,7 @@ impl<K: Kv> Meta<K> {
             || any(keys::DROP)
             || exclusion::is_excluding(&self.tx)
             || any(keys::SURVEY)
+            || self.fleet.colocation.is_examining()
             || crate::directory_quotas::has_work(&self.tx)
             || self.tx.snapshots.has_work()
             || self.sessions.values().any(|session| matches!(session.state, SessionState::Freeing))

@@ -1,6 +1,7 @@
 //! Replica placement, repair and rebalancing.
 
 pub(crate) mod background;
+pub(crate) mod colocation;
 pub(crate) mod damaged;
 pub(crate) mod load_balance;
 pub(crate) mod locality;

@@ -7,6 +7,7 @@
 use crate::handlers::RedundancyHandler;
 use crate::nodes::fleet::Fleet;
 use crate::nodes::servers;
+use crate::redundancy::colocation;
 use crate::redundancy::placement::{self, PlacementRequest};
 use crate::redundancy::rebalance::{self, MOVES};
 use crate::storage::keys;
@@ -30,7 +31,7 @@ type Cursor = (VolumeId, u64, bool);
 
 /// What became of one chunk.
 #[derive(PartialEq, Eq)]
-enum Step {
+pub(super) enum Step {
     InPlace,
     /// It is moving, or cannot move now.
     Unsettled,
@@ -75,6 +76,9 @@ impl<K: Kv> RedundancyHandler<'_, K> {
             // It is read again because moving a shard may change the records of its group.
             let chunk = chunks::chunk(self.tx, volume, index).expect("a move deletes no chunk");
             let step = if position < STEP_CHUNKS { self.relocate(volume, index, &chunk) } else { Step::Busy };
+            if step != Step::InPlace && colocation::is_strict(self.tx) {
+                colocation::review(self.tx, self.fleet, (volume, index), Some(&chunk));
+            }
             if step == Step::Busy {
                 stop = Some((volume, index, unsettled));
                 break;
@@ -89,7 +93,7 @@ impl<K: Kv> RedundancyHandler<'_, K> {
         }
     }
 
-    fn relocate(&mut self, volume: VolumeId, index: u64, chunk: &Chunk) -> Step {
+    pub(super) fn relocate(&mut self, volume: VolumeId, index: u64, chunk: &Chunk) -> Step {
         let inode: Inode = self.tx.record(&keys::inode(InodeId(volume.0))).expect("a chunk has a volume");
         let (policy, servers) = (inode.policy, chunk.currents().collect::<Vec<_>>());
         let domain = |cs: CsId| placement::domain_of(servers::slots(self.tx, self.fleet), cs, policy.domain as usize);
@@ -99,8 +103,7 @@ impl<K: Kv> RedundancyHandler<'_, K> {
             .copied()
             .filter(|cs| shares(*cs) || is_off_tier(self.tx, self.fleet, *cs, &policy))
             .collect();
-        let is_going = inode.nlink == 0 && !crate::directory_snapshots::has_borrowers(self.tx, InodeId(volume.0));
-        if misplaced.is_empty() || is_going {
+        if misplaced.is_empty() || is_going(self.tx, volume, &inode) {
             return Step::InPlace;
         }
         if chunk.state != ChunkState::Healthy || chunk.queued.is_some() || chunk.is_replicating() {
@@ -141,6 +144,11 @@ impl<K: Kv> RedundancyHandler<'_, K> {
         }
         Step::Unsettled
     }
+}
+
+/// True for deleted data, which is not worth a move.
+pub(super) fn is_going<K: Kv>(tx: &Tx<K>, volume: VolumeId, inode: &Inode) -> bool {
+    inode.nlink == 0 && !crate::directory_snapshots::has_borrowers(tx, InodeId(volume.0))
 }
 
 /// True for a replica that is dropped before those on the tier of the policy.

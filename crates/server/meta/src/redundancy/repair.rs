@@ -584,9 +584,41 @@ pub(crate) fn why_no_copy<K: Kv>(
             return format!("{what}: {cs} has failed or does not pass its probes, and no other server can take a copy");
         }
         let wish = chunks::wish(tx, chunk.id, &policy, true);
-        let why = reserve::explain(tx, fleet, &wish, normal, normal.saturating_sub(missing));
+        let why = unusable_replicas(tx, fleet, upkeep, &chunk, &wish)
+            .unwrap_or_else(|| reserve::explain(tx, fleet, &wish, normal, normal.saturating_sub(missing)));
         format!("{}: {why}", health_events::what_is(tx, volume))
     })
+}
+
+/// Names the replicas that are in the way of a new one, if no amount of free space would give it a place.
+fn unusable_replicas<K: Kv>(
+    tx: &Tx<K>,
+    fleet: &Fleet,
+    upkeep: &Upkeep,
+    chunk: &Chunk,
+    request: &PlacementRequest<'_>,
+) -> Option<String> {
+    let is_member = |cs: &CsId| standing(fleet, *cs).stays() && !is_damaged(fleet, upkeep, chunk, *cs);
+    let members: Vec<CsId> = chunk.replicas.iter().map(|replica| replica.cs).filter(is_member).collect();
+    let holders: Vec<CsId> = chunk.servers().collect();
+    if !reserve::choose(tx, fleet, &PlacementRequest { members: &members, excluded: &holders, ..*request }).is_empty() {
+        return None;
+    }
+    let domain = request.domain;
+    let marked = chunk.currents().filter(|cs| damaged::is_marked(upkeep, chunk, *cs));
+    let marked: Vec<String> = marked.map(|cs| cs.to_string()).collect();
+    if !marked.is_empty() {
+        return Some(format!(
+            "blocks on {} are unreadable or corrupt, and no other {domain} can take a replica; check those disks, or \
+             add a {domain}",
+            marked.join(", ")
+        ));
+    }
+    let old = chunk.stale.iter().find(|stale| stale.deleting && has_room(tx, fleet, stale.cs))?;
+    Some(format!(
+        "{} has yet to delete its old replica, and no other {domain} can take one; if this lasts, check its disk",
+        old.cs
+    ))
 }
 
 /// Takes out the current replicas beyond the normal number: those on departing servers first, then those that share

@@ -179,6 +179,10 @@ pub const BACKOFF: u8 = b'0';
 pub const FAILING_PATHS: u8 = b'6';
 /// Salvaged chunk server whose sweep has not ended: chunk server.
 pub const SALVAGED: u8 = b'7';
+/// Chunk with several replicas in one failure domain: volume, index; without those, the state of their separation.
+pub const COLOCATED: u8 = b'~';
+/// The last time that a metadata server lost acknowledged writes: its id.
+pub const LOST_WRITES: u8 = b'`';
 /// The wall time that is believed: one record.
 pub const CLOCK_ANCHOR: u8 = b'{';
 

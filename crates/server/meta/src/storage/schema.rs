@@ -9,8 +9,9 @@ use crate::directory_snapshots::{Attempt, Saved};
 use crate::jobs::locks::JobLocks;
 use crate::monitor::health_events::{FlapCounter, OutOfReach, Told};
 use crate::moves::Move;
-use crate::nodes::{lineage::Known, removal::Survey};
+use crate::nodes::{lineage::Known, lost_writes::LostWrites, removal::Survey};
 use crate::packs::{Pack, PackSums};
+use crate::redundancy::colocation::Colocation;
 use crate::redundancy::out_of_space::Usage;
 use crate::redundancy::probation::Conduct;
 use crate::redundancy::reach::{Backoff, FailingPaths};
@@ -115,5 +116,8 @@ records! {
     (InodeId, InodeId),
     Backoff,
     ClockAnchor,
+    Colocation,
+    // With the time of its report.
+    (LostWrites, u64),
     FailingPaths,
 }

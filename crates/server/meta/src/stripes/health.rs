@@ -216,3 +216,9 @@ pub(crate) fn is_decodable_without<K: Kv>(tx: &Tx<K>, fleet: &Fleet, upkeep: &Up
         others.filter(|shard| is_source(&shard.chunk)).count() >= group.needed()
     })
 }
+
+/// Whether M shards of a chunk's group are usable. None for a chunk that is no shard.
+pub(crate) fn has_enough_shards<K: Kv>(tx: &Tx<K>, chunk: &Chunk, is_usable: &dyn Fn(&Chunk) -> bool) -> Option<bool> {
+    let (group, _) = group_around(tx, chunk)?;
+    Some(group.shards().iter().filter(|shard| is_usable(&shard.chunk)).count() >= group.needed())
+}

@@ -181,6 +181,7 @@ impl<K: Kv> ChunkHandler<'_, K> {
         self.upkeep.census.replaced((volume, index), old, new);
         self.index_copies(volume, index, id, old, new);
         crate::damage::losses::chunk_changed(self, (volume, index), id, new);
+        crate::redundancy::colocation::chunk_changed(self.tx, self.fleet, (volume, index), new);
         if let Some(new) = new.filter(|new| old.is_some_and(|old| old.current() > new.current())) {
             removal::forget_surveys(self.tx, self.fleet, self.upkeep, new);
         }

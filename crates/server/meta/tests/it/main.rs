@@ -3,6 +3,7 @@
 mod audit_log;
 mod backlog;
 mod bugs;
+mod colocation;
 mod directory_quotas;
 mod directory_snapshots;
 mod health_events;

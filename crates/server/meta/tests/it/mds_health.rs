@@ -1,5 +1,6 @@
 //! Tests of the refusals and events for metadata servers that have a full disk or lag behind.
 
+use crate::colocation::{ask, finalize};
 use crate::support::{World, addr};
 use cairn_meta::Command;
 use cairn_types::{ClientId, InodeId, MdsId};
@@ -103,4 +104,23 @@ fn a_lagging_metadata_server_and_a_new_leader_are_told_once() {
     assert_eq!(codes(&world)[4..], ["JRN-1036", "JRN-1036"]);
     assert_eq!(world.meta.leader_told(), Some((MdsId(2), 5)));
     assert_eq!(world.stat().mds_ill, []);
+}
+
+#[test]
+fn lost_writes_are_logged_once_and_listed_until_the_server_leaves() {
+    let (mut world, session) = three_servers();
+    finalize(&mut world, session);
+    let wall_ns = world.wall_ns;
+    let loss = cairn_meta::LostWrites { found_index: 5, acknowledged_index: 9 };
+    for _ in 0..2 {
+        world.command(Command::MdsLostWrites { mds: MdsId(3), loss, wall_ns }).unwrap();
+    }
+    let Ok(MdsReply::Events(events)) = world.meta.query(&MdsRequest::Events { after: 0, limit: 4096 }) else {
+        panic!()
+    };
+    assert_eq!(events.iter().filter(|event| event.code == "MDS-1024").count(), 1);
+    let status = |lost_writes| risks::RiskReply::Status(risks::Risks { lost_writes, ..Default::default() });
+    assert_eq!(ask(&world, risks::RiskRequest::Status), status(vec![(MdsId(3), wall_ns)]));
+    world.command(Command::MdsLeft { mds: MdsId(3), wall_ns }).unwrap();
+    assert_eq!(ask(&world, risks::RiskRequest::Status), status(Vec::new()));
 }

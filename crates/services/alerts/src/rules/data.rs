@@ -141,7 +141,7 @@ pub(super) fn damaged(view: &View) -> Vec<Condition> {
     let replicas = count(view.stat.damaged, "replica");
     let finding = Finding::new(
         Warning,
-        format!("Blocks of {replicas} failed their checksum, and no replacement is complete."),
+        format!("Blocks of {replicas} are unreadable or failed their checksum, and no replacement is complete."),
         "Reads use other replicas. A block that is corrupt in every replica fails with EIO until it is overwritten.",
     )
     .run("cairn event list --code MDS-5001", "List the corrupt blocks and their servers")
@@ -183,11 +183,12 @@ pub(super) fn allocation(view: &View) -> Vec<Condition> {
          continue.",
     )
     .run("cairn stat", "Compare the free space and the active hosts with the replica count");
+    let lacks_domains = view.down_servers().next().is_some() || !view.shortfalls.is_empty();
     let finding = match bring_back(view, finding) {
         finding if view.quota.is_some_and(|quota| view.stat.used >= quota) => {
             finding.run("cairn explain quota-reached", "The capacity quota is used up")
         }
-        finding if view.down_servers().next().is_some() && !is_filling_up(view) => finding
+        finding if lacks_domains && !is_filling_up(view) => finding
             .run("cairn disk create DEVICE_OR_MOUNT_POINT", "Or, on a host in another failure domain, add a disk"),
         finding => add_space(view, finding),
     };

@@ -31,6 +31,17 @@ pub(super) fn groups(view: &View) -> Vec<Condition> {
                 "cannot be stopped",
                 finding("is blocked", "It cannot start elsewhere. Its node keeps trying to stop it."),
             ),
+            _ if view
+                .ha
+                .nodes
+                .iter()
+                .any(|node| Some(&node.name) == group.node.as_ref() && node.state != "unreachable") =>
+            {
+                let effect = "It may still run, so no other node starts it. Check the system disk of its node, and \
+                              systemd or libvirt there. If that host is broken, switch it off: another node then \
+                              takes over.";
+                ("cannot be monitored", finding("may be down", effect))
+            }
             _ => ("is in an unknown state", finding("may be down", "No other agent is there to take it over.")),
         };
         let finding = finding.run("cairn ha status", "Show the nodes and resources");

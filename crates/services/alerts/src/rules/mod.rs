@@ -13,6 +13,7 @@ pub(crate) mod network;
 mod performance;
 mod planned;
 mod protection;
+mod risks;
 mod servers;
 mod services;
 mod upkeep;
@@ -217,7 +218,7 @@ pub static RULES: &[Rule] = &[
     rule("repair-suspended", &[Warning, Critical], 10, Check::State(data::suspended),
         "Automatic repair is suspended because too many servers are offline."),
     rule("ha-resource-down", &[Critical], 10, Check::State(ha::groups),
-        "An HA resource has failed too often, fits on no node, or cannot be stopped."),
+        "An HA resource has failed too often, fits on no node, or cannot be stopped or monitored."),
     rule("ha-resource-stray", &[Warning, Critical], 10, Check::State(ha::strays),
         "An HA resource runs on a node that is not to run it, or its unit is enabled. Critical if it runs."),
     rule("ha-link-down", &[Warning, Critical], 10, Check::State(ha::links),
@@ -240,6 +241,8 @@ pub static RULES: &[Rule] = &[
         "A metadata server is stopped or unreachable. Critical if one more failure would end the quorum."),
     rule("metadata-disk-full", &[Warning, Critical], 10, Check::State(servers::mds_full),
         "A metadata server is low on disk space. Critical if no majority has free space."),
+    rule("metadata-writes-lost", &[Warning, Critical], 0, Check::State(risks::lost_writes),
+        "A metadata server has lost acknowledged writes within the last 7 days. Critical for a majority."),
     rule("disk-errors", &[Warning, Critical], 5, Check::State(servers::disk_errors),
         "A chunk server has a disk flag. Critical for any flag but a checksum error."),
     rule("drive-failing", &[Warning], 5, Check::State(drives::failing),
@@ -262,6 +265,8 @@ pub static RULES: &[Rule] = &[
         "Some chunks have fewer replicas than configured."),
     rule("replicas-damaged", &[Warning], 5 * MINUTE, Check::State(data::damaged),
         "Replicas with corrupt blocks have not been replaced."),
+    rule("replicas-colocated", &[Warning], 5 * MINUTE, Check::State(risks::colocated),
+        "Some chunks have several replicas in one failure domain, as after a disk has moved to another host."),
     rule("placement-unmet", &[Warning], 5 * MINUTE, Check::State(data::placement),
         "The root directory or a volume needs more failure domains than the cluster has."),
     rule("no-chunk-servers", &[Warning], 5 * MINUTE, Check::State(servers::none),

@@ -4,6 +4,7 @@ use super::Condition;
 use crate::Severity::{Critical, Unknown, Warning};
 use crate::timeline::SECOND_NS;
 use crate::{Finding, Subject, View, utc};
+use cairn_admin::risks::AbsentReplicas;
 use cairn_types::text::shell_quote;
 use cairn_wire::mds::{ClusterHealth, CsFlags, CsInfo, CsState, MdsInfo, MdsLag};
 
@@ -112,10 +113,12 @@ fn down_effect(view: &View, cs: &CsInfo) -> String {
             format!("Unless the server returns, the rebuild of its replicas starts at about {}.", utc(at / SECOND_NS))
         }
         (CsState::Inactive, None) => "Its replicas are rebuilt once it is down for mds.wd.offline_tout.".to_owned(),
-        _ if !view.stat.counting && chunks.degraded + chunks.urgent + chunks.blocked + chunks.offline == 0 => {
-            "No chunk needs this server any more.".to_owned()
+        _ => match AbsentReplicas::of(&view.stat) {
+            AbsentReplicas::MayBeLastIntact => "Keep its disk, which may have the last intact copy of damaged blocks.",
+            AbsentReplicas::Missed => "Its replicas are rebuilt on other servers where possible.",
+            AbsentReplicas::Replaced => "No chunk needs this server any more.",
         }
-        _ => "Its replicas are rebuilt on other servers where possible.".to_owned(),
+        .to_owned(),
     };
     let drain = if cs.draining { " Its removal waits for chunks that have no other replica." } else { "" };
     format!("{io} {rebuild}{drain}")
@@ -217,7 +220,7 @@ fn flag_remedy(mut finding: Finding, cs: &CsInfo, flag: CsFlags) -> Finding {
     }
 }
 
-fn mds_condition(mds: &MdsInfo, predicate: &str, finding: Finding) -> Condition {
+pub(super) fn mds_condition(mds: &MdsInfo, predicate: &str, finding: Finding) -> Condition {
     Condition::new(Subject::MetadataServer(mds.mds), format!("{} at {} {predicate}", mds.mds, mds.addr), finding)
 }
 
@@ -227,7 +230,7 @@ fn votes(view: &View, is_good: impl Fn(&MdsInfo) -> bool) -> (usize, usize, usiz
     (voters().count(), voters().filter(|mds| is_good(mds)).count(), voters().count() / 2 + 1)
 }
 
-fn mds_log(finding: Finding, mds: &MdsInfo) -> Finding {
+pub(super) fn mds_log(finding: Finding, mds: &MdsInfo) -> Finding {
     let command = format!("journalctl -u {} -n 50", unit("cairn-mdsd", &mds.repository));
     finding.run(command, format!("On {}, read its log", mds.addr.ip()))
 }

@@ -176,6 +176,11 @@ const CASES: &[Case] = &[
     (|v| wrong_clock(v, Some(1)), "clock-wrong:node1 WARNING"),
     (|v| wrong_clock(v, None), "clock-wrong:node1 CRITICAL"),
     (|v| v.clocks.step_seconds = Some(-90_000), "clock-stepped WARNING"),
+    (|v| v.risks.colocated_example = Some("volume vm".into()), "replicas-colocated WARNING"),
+    (|v| v.risks.lost_writes = vec![(MdsId(3), 0)], "metadata-writes-lost:3 WARNING"),
+    (|v| v.risks.lost_writes = vec![(MdsId(2), 0), (MdsId(3), 0)],
+        "metadata-writes-lost:2 CRITICAL, metadata-writes-lost:3 CRITICAL"),
+    (|v| { v.risks.lost_writes = vec![(MdsId(3), 0)]; v.timeline.now_ns = 8 * 86_400_000_000_000 }, ""),
     (split_machine, "machine-split WARNING"),
     (|v| v.protection.unreachable_peers.push(("b".into(), "why".into())), "peer-unreachable WARNING"),
     (|v| v.protection.failing_policies.push(("gold".into(), "why".into())), "policy-failing WARNING"),
@@ -331,6 +336,15 @@ fn unknown_health_is_put_down_to_a_mass_silence_until_the_next_election() {
     assert_eq!(cause(&view), "3 of 4 chunk servers do not reach the metadata leader.");
     event(&mut view, 995, "JRN-1036", "MDS#2 at 127.0.0.1:2510 is the leader");
     assert!(cause(&view).starts_with("The metadata leader is new"), "{}", cause(&view));
+}
+
+#[test]
+fn an_offline_server_is_not_called_unneeded_while_other_replicas_are_damaged() {
+    let mut view = view();
+    view.stat.cs[0].state = CsState::Offline;
+    assert!(evaluate(&view)[0].finding.effect.ends_with("No chunk needs this server any more."));
+    view.stat.damaged = 2;
+    assert!(evaluate(&view)[0].finding.effect.ends_with("may have the last intact copy of damaged blocks."));
 }
 
 /// Trouble, and what then hides it from its rule.

@@ -26,7 +26,7 @@ pub enum VolumeHealth {
     Healthy,
     /// Not all chunks could be examined in time.
     Unknown,
-    /// Some replicas or shards are missing or unreachable. I/O continues.
+    /// Some replicas or shards are missing or unreachable, or share a failure domain. I/O continues.
     Degraded,
     /// Some chunks have fewer reachable replicas than the minimum. Their writes wait.
     Blocked,

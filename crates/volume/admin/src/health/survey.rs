@@ -1,15 +1,15 @@
 //! Reads the chunk maps and stripe groups of volumes from the metadata servers. No chunk server is asked.
 
 use super::{Census, VolumeHealth};
-use crate::{Error, Local, Result};
+use crate::{Error, Local, Result, risks};
 use cairn_client::LocalClient;
 use cairn_export::Cluster;
 use cairn_types::{CsId, VolumeId};
 use cairn_wire::mds::layers::{ChainOf, LayerInfo};
 use cairn_wire::mds::stripes::SealedInfo;
-use cairn_wire::mds::{ClusterStat, LIST_MAX, MdsReply, MdsRequest, VolumeInfo};
+use cairn_wire::mds::{ClusterHealth, ClusterStat, LIST_MAX, MdsReply, MdsRequest, VolumeInfo};
 use futures::{Stream, StreamExt};
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Chunks of one volume that are examined: 64 TiB at the default chunk size.
@@ -25,6 +25,8 @@ pub struct Survey<'a> {
     client: &'a LocalClient,
     cluster: &'a Cluster,
     serving: BTreeSet<CsId>,
+    /// Whether any chunk of the cluster has several replicas in one failure domain, once that is known.
+    has_colocated: Cell<Option<bool>>,
     /// The layers that clones read from their origins, by data volume. Many clones share them.
     shared: RefCell<BTreeMap<VolumeId, Census>>,
 }
@@ -33,7 +35,8 @@ impl<'a> Survey<'a> {
     /// `stat` says which chunk servers answer.
     pub fn new(local: &'a Local, stat: &ClusterStat) -> Self {
         let serving = stat.cs.iter().filter(|cs| cs.state.serves()).map(|cs| cs.cs).collect();
-        Self { client: &local.client, cluster: &local.cluster, serving, shared: RefCell::default() }
+        let has_colocated = Cell::new((stat.health == ClusterHealth::Healthy).then_some(false));
+        Self { client: &local.client, cluster: &local.cluster, serving, has_colocated, shared: RefCell::default() }
     }
 
     /// Counts what a volume and its snapshots read, also from the origin of a clone.
@@ -119,9 +122,23 @@ impl<'a> Survey<'a> {
     }
 
     async fn add_layer(&self, census: &mut Census, layer: &LayerInfo, replicas: Option<u8>) -> Result<()> {
-        let Some(sealed) = layer.sealed else { return self.add_chunks(census, layer.data, replicas).await };
-        self.add_chunks(census, layer.data, Some(sealed.form.encoding.redundancy().replicas())).await?;
+        let replicas = layer.sealed.map(|sealed| sealed.form.encoding.redundancy().replicas()).or(replicas);
+        let unhealthy_before = census.unhealthy;
+        self.add_chunks(census, layer.data, replicas).await?;
+        if let colocated @ 1.. = self.colocated_chunks(layer.data).await? {
+            census.health = census.health.max(VolumeHealth::Degraded);
+            // Some of them may also lack a replica.
+            census.unhealthy = census.unhealthy.max(unhealthy_before + colocated);
+        }
+        let Some(sealed) = layer.sealed else { return Ok(()) };
         self.add_groups(census, layer.data, sealed).await
+    }
+
+    async fn colocated_chunks(&self, data: VolumeId) -> Result<u64> {
+        if self.has_colocated.get().is_none() {
+            self.has_colocated.set(Some(risks::status(self.client).await?.colocated_chunks > 0));
+        }
+        if self.has_colocated.get() == Some(true) { risks::colocated_chunks(self.client, data).await } else { Ok(0) }
     }
 
     /// `replicas` is not known for the data of a deleted origin. There, only a replica that is down counts as missing.

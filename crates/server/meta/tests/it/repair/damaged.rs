@@ -442,3 +442,14 @@ fn what_any_copy_can_give_is_kept_and_gathered_whatever_happens() {
         model.check_rest(2);
     }
 }
+
+#[test]
+fn a_repair_that_read_errors_hold_up_is_not_blamed_on_space() {
+    let mut model = Model::new(3, "3:2");
+    crate::colocation::finalize(&mut model.world, model.session);
+    for cs in model.in_use() {
+        model.beat(cs, Vec::new(), vec![1]);
+    }
+    let why = model.world.stat().stuck.expect("no host is left for a new replica");
+    assert!(why.contains("are unreadable or corrupt") && !why.contains("delete data"), "{why}");
+}

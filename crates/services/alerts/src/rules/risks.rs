@@ -1,0 +1,53 @@
+//! Rules about risks that the counts of replicas do not show.
+
+use super::Condition;
+use super::servers::{mds_condition, mds_log};
+use crate::Severity::{Critical, Warning};
+use crate::finding::count;
+use crate::timeline::SECOND_NS;
+use crate::{Finding, View, utc};
+use cairn_wire::mds::MdsInfo;
+
+/// A loss of writes is an alert for this long, unless the server is removed.
+const LOST_WRITES_NS: u64 = 7 * 86_400 * SECOND_NS;
+
+pub(super) fn colocated(view: &View) -> Vec<Condition> {
+    let Some(example) = &view.risks.colocated_example else { return Vec::new() };
+    let chunks = count(view.risks.colocated_chunks, "chunk");
+    let cause = format!(
+        "Replicas of {chunks} share a failure domain, for example in {example}. A disk or a host has moved, or the \
+         failure domain was widened."
+    );
+    let effect = "One failure can take several replicas at once. They are separated as soon as no chunk lacks a \
+                  replica and another failure domain has space.";
+    let finding = Finding::new(Warning, cause, effect)
+        .run("cairn stat", "Follow the moves")
+        .run("cairn disk create DEVICE_OR_MOUNT_POINT", "If nothing moves, add a disk in another failure domain");
+    Condition::of_cluster(format!("Replicas of {chunks} share a failure domain"), finding)
+}
+
+pub(super) fn lost_writes(view: &View) -> Vec<Condition> {
+    let recent_loss = |mds: &MdsInfo| {
+        let (_, wall_ns) = view.risks.lost_writes.iter().find(|(id, _)| *id == mds.mds)?;
+        (view.timeline.now_ns.saturating_sub(*wall_ns) < LOST_WRITES_NS).then_some(*wall_ns)
+    };
+    let voters = || view.stat.mds.iter().filter(|mds| mds.voter);
+    let is_majority = voters().filter_map(recent_loss).count() > voters().count() / 2;
+    let condition = |mds: &MdsInfo| {
+        let cause = format!(
+            "At {}, {} reported that it had lost acknowledged writes. Unless {} on {} was restored from an older copy, \
+             its disk ignores flushes.",
+            utc(recent_loss(mds)? / SECOND_NS),
+            mds.mds,
+            mds.repository,
+            mds.addr.ip()
+        );
+        let effect = "The other servers send it what it lacks. With such disks, a power failure of several metadata \
+                      servers can lose committed changes.";
+        let finding = mds_log(Finding::new(if is_majority { Critical } else { Warning }, cause, effect), mds)
+            .run(format!("cairn mds delete {}", mds.mds.0), "If the disk is the cause, remove the server")
+            .run("cairn node join --mds", "Then create a new one, on a disk that honors flushes");
+        Some(mds_condition(mds, "has lost writes", finding))
+    };
+    view.stat.mds.iter().filter_map(condition).collect()
+}
