@@ -2,16 +2,19 @@
 //!
 //! Rebuilds are held back by raising `mds.wd.offline_tout`. A record keeps the old value, and any agent restores it.
 
+mod host_map;
+
 use crate::cores::change::MAINTENANCE;
 use crate::cores::scheduler::Scheduler;
 use crate::model::{Cluster, Hold, Phase, Snapshot, Stage};
 use crate::records::{self, update};
 use crate::{Error, Result, wall_seconds};
 use cairn_admin::servers::Removal;
-use cairn_admin::{Local, cluster, config};
+use cairn_admin::{Local, cluster, config, risks};
 use cairn_service::{Handle, Store};
-use cairn_types::FailureDomain;
-use cairn_wire::mds::{ClusterStat, CsInfo, CsState, LIST_MAX, MdsReply, MdsRequest, Severity::Info};
+use cairn_types::{CsId, FailureDomain};
+use cairn_wire::mds::{ClusterStat, CsInfo, CsState, LIST_MAX, MdsInfo, MdsReply, MdsRequest, Severity::Info};
+use host_map::HostMap;
 use serde::Serialize;
 use utoipa::ToSchema;
 
@@ -49,14 +52,11 @@ fn servers_of<'a>(snapshot: &Snapshot, stat: &'a ClusterStat, node: &str) -> Vec
     stat.cs.iter().filter(|cs| cs.state != CsState::Dropped).filter(is_there).collect()
 }
 
-fn quorum_problem(snapshot: &Snapshot, stat: &ClusterStat, node: &str) -> Option<String> {
-    let own = snapshot.state.members.get(node).and_then(|member| member.address);
-    let addresses: Vec<_> = servers_of(snapshot, stat, node).iter().map(|cs| cs.addr.ip()).chain(own).collect();
-    let voters = || stat.mds.iter().filter(|mds| mds.voter);
-    let elsewhere = voters().filter(|mds| !addresses.contains(&mds.addr.ip()));
-    let left = elsewhere.filter(|mds| matches!(cluster::mds_word(stat, mds), "leader" | "follower")).count();
-    let all = voters().count();
-    (left <= all / 2).then(|| format!("only {left} of {all} metadata servers would be left, which is no majority"))
+/// The data whose I/O would wait without these servers, by where its replicas and shards are now.
+async fn outage_problem(local: &Local, servers: &[&CsInfo]) -> Result<Option<String>> {
+    let running: Vec<CsId> = servers.iter().filter(|cs| cs.state.serves()).map(|cs| cs.cs).collect();
+    let names = risks::blocked_without(&local.client, &running).await?;
+    Ok((!names.is_empty()).then(|| format!("the other hosts have too few replicas or shards of {}", names.join(", "))))
 }
 
 /// The volumes that may have fewer replicas than their minimum without this many chunk servers of one host.
@@ -98,17 +98,19 @@ fn plan_moves(snapshot: &Snapshot, plan: &mut DrainPlan) {
 /// Says whether a host can be stopped safely. It changes nothing.
 pub async fn plan_drain(local: &Local, node: &str) -> Result<DrainPlan> {
     let (snapshot, stat) = (records::load(&store(local)).await?, cluster::stat(&local.client).await?);
+    let hosts = HostMap::read(local, &snapshot.state.members, &stat.cs, &stat.mds).await?;
+    let host = hosts.find(node)?;
+    let node = host.name.as_str();
     let (servers, member) = (servers_of(&snapshot, &stat, node), snapshot.state.members.get(node));
-    if servers.is_empty() && member.is_none() {
-        return Err(Error::NotFound(format!("{node:?} is neither an HA node nor the host of a chunk server")));
-    }
     let mut plan = DrainPlan { node: node.to_owned(), safe: false, problems: Vec::new(), notes: Vec::new() };
-    plan.problems.extend(quorum_problem(&snapshot, &stat, node));
+    let is_current = |mds: &MdsInfo| matches!(cluster::mds_word(&stat, mds), "leader" | "follower");
+    plan.problems.extend(hosts.quorum_problem(&host, &is_current));
     plan.problems.extend(volume_problem(local, servers.len()).await?);
     for cs in &servers {
         let lost = Removal::examine(&local.client, cs.cs).await?.lost;
         plan.problems.extend(lost.first().map(|it| format!("data would be unavailable without {}: {it}", cs.cs)));
     }
+    plan.problems.extend(outage_problem(local, &servers).await?);
     let chunks = &stat.chunks;
     let weak = chunks.standby + chunks.degraded + chunks.urgent + chunks.blocked + chunks.pending + chunks.offline;
     if weak > 0 && servers.iter().any(|cs| cs.state.serves()) {
@@ -189,6 +191,7 @@ pub async fn drain(local: &Local, node: &str, seconds: u64, force: bool) -> Resu
         return Err(Error::Invalid("rebuilds can be held back for at most a day".to_owned()));
     }
     let plan = plan_drain(local, node).await?;
+    let node = plan.node.as_str();
     if !plan.safe && !force {
         return Err(Error::Refused(format!("{node} cannot be stopped safely: {}", plan.problems.join("; "))));
     }
@@ -227,11 +230,15 @@ pub async fn evacuation(store: &Store, node: &str) -> Result<Vec<String>> {
 /// Ends the maintenance of a host.
 pub async fn resume(local: &Local, node: &str) -> Result<()> {
     let stat = cluster::stat(&local.client).await?;
-    update(&store(local), |snapshot, change| {
-        let is_held = |hold: &Hold| node != WHOLE_CLUSTER && hold.until.contains_key(node);
-        if servers_of(snapshot, &stat, node).is_empty() && !snapshot.state.cluster.hold.as_ref().is_some_and(is_held) {
-            crate::operations::member(&snapshot.state, node)?;
-        }
+    let state = records::load(&store(local)).await?.state;
+    let is_held = node != WHOLE_CLUSTER && state.cluster.hold.is_some_and(|hold| hold.until.contains_key(node));
+    // A host may have been removed or renamed since its drain.
+    let node = &if is_held {
+        node.to_owned()
+    } else {
+        HostMap::read(local, &state.members, &stat.cs, &stat.mds).await?.find(node)?.name
+    };
+    update(&store(local), |_, change| {
         change.state.members.get_mut(node).into_iter().for_each(|member| member.draining = false);
         change.event(Info, MAINTENANCE, format!("the maintenance of {node} has ended"));
         Ok(())

@@ -225,13 +225,23 @@ fn strays(snapshot: &Snapshot, group: &Group) -> Vec<StrayStatus> {
     all
 }
 
+/// Why the node of a group cannot tell whether it runs.
+fn monitor_error(snapshot: &Snapshot, group: &Group) -> Option<String> {
+    let node = group.owner.as_deref()?;
+    let unmonitored = &snapshot.held(node)?.facts.unmonitored;
+    let (resource, error) = group.wanted().find_map(|resource| unmonitored.get_key_value(&resource.name))?;
+    Some(format!("{node} cannot tell whether {resource} runs: {error}"))
+}
+
 fn group(snapshot: &Snapshot, name: &str, group: &Group, now: u64) -> GroupStatus {
     let owner = group.owner.as_deref();
     let is_wanted = group.enabled && snapshot.state.cluster.stage.is_none();
     let has_agents = snapshot.leases.keys().any(|it| snapshot.held(it).is_some() && !is_unreachable(snapshot, it, now));
     let phase = if owner.is_some_and(|it| snapshot.held(it).is_some()) { group.phase } else { Phase::Stopped };
+    let monitor_error = monitor_error(snapshot, group).filter(|_| phase == Phase::Running);
     let state = match phase {
         _ if owner.is_some_and(|node| is_unreachable(snapshot, node, now)) => "unknown",
+        Phase::Running if monitor_error.is_some() => "unknown",
         Phase::Running => "running",
         Phase::Starting => "starting",
         Phase::Migrating => "migrating",
@@ -270,7 +280,7 @@ fn group(snapshot: &Snapshot, name: &str, group: &Group, now: u64) -> GroupStatu
             .collect(),
         strays: strays(snapshot, group),
         dead_link: owner.filter(|_| is_wanted).and_then(|node| snapshot.dead_link(node, group)).map(str::to_owned),
-        error: no_agent.or(group.unplaced.clone()).or(group.error.clone()),
+        error: no_agent.or(monitor_error).or(group.unplaced.clone()).or(group.error.clone()),
     }
 }
 
@@ -321,5 +331,27 @@ pub fn example(node_state: &'static str, state: &'static str) -> Status {
         nodes: vec![NodeStatus { state: node_state, ..node(&snapshot, "node1", &Member::default(), 0) }],
         groups: vec![GroupStatus { state, ..group(&snapshot, "web", &web, 0) }],
         ..Status::default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::Resource;
+
+    #[test]
+    fn a_group_whose_monitor_gets_no_answer_is_not_called_running() {
+        let kind = Kind::Unit { unit: "app.service".to_owned() };
+        let resources = vec![Resource { name: "app".to_owned(), kind, memory_bytes: 0, timeout_seconds: 30 }];
+        let app = Group { resources, owner: Some("a".to_owned()), phase: Phase::Running, ..Group::default() };
+        let status = |facts: &str| {
+            let lease = format!(r#"{{"state":"held","instance":"","term_ms":1,"stopping":false,"facts":{facts}}}"#);
+            let leases = BTreeMap::from([("a".to_owned(), (1, serde_json::from_str(&lease).unwrap()))]);
+            group(&Snapshot { leases, ..Snapshot::default() }, "app", &app, 0)
+        };
+        assert_eq!(status("{}").state, "running");
+        let unknown = status(r#"{"unmonitored":{"app":"I/O error"}}"#);
+        assert_eq!(unknown.state, "unknown");
+        assert_eq!(unknown.error.unwrap(), "a cannot tell whether app runs: I/O error");
     }
 }

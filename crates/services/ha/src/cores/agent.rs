@@ -152,6 +152,7 @@ impl Agent {
                 probed: Some(self.prober.probed()),
                 strays: self.prober.strays(),
                 dead_links: self.links.dead(),
+                unmonitored: self.report.as_ref().map(|report| report.unmonitored.clone()).unwrap_or_default(),
                 ..facts
             },
         };

@@ -7,6 +7,7 @@ pub mod agent;
 pub mod change;
 mod links;
 mod liveness;
+pub mod monitors;
 mod owner;
 pub mod prober;
 pub mod scheduler;
@@ -92,4 +93,7 @@ pub struct Report {
     pub groups: BTreeMap<String, Progress>,
     /// The watchdog has acted, and its cause persists.
     pub tripped: bool,
+    /// The resources whose monitors cannot tell whether they run, and why.
+    #[serde(default)]
+    pub unmonitored: BTreeMap<String, String>,
 }

@@ -143,6 +143,7 @@ impl Supervisor {
             serial: self.orders.serial,
             groups: self.units.iter().map(progress).collect(),
             tripped: self.is_tripped,
+            ..Report::default()
         }
     }
 

@@ -78,6 +78,14 @@ impl Domain<'_> {
         if self.is_off().await? { Ok(()) } else { destroyed.and(Err("the domain is still active".to_owned())) }
     }
 
+    /// The outer error says that libvirt cannot be asked, and the inner one that the domain has failed.
+    pub async fn monitor(&self) -> Result<Result<(), String>, String> {
+        Ok(match self.state().await?.as_str() {
+            state @ ("shut off" | "crashed" | "undefined") => Err(format!("the domain is {state}")),
+            _ => Ok(()),
+        })
+    }
+
     pub async fn run(&self, action: &Action) -> Result<(), String> {
         match action {
             Action::Check if self.state().await? == "undefined" => {
@@ -94,15 +102,7 @@ impl Domain<'_> {
                     self.boot().await
                 }
             },
-            Action::Monitor => match self.state().await.as_deref() {
-                Ok(state @ ("shut off" | "crashed" | "undefined")) => Err(format!("the domain is {state}")),
-                Ok(_) => Ok(()),
-                // Domains outlive a restart of libvirt.
-                Err(error) => {
-                    tracing::warn!("the state of domain {} is unknown: {error}", self.name);
-                    Ok(())
-                }
-            },
+            Action::Monitor => self.monitor().await?,
             Action::Stop => {
                 if !self.is_off().await? {
                     self.virsh("shutdown", &[]).await?;

@@ -7,6 +7,7 @@ use super::process::{self, Runner};
 use super::systemd::Service;
 use super::{Host, Settings};
 use crate::Millis;
+use crate::cores::monitors::Monitors;
 use crate::cores::prober::{Remedy, Sighting};
 use crate::cores::supervisor::Action;
 use crate::model::{Kind, Protocol, Resource};
@@ -47,7 +48,32 @@ impl Job {
         self.host.path(&format!("run/{}.{extension}", self.resource.name))
     }
 
-    pub async fn run(&self, action: &Action) -> Result<(), String> {
+    /// Carries out an action. A monitor that gets no answer succeeds, and is noted in `monitors`.
+    pub async fn perform(&self, action: &Action, monitors: &RefCell<Monitors>) -> Result<(), String> {
+        let begun = process::now();
+        let answer = match (action, &self.resource.kind) {
+            (Action::Monitor, Kind::Unit { unit }) => self.service(unit).monitor().await,
+            (Action::Monitor, Kind::Domain { domain }) => match Readiness::read(&self.host, domain) {
+                Readiness::Failed(why) => Ok(Err(why)),
+                _ => Domain { runner: &self.runner, settings: &self.settings, name: domain }.monitor().await,
+            },
+            _ => Ok(self.run(action).await),
+        };
+        let name = &self.resource.name;
+        match answer {
+            Ok(outcome) => {
+                monitors.borrow_mut().note_known(name);
+                outcome
+            }
+            Err(error) => {
+                tracing::warn!("the state of {name} is unknown: {error}");
+                monitors.borrow_mut().note_unknown(name, begun, process::now(), error);
+                Ok(())
+            }
+        }
+    }
+
+    async fn run(&self, action: &Action) -> Result<(), String> {
         if *action == Action::Check {
             self.resource.check()?;
         }
@@ -108,7 +134,7 @@ impl Job {
         loop {
             match (action, Readiness::read(&self.host, name)) {
                 (Action::Check, Readiness::Pending) => self.runner.sleep(LISTEN_LOOK_MS).await?,
-                (Action::Check | Action::Start { .. } | Action::Monitor, Readiness::Failed(why)) => return Err(why),
+                (Action::Check | Action::Start { .. }, Readiness::Failed(why)) => return Err(why),
                 // A guest cannot shut down without its disks.
                 (Action::Stop, Readiness::Failed(_)) => return domain.run(&Action::Kill).await,
                 (Action::Kill, _) => {

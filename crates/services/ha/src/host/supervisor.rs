@@ -7,11 +7,12 @@ use super::drivers::{Gateways, Job};
 use super::process::{Runner, now};
 use super::{Host, Settings, boot_id, watchdog};
 use crate::Millis;
+use crate::cores::monitors::Monitors;
 use crate::cores::supervisor::{Action, Device, Effect, Journal, Supervisor};
 use crate::cores::{Orders, Policy, Report};
 use crate::model::Resource;
 use serde::{Deserialize, Serialize};
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Write};
@@ -44,6 +45,7 @@ struct Shell {
     events: mpsc::UnboundedSender<Event>,
     cancels: BTreeMap<u64, watch::Sender<()>>,
     gateways: Gateways,
+    monitors: Rc<RefCell<Monitors>>,
     trip_at: Rc<Cell<Millis>>,
     boot_id: String,
     /// The journal, while it could not be stored.
@@ -88,6 +90,7 @@ impl Host {
             events,
             cancels: BTreeMap::new(),
             gateways: Gateways::default(),
+            monitors: Rc::default(),
             trip_at: Rc::default(),
             boot_id: boot_id()?,
             unsaved: None,
@@ -180,7 +183,7 @@ impl Shell {
             // A start reports a fault of the device.
             let _ = self.drive_device();
             self.idle.feed();
-            let report = Some(self.core.report());
+            let report = Some(Report { unmonitored: self.monitors.borrow().unmonitored(), ..self.core.report() });
             if report != reported {
                 reported.clone_from(&report);
                 let _ = report.map(|report| reports.send(report));
@@ -259,9 +262,10 @@ impl Shell {
             gateways: Rc::clone(&self.gateways),
         };
         let events = self.events.clone();
+        let monitors = Rc::clone(&self.monitors);
         spawn_local(async move {
             let outcome = match prepared {
-                Ok(()) => job.run(&action).await,
+                Ok(()) => job.perform(&action, &monitors).await,
                 refused => refused,
             };
             match (&outcome, &action) {

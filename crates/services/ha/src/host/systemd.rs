@@ -102,6 +102,11 @@ impl Service<'_> {
         }
     }
 
+    /// The outer error says that systemd cannot be asked, and the inner one that the unit has failed.
+    pub async fn monitor(&self) -> Result<Result<(), String>, String> {
+        Ok(self.show().await?.check_active())
+    }
+
     pub async fn run(&self, action: &Action) -> Result<(), String> {
         match action {
             Action::Check if !self.is_allowed() => Err(format!("this host did not join with --unit {}", self.name)),
@@ -112,14 +117,7 @@ impl Service<'_> {
                 self.systemctl(&["start"]).await?;
                 self.show().await?.check_active()
             }
-            Action::Monitor => match self.show().await {
-                Ok(shown) => shown.check_active(),
-                // Services outlive a restart of systemd.
-                Err(error) => {
-                    tracing::warn!("the state of {} is unknown: {error}", self.name);
-                    Ok(())
-                }
-            },
+            Action::Monitor => self.monitor().await?,
             Action::Stop => {
                 self.systemctl(&["stop"]).await?;
                 // With `KillMode=process`, a stop leaves processes behind.

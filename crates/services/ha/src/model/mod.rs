@@ -89,6 +89,9 @@ pub struct Facts {
     /// Its interfaces for floating addresses that have no link.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub dead_links: BTreeSet<String>,
+    /// Its resources whose monitors cannot tell whether they run, and why.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub unmonitored: BTreeMap<String, String>,
 }
 
 /// A resource that a probe has found on a node whose supervisor does not run it.

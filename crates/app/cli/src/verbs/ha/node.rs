@@ -38,7 +38,7 @@ pub enum MaintenanceCommand {
     /// Says whether a host can be stopped safely, moves its resources away, and holds rebuilds back.
     #[command(add = Facts::changes("POST /ha/nodes/{name}/drain"))]
     Drain {
-        /// Name of an HA node, or host name of a chunk server.
+        /// Name or address of a host, or name of an HA node.
         node: String,
         /// Holds rebuilds back in the whole cluster for this time, at most a day.
         #[arg(long = "for", value_name = "DURATION", default_value = "30m", value_parser = units::seconds)]
@@ -73,12 +73,13 @@ fn maintain(context: &Context, command: &MaintenanceCommand) -> Result<Report> {
     context.with_local(async |local| {
         let store = Handle::attach(&local.client, &local.cluster).store();
         let (MaintenanceCommand::Resume { node } | MaintenanceCommand::Drain { node, .. }) = command;
-        let node = &cairn_ha::hosts::node_called(&store, node).await?;
         let (seconds, dry_run, force) = match command {
             MaintenanceCommand::Resume { .. } => return Ok(maintenance::resume(local, node).await?.into()),
             MaintenanceCommand::Drain { seconds, dry_run, force, .. } => (*seconds, *dry_run, *force),
         };
-        let (plan, name) = (maintenance::plan_drain(local, node).await?, escape(node));
+        let plan = maintenance::plan_drain(local, node).await?;
+        let node = &plan.node.clone();
+        let name = escape(node);
         let (is_refused, shown) = (!plan.safe && !force, name.to_string());
         let report = Report::new(plan, move |plan| {
             println!("{shown} {} be stopped safely.", if plan.safe { "can" } else { "cannot" });
