@@ -1,5 +1,6 @@
 //! Which services are to run on which hosts. The cluster keeps the wish, and each host's agent makes it so.
 
+mod certificate;
 pub(crate) mod runner;
 
 use crate::inventory::{Host, Inventory};
@@ -249,13 +250,13 @@ pub async fn list(local: &Local, inventory: &Inventory) -> Result<Vec<Placed>> {
     Ok(all)
 }
 
-/// The hosts with these names, addresses or ids. `all` stands for each that has an agent.
+/// The hosts with these names, addresses or ids. `all` stands for each that has an agent, even one that is not running.
 fn choose<'a>(inventory: &'a Inventory, words: &[String]) -> Result<Vec<&'a Host>> {
     let mut hosts = Vec::new();
     for word in words {
         match inventory.find(word) {
             Err(Error::NotFound(_)) if word == "all" => {
-                hosts.extend(inventory.members().filter(|host| !host.agents.is_empty()));
+                hosts.extend(inventory.members().filter(|host| host.has_had_units || !host.agents.is_empty()));
             }
             Ok(host) if host.is_removed || host.id.is_empty() => {
                 return Err(Error::Refused(format!(
@@ -274,6 +275,14 @@ fn choose<'a>(inventory: &'a Inventory, words: &[String]) -> Result<Vec<&'a Host
         }
         _ => Err(Error::Invalid(format!("name 1 to {HOSTS_MAX} hosts"))),
     }
+}
+
+/// The names of the hosts that an `all` among `words` did not cover. `chosen` has the ids that [`add`] returned.
+pub fn left_out(inventory: &Inventory, words: &[String], chosen: &[String]) -> Vec<String> {
+    if !words.iter().any(|word| word == "all") || inventory.find("all").is_ok() {
+        return Vec::new();
+    }
+    inventory.members().filter(|host| !chosen.contains(&host.id)).map(|host| host.name.clone()).collect()
 }
 
 async fn commit(local: &Local, batch: Batch, text: String) -> Result<()> {
@@ -326,6 +335,20 @@ pub(crate) async fn hand_over(store: &Store, host_id: &str, heir: Option<&str>) 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn all_covers_a_host_whose_agent_has_yet_to_start_and_names_the_others() {
+        let joined = ["client", "new", "old"].map(|name| (name.to_owned(), name.to_owned()));
+        let enabled = cairn_admin::nodes::records::KnownHost { has_units: true, ..Default::default() };
+        let running = crate::agent::AgentStatus { host_id: "old".into(), name: "old".into(), ..Default::default() };
+        let stat = crate::fixtures::cluster(Vec::new(), Vec::new());
+        let inventory = Inventory::new(stat, joined.into(), vec![("new".to_owned(), enabled)], vec![running]);
+        let all = ["all".to_owned()];
+        let chosen: Vec<String> = choose(&inventory, &all).unwrap().iter().map(|host| host.id.clone()).collect();
+        assert_eq!(chosen, ["new", "old"]);
+        assert_eq!(left_out(&inventory, &all, &chosen), ["client"]);
+        assert!(left_out(&inventory, &chosen, &chosen).is_empty());
+    }
 
     #[test]
     fn options_that_would_add_arguments_or_do_nothing_are_refused() {

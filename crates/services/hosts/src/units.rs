@@ -184,6 +184,13 @@ impl Units {
         Ok(())
     }
 
+    /// Enables a unit and queues its start, which for a gateway lasts until it serves.
+    pub(crate) fn enable_without_waiting(&self, name: &str) -> Result<()> {
+        run(&["enable", "--now", "--no-block"], &[name])?;
+        sync_links();
+        Ok(())
+    }
+
     /// Stops and disables units, and forgets that they have failed.
     pub fn disable(&self, names: &[impl AsRef<str>]) -> Result<()> {
         run(&["disable", "--now"], names)?;

@@ -106,7 +106,9 @@ fn restart(units: &Units, name: &str) -> Result<Reply> {
         return Ok(Reply::default());
     }
     if outdated(units)?.units.is_some_and(|all| all.iter().any(|it| it == name)) {
-        units.run(&["restart"], &[name])?;
+        units
+            .run(&["restart"], &[name])
+            .map_err(|error| failed(format!("{name} does not start: {} ({error})", units.failure(name))))?;
     }
     let pid = || Ok::<_, Error>(units.get(name)?.map_or(0, |unit| unit.pid));
     let first = pid()?;

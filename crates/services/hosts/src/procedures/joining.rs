@@ -360,7 +360,17 @@ impl<'a> Host<'a> {
     fn plan_agent<'p>(&'p self, plan: &mut Plan<'p>) -> Result<()> {
         if let Some(units) = &self.site.planner.units {
             let names = [crate::agent::unit_of(units)?, format!("cairn-send-diskinfo@{}.timer", units.cluster())];
-            plan.step(format!("enable and start {}", names.join(" ")), move || Ok(units.enable(&names)?));
+            plan.step(format!("enable and start {}", names.join(" ")), move || {
+                let context = self.site.context;
+                // The packaged agent serves only a cluster whose files are where its unit looks.
+                if Units::find(units.cluster()).is_some() {
+                    let host_id = context.host()?.to_string();
+                    let address = crate::agent::configured_address(units);
+                    context
+                        .with_local(async |local| Ok(crate::agent::record_enabled(local, &host_id, address).await?))?;
+                }
+                Ok(units.enable(&names)?)
+            });
         }
         Ok(())
     }

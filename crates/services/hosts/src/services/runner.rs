@@ -3,6 +3,7 @@
 //! A file that begins with [`MARK`] is the agent's. A unit with another file, or that was enabled without one, belongs
 //! to the administrator and is never touched.
 
+use super::certificate::CertificateFiles;
 use super::{Kind, Options, Report, State, Wish};
 use crate::network;
 use crate::units::{Unit, Units};
@@ -161,7 +162,7 @@ impl Service<'_> {
             return Err(failed(format!("another process listens on {addr}; stop it, or choose another --port")));
         }
         write_file(&self.settings_file(), settings, 0o644)?;
-        self.units.enable(&[&unit.name])
+        self.units.enable_without_waiting(&unit.name)
     }
 
     fn listen_address(&self, options: &Options) -> Result<SocketAddr> {
@@ -200,14 +201,9 @@ impl Service<'_> {
         let mut names = vec![cairn_client::cluster::host_name(), ip.to_string()];
         names.extend(options.domains.iter().flat_map(|domain| [domain.clone(), format!("*.{domain}")]));
         names.retain(|name| name.chars().all(|c| c.is_ascii_graphic()));
-        let comment = format!("# The certificate is for {}\n", names.join(" "));
-        let [cert, key] = ["crt", "key"].map(|end| self.units.cluster_dir().join(format!("{}.{end}", self.kind)));
-        if !key.exists() || !std::fs::read_to_string(&cert).is_ok_and(|text| text.starts_with(&comment)) {
-            let made = rcgen::generate_simple_self_signed(names).map_err(failed)?;
-            let _ = std::fs::remove_file(&cert);
-            write_file(&key, &made.signing_key.serialize_pem(), 0o600)?;
-            write_file(&cert, &format!("{comment}{}", made.cert.pem()), 0o644)?;
-        }
-        Ok((cert.display().to_string(), key.display().to_string(), comment))
+        let files = CertificateFiles::new(&self.units.cluster_dir(), &self.kind.to_string());
+        // Until `node address` has moved the servers, a new address may be an accident.
+        let comment = files.provide(names, &|| Ok(crate::agent::lost_address(self.units)?.is_none()))?;
+        Ok((files.certificate.display().to_string(), files.key.display().to_string(), comment))
     }
 }

@@ -14,6 +14,7 @@ use cairn_hosts::inventory::Inventory;
 use cairn_hosts::poll;
 use cairn_hosts::procedures::list;
 use cairn_hosts::services::{self, Kind, Options, Placed, State};
+use cairn_types::text::escape;
 use clap::{Args, Subcommand};
 
 const SERVICE: Thing = Thing::new("service", "placed service").by(&["service"]).shared();
@@ -119,6 +120,10 @@ pub(crate) async fn read(local: &Local) -> Result<Vec<Placed>> {
 pub(crate) fn add(context: &Context, kind: Kind, hosts: &[String], options: &Options) -> Result<Vec<Placed>> {
     context.with_local(async |local| {
         let (ids, mut placed) = (services::add(local, kind, hosts, options).await?, Vec::new());
+        let left_out = services::left_out(&Inventory::read(local).await?, hosts, &ids);
+        if !left_out.is_empty() {
+            eprintln!("note: `all` leaves out the hosts that have no agent: {}", escape(&left_out.join(", ")));
+        }
         for (seconds, awaited) in [(AGENT_SECONDS_MAX, State::Unknown), (START_SECONDS_MAX, State::Starting)] {
             let look = async || {
                 placed = read(local).await?;
