@@ -361,6 +361,14 @@ const steps = {
     await cancel(page);
   },
 
+  async "the drain of a host checks the quorum"() {
+    await visit(page, "Hosts and disks");
+    await page.getByRole("link", { name: /^CS#/ }).first().waitFor();
+    const dialog = await open(page, "Drain a host");
+    await dialog.getByText("which is no majority").waitFor();
+    await cancel(page);
+  },
+
   async "the overview turns degraded without a reload when a chunk server is killed"() {
     await visit(page, "Overview");
     await health().getByText("Healthy", { exact: true }).waitFor();

@@ -7,6 +7,7 @@ import { load } from "./load.js";
 
 const { cairn, quote } = await load("lib/command.ts");
 const { bytes, exactSize, listText, parseList, parseSize } = await load("lib/format.ts");
+const { overallHealth, reportedHealth } = await load("lib/health.ts");
 const { isSame } = await load("lib/same.ts");
 const { lineage } = await load("pages/volumes/lineage.ts");
 const { treeOf } = await load("pages/hosts/tree.ts");
@@ -80,4 +81,12 @@ test("the tree has only the failure domains that are in use", () => {
     rows.map(({ depth, name }) => `${depth} ${name}`),
     ["0 (not set)", "1 h3", "2 CS#3", "0 a", "1 h2", "2 CS#2", "1 h10", "2 CS#1"],
   );
+});
+
+test("a cluster with a critical alert is not called healthy", () => {
+  const shown = (severity) => overallHealth("healthy", [{ severity }]);
+  assert.deepEqual(["warning", "critical", "super_critical"].map(shown), ["healthy", "critical", "critical"]);
+  assert.equal(overallHealth("degraded", [{ severity: "critical" }]), "degraded");
+  assert.equal(reportedHealth({ health: "healthy", alert_count: 0 }), "healthy");
+  assert.equal(reportedHealth({ health: "healthy", alert_count: 1 }), "has_alerts");
 });

@@ -1,5 +1,6 @@
 // High availability: the resources that agents keep running, and the nodes that run them.
 
+import type { ReactNode } from "react";
 import { type Schemas, api, call, useLive } from "../api/client";
 import { seenAt } from "../api/seen";
 import { cairn, quote } from "../lib/command";
@@ -15,7 +16,7 @@ type Group = Schemas["HaGroup"];
 type HaNode = Schemas["HaNode"];
 
 const PERIOD_MS = 2000;
-const useHa = () => useLive(["ha"], [], () => call(api.GET("/ha")), { refetchInterval: PERIOD_MS });
+export const useHa = () => useLive(["ha"], [], () => call(api.GET("/ha")), { refetchInterval: PERIOD_MS });
 const named = (name: string) => ({ params: { path: { name } } });
 
 function toneOf(state: string): Tone {
@@ -305,7 +306,7 @@ function Remove(group: Pick<Group, "name" | "resources">) {
   );
 }
 
-function Drain({ name }: { name: string }) {
+export function Drain({ name, children }: { name: string; children?: ReactNode }) {
   const plan = useLive(["ha", "drain", name], [], () => call(api.GET("/ha/nodes/{name}/drain", named(name))));
   const [force, minutes] = [useField(false), useField("30")];
   const error = !/^\d{1,4}$/.test(minutes.value) && "Enter a whole number of minutes.";
@@ -321,6 +322,7 @@ function Drain({ name }: { name: string }) {
         return `${name} is being drained.`;
       }}
     >
+      {children}
       <Loaded query={plan}>
         {({ safe, problems, notes }) => (
           <>
@@ -337,7 +339,7 @@ function Drain({ name }: { name: string }) {
   );
 }
 
-function Resume({ name }: { name: string }) {
+export function Resume({ name }: { name: string }) {
   return (
     <ActionDialog
       title={`Resume ${name}`}

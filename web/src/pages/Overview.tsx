@@ -8,6 +8,7 @@ import { clock } from "../lib/browser";
 import { bytes, capitalize, count, dateTime, duration, plural } from "../lib/format";
 import { useStore } from "../lib/store";
 import { ChunkStates } from "../ui/ChunkStates";
+import { ClusterHealth } from "../ui/ClusterHealth";
 import { Badge, Figures, Meter, When } from "../ui/display";
 import { Finding, Prose } from "../ui/Findings";
 import { Empty, Loaded, Page, Panel } from "../ui/layout";
@@ -54,7 +55,7 @@ function Health() {
     <div className="body stack spread">
       <div className="stack tight">
         <p className="headline" role="status">
-          <State state={cluster?.health ?? "unknown"} />
+          <ClusterHealth health={cluster?.health ?? "unknown"} findings={explanation?.findings} />
         </p>
         {worst ? (
           <Finding finding={worst} folded />

@@ -13,6 +13,7 @@ import { ICON, navigate } from "../lib/root";
 import { useStore } from "../lib/store";
 import { ChangeOwnPassword } from "../pages/access/Users";
 import { Button, Segments, classes } from "../ui/Button";
+import { ClusterHealth } from "../ui/ClusterHealth";
 import { Overlays, closeDialog, openDialog, toast } from "../ui/dialogs";
 import { Badge } from "../ui/display";
 import { Failure, Page, Panel } from "../ui/layout";
@@ -79,7 +80,7 @@ function Brand() {
         <div className="clip">
           <strong>{data?.name ?? "Cairn"}</strong>
         </div>
-        {error ? <State state="unknown" /> : data ? <State state={data.health} /> : "\u00a0"}
+        {error ? <State state="unknown" /> : data ? <ClusterHealth health={data.health} /> : "\u00a0"}
       </div>
     </div>
   );

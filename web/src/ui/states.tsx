@@ -18,6 +18,7 @@ const TONES: Record<string, Tone> = {
   reclaiming: "busy",
   evicting: "busy",
   server_down: "warn",
+  has_alerts: "warn",
   degraded: "warn",
   inactive: "warn",
   stale: "warn",
@@ -39,6 +40,7 @@ const NAMES: Record<string, string> = {
   super_critical: "Super-critical",
   ok: "OK",
   server_down: "Server down",
+  has_alerts: "Has alerts",
 };
 
 export function nameOf(state: string): string {

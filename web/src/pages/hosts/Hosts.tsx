@@ -19,6 +19,7 @@ import { Invite } from "../security/Invite";
 import { AddDisk } from "./AddDisk";
 import { MetadataBackupAction } from "./downloads";
 import { Drives } from "./Drives";
+import { DrainHostAction, Maintenance } from "./Maintenance";
 import { Network } from "./Network";
 import { RemoveMetadataServer } from "./RemoveMetadataServer";
 import { Services } from "./Services";
@@ -55,6 +56,7 @@ export function Hosts() {
     );
   const actions = (
     <>
+      <DrainHostAction />
       <Action needs="admin" dialog={<Invite />}>
         Invite a host
       </Action>
@@ -75,6 +77,7 @@ export function Hosts() {
       <Panel>
         <Loaded query={hosts}>{(all) => <Tree nodes={treeOf(all).filter(isShown)} empty={empty} />}</Loaded>
       </Panel>
+      <Maintenance />
       <MetadataServers />
       <Network />
       <Services />

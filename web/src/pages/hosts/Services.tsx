@@ -117,7 +117,7 @@ function Place() {
         const params = { path: { service: service.value, host: name } };
         const body = { listen: address || null, port: number ? +number : null, ...secure };
         await call(api.PUT("/services/{service}/hosts/{host}", { params, body }));
-        return `Placed ${NAMES[service.value]} on ${name}.`;
+        return `Placed ${NAMES[service.value]} on ${name === "all" ? "all hosts that have an agent" : name}.`;
       }}
     >
       <Fields>

@@ -2,6 +2,7 @@
 
 import type { Schemas } from "../../api/client";
 import { bytes, dateTime, latency, withLocalTimes } from "../../lib/format";
+import { reportedHealth } from "../../lib/health";
 import { Button } from "../../ui/Button";
 import { None, Status } from "../../ui/display";
 import { Empty, Panel } from "../../ui/layout";
@@ -31,7 +32,7 @@ function clusterColumns(open?: (name: string) => void): Columns<Cluster> {
       title: "Health",
       width: 130,
       cell: (row) =>
-        row.connected ? <State state={row.summary?.health ?? "unknown"} /> : <Status tone="bad">Unreachable</Status>,
+        row.connected ? <State state={reportedHealth(row.summary)} /> : <Status tone="bad">Unreachable</Status>,
     },
     { title: "Used", width: 170, cell: (row) => `${bytes(current(row)?.used)} of ${bytes(current(row)?.capacity)}` },
     { title: "Read", width: 90, kind: "number", cell: (row) => latency(current(row)?.read_latency_us) },
