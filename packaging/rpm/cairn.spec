@@ -32,6 +32,7 @@ if [ -d /run/systemd/system ]; then systemctl daemon-reload || :; fi
 %files
 %defattr(-,root,root,-)
 %dir /etc/cairn
+%config(noreplace) /etc/needrestart/conf.d/cairn.conf
 %dir /var/lib/cairn
 /usr/bin/cairn
 /usr/sbin/mount.fuse.cairn

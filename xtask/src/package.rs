@@ -10,6 +10,8 @@ const USAGE: &str = "usage: cargo xtask package [--format deb|rpm] [--binary FIL
   --binary FILE    package this executable instead of building the release profile
   --out DIR        where the packages go; TARGET/debian and TARGET/rpm by default";
 
+const NEEDRESTART_FILE: &str = "etc/needrestart/conf.d/cairn.conf";
+
 /// What differs between the kinds of package.
 struct Format {
     name: &'static str,
@@ -170,6 +172,7 @@ fn install_files(root: &Path, tree: &Path) -> Result<()> {
     for (from, to) in [("packaging/systemd", "usr/lib/systemd/system"), ("docs/guide", "usr/share/doc/cairn/guide")] {
         output(Command::new("cp").arg("-R").arg(root.join(from)).arg(tree.join(to)))?;
     }
+    install(&root.join("packaging/needrestart/cairn.conf"), &tree.join(NEEDRESTART_FILE), 0o644)?;
     let helpers = ["mount", "umount"].map(|verb| tree.join(format!("usr/sbin/{verb}.fuse.cairn")));
     helpers.iter().try_for_each(|helper| symlink("../bin/cairn", helper).map_err(failed("create", helper)))
 }
@@ -202,6 +205,7 @@ fn install_control(root: &Path, tree: &Path, fields: &str) -> Result<()> {
     let mut md5sum = Command::new("find");
     let sums = output(md5sum.args(["usr", "-type", "f", "-exec", "md5sum", "{}", "+"]).current_dir(tree))?;
     write(&tree.join("DEBIAN/md5sums"), &(sums + "\n"))?;
+    write(&tree.join("DEBIAN/conffiles"), &format!("/{NEEDRESTART_FILE}\n"))?;
     let usage = output(Command::new("du").args(["-sk", "--apparent-size", "usr"]).current_dir(tree))?;
     let size_kib = usage.split('\t').next().unwrap_or_default();
     let template = root.join("packaging/debian/control");

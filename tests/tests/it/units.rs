@@ -3,7 +3,7 @@
 use cairn_tests::cluster::Cluster;
 use cairn_tests::process::{self, HANGS, poll};
 use std::os::unix::fs::MetadataExt;
-use std::os::unix::net::UnixStream;
+use std::os::unix::net::{UnixDatagram, UnixStream};
 
 /// The values of a setting in a unit file.
 fn settings(unit: &str, name: &str) -> Vec<String> {
@@ -58,5 +58,38 @@ fn the_nbd_socket_gets_its_mode_and_group() {
     }
     for (option, cause) in [("--unix-mode=rw", "octal"), ("--unix-group=no-such-group", "no such group")] {
         cluster.cairn(&[&serve[..], &[option]].concat()).must_fail(option, 2, cause);
+    }
+}
+
+#[test]
+fn gateways_are_ready_before_the_mounts_of_their_host() {
+    for name in ["nfs", "iscsi", "nvme", "nbd", "s3"] {
+        let unit = format!("cairn-{name}@.service");
+        assert_eq!(settings(&unit, "Type"), ["notify"], "{name}");
+        for relation in ["Wants", "Before"] {
+            assert!(settings(&unit, relation).join(" ").contains("remote-fs-pre.target"), "{relation} of {name}");
+        }
+    }
+}
+
+#[test]
+fn a_server_tells_systemd_when_it_accepts_connections() {
+    let cluster = Cluster::shared();
+    for kind in ["nbd", "vhost"] {
+        let volume = format!("ready-{kind}");
+        cluster.cairn(&["volume", "create", &volume, "16M"]).must_succeed("volume create");
+        let [socket, manager] = ["s", "n"].map(|end| cluster.beside(&format!("{kind}.{end}")));
+        let systemd = UnixDatagram::bind(&manager).expect("bind");
+        systemd.set_read_timeout(Some(HANGS)).expect("set the timeout");
+        let mut command = cluster.command(process::binary());
+        command.args([kind, "serve", &volume, "--unix"]).arg(&socket).args((kind == "nbd").then_some("--no-tcp"));
+        process::die_with_test(&mut command, libc::SIGKILL);
+        let mut server = command.env("NOTIFY_SOCKET", &manager).spawn().expect("start the server");
+        let mut message = [0; 100];
+        let size = systemd.recv(&mut message).expect("a notification");
+        assert_eq!(&message[..size], b"READY=1\nSTATUS=Serving");
+        UnixStream::connect(&socket).expect("it listens by then");
+        process::signal(server.id(), libc::SIGTERM);
+        assert!(server.wait().expect("wait").success());
     }
 }

@@ -17,6 +17,7 @@ mod invocation;
 mod mounted_paths;
 mod output;
 mod password;
+mod readiness;
 mod table;
 mod thing;
 mod tree;
@@ -107,6 +108,7 @@ fn run() -> i32 {
         cairn_command::audit::arm(change);
     }
     daemon::protect(invocation.facts.life);
+    readiness::limit_wait();
     verbs::clusters::multi::set_own_words(&invocation.words);
     output::run(&invocation, || dispatch(&invocation))
 }

@@ -64,6 +64,7 @@ fn the_debian_package_has_everything_and_runs_quickstart() {
     for unit in fs::read_dir(workspace().join("packaging/systemd")).expect("list the units") {
         assert!(root.join("usr/lib/systemd/system").join(unit.expect("a unit").file_name()).is_file());
     }
+    assert!(root.join("etc/needrestart/conf.d/cairn.conf").is_file());
     for file in ["man/man1/cairn.1.gz", "bash-completion/completions/cairn", "doc/cairn/guide/mount.md"] {
         assert!(root.join("usr/share").join(file).is_file(), "{file}");
     }

@@ -170,6 +170,7 @@ async fn serve(
         let server = server.clone();
         tokio::task::spawn_local(async move { server.serve_unix(listener).await });
     }
+    crate::readiness::report_serving();
     let revoked = tokio::select! {
         biased;
         stopped = stop => {

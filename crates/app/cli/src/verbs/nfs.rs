@@ -194,6 +194,7 @@ async fn serve(
     for listener in &listeners {
         eprintln!("serving NFS on {}", listener.local_addr()?);
     }
+    crate::readiness::report_serving();
     let stopped = tokio::select! {
         biased;
         stopped = stop => stopped,

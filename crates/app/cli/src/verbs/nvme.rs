@@ -229,6 +229,7 @@ async fn serve(
         eprintln!("serving NVMe/TCP on {}", listener.local_addr()?);
         tokio::task::spawn_local(server.clone().serve(listener));
     }
+    crate::readiness::report_serving();
     let stopped = tokio::select! {
         biased;
         stopped = stop => stopped,

@@ -19,6 +19,7 @@ use std::collections::BTreeSet;
 use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::net::UnixListener;
 use tokio::sync::watch;
@@ -97,6 +98,7 @@ pub fn run(context: &Context, verb: &VhostVerb) -> Result<()> {
     let exports = args.exports()?;
     let thread_count = usize::from(args.threads).min(exports.len());
     let stop = watch::Sender::new(false);
+    let threads_starting = AtomicUsize::new(thread_count);
     // Each thread has a client of its own, and the first that ends stops the others.
     let run_thread = |index: usize| {
         let own: Vec<&Export<'_>> = exports.iter().skip(index).step_by(thread_count).collect();
@@ -105,7 +107,7 @@ pub fn run(context: &Context, verb: &VhostVerb) -> Result<()> {
         let outcome = config.and_then(|mut config| {
             // As a service it may start together with the whole cluster.
             config.patience = PATIENCE_MAX;
-            block_on_config(config, async |client| serve(client, args, &own, &stop).await)
+            block_on_config(config, async |client| serve(client, args, &own, &stop, &threads_starting).await)
         });
         stop.send_replace(true);
         outcome
@@ -144,12 +146,16 @@ async fn serve(
     args: &ServeArgs,
     exports: &[&Export<'_>],
     stop: &watch::Sender<bool>,
+    threads_starting: &AtomicUsize,
 ) -> Result<()> {
     let (mut served, mut stopped) = (Served::default(), stop.subscribe());
     let work = async {
         let site = Site::new(&Local { cluster: cairn_export::attach(&client), client: client.clone() });
         for export in exports {
             start(&site, args, export, &mut served).await?;
+        }
+        if threads_starting.fetch_sub(1, Ordering::AcqRel) == 1 {
+            crate::readiness::report_serving();
         }
         record_served(&site.store, &served.chains).await;
         Err::<(), _>(served.tasks.join_next().await.context("no volume is served")??)

@@ -35,6 +35,7 @@ pub(super) fn run(context: &Context, listen: &[String], threads: Threads) -> Res
         let start = cairn_alerts::PortStart::prepare(store, "iscsi", config.host).await?;
         let on_ready = || {
             bound.iter().for_each(|address| eprintln!("serving iSCSI on {address}"));
+            crate::readiness::report_serving();
             if let Some(&address) = bound.first() {
                 tokio::task::spawn_local(start.announce(address));
             }

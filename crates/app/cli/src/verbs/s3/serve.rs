@@ -120,6 +120,7 @@ pub fn run(context: &Context, args: &ServeArgs) -> Result<()> {
         let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
         let mut server = http.spawn(cairn_s3::serve(node.objects(), listener, options, async { _ = stopped.await }));
         eprintln!("the S3 gateway of cluster {} listens on {endpoint}", context.name()?);
+        crate::readiness::report_serving();
         let outcome = tokio::select! {
             outcome = signal => outcome,
             error = revoked(&client) => Err(error.into()),
