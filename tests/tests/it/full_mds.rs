@@ -241,3 +241,30 @@ fn metadata_servers_with_full_disks_go_on_and_come_back() {
     assert_eq!(found, expected, "what was acknowledged is there, and nothing else");
     cluster.stop();
 }
+
+#[test]
+#[ignore = "soak"]
+fn a_metadata_server_that_went_back_in_time_raises_an_event_and_an_alert() {
+    let mut cluster = Cluster::start_sized_with_quorum(HANGS, "512M");
+    let dir = cluster.dir().join("mds3");
+    let old = cluster.beside("old");
+    cluster.kill("mds3");
+    let mut copy = std::process::Command::new("cp");
+    process::run(copy.args(["-a", "--sparse=always"]).arg(&dir).arg(&old), HANGS).must_succeed("cp");
+    cluster.restart("mds3");
+    cluster.wait_until_healthy(HANGS);
+    // Without the second server, the third must acknowledge the change.
+    cluster.kill("mds2");
+    process::until_accepted("volume create", || cluster.cairn(&["volume", "create", "later", "1M"]));
+    cluster.restart("mds2");
+    cluster.wait_until_healthy(HANGS);
+    assert!(!says(&cluster, "MDS-1024"), "a crash alone loses nothing");
+
+    cluster.kill("mds3");
+    fs::remove_dir_all(&dir).expect("remove the directory");
+    fs::rename(&old, &dir).expect("put the copy back");
+    cluster.restart("mds3");
+    poll("the event is logged", HANGS, || says(&cluster, "MDS-1024").then_some(()));
+    let explained = cluster.cairn(&["explain", "MDS#3"]).text();
+    assert!(explained.contains("lost acknowledged writes"), "{explained}");
+}
