@@ -18,7 +18,7 @@ const UNIT: &str = "nginx.service";
 const INTERFACE: &str = "eth1";
 
 enum Request {
-    Renew(String, u64, Lease),
+    Renew(String, u64, Box<Lease>),
     Read,
     Commit(Box<Change>),
 }
@@ -147,7 +147,7 @@ impl World {
             Request::Renew(node, expected, _) if self.store.revision(&node) != expected => Reply::Renewed(None),
             Request::Renew(node, _, lease) => {
                 self.revision += 1;
-                self.store.leases.insert(node, (self.revision, lease));
+                self.store.leases.insert(node, (self.revision, *lease));
                 Reply::Renewed(Some(self.revision))
             }
             Request::Read => Reply::Read(Box::new(self.store.clone())),
@@ -192,7 +192,7 @@ impl World {
                 process.core.saw_links(now, &carriers);
                 process.renewal = process.core.renewal(now, Facts::default());
                 let node = self.machines[index].node.clone();
-                let renew = process.renewal.clone().map(|it| Request::Renew(node, it.expected, it.lease));
+                let renew = process.renewal.clone().map(|it| Request::Renew(node, it.expected, Box::new(it.lease)));
                 self.send(index, process, renew.unwrap_or(Request::Read));
             }
             return;
