@@ -2,7 +2,7 @@
 
 use super::records::{GATEWAYS, GatewayStatus, Lun, TARGETS, Target};
 use super::targets::find_volume;
-use super::{Configuration, SectorFormat, SessionInfo, not_found, read_all};
+use super::{Configuration, Scope, SectorFormat, SessionInfo, not_found, read_all};
 use cairn_service::{Error, Handle, Local, Store};
 use cairn_target::Port;
 use cairn_types::VolumeId;
@@ -97,14 +97,14 @@ pub struct TargetInfo {
 
 /// All targets, by name.
 pub async fn targets(handle: &Handle) -> Result<Vec<TargetInfo>, Error> {
-    let config = Configuration::load(&handle.store()).await?;
+    let config = Configuration::read(&handle.store(), Scope::All).await?;
     let gateways = Gateways::load(handle).await?;
     try_join_all(config.targets.values().map(|target| gateways.describe(handle, target))).await
 }
 
 /// One target. With `count_space`, the used space of its LUNs is counted, which asks the chunk servers.
 pub async fn target(handle: &Handle, name: &str, count_space: bool) -> Result<TargetInfo, Error> {
-    let mut config = Configuration::load(&handle.store()).await?;
+    let mut config = Configuration::read(&handle.store(), Scope::Target(name)).await?;
     let mut info = Gateways::load(handle).await?.describe(handle, config.target(name)?).await?;
     if count_space {
         let counts: Vec<_> = info.luns.iter().map(|lun| used_space(handle, VolumeId(lun.volume_id))).collect();

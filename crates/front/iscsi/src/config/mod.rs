@@ -20,17 +20,29 @@ pub use targets::{
     set_target, start_target, stop_target,
 };
 
+use cairn_records::iscsi::is_iscsi_name;
 use cairn_service::{Batch, Error, Handle, Record, Store};
 use cairn_wire::mds::MdsError;
 use records::{ACCOUNTS, GATEWAYS, GatewayStatus, REVISION_KEY, Revision, TARGETS, Target};
 use std::collections::BTreeMap;
 use std::time::Duration;
+use tokio::sync::Mutex;
 
 /// How often a change starts over after a conflict with another one.
 const ATTEMPTS_MAX: usize = 64;
 /// How long a change waits for the gateways.
 const APPLY_WAIT: Duration = Duration::from_secs(5);
 const POLL_PERIOD: Duration = Duration::from_millis(50);
+
+/// Any two changes conflict, so those of one process take turns.
+static CHANGE_TURN: Mutex<()> = Mutex::const_new(());
+
+/// The targets that an operation looks at. A cloud has one for each attached volume.
+#[derive(Clone, Copy)]
+enum Scope<'a> {
+    All,
+    Target(&'a str),
+}
 
 /// All targets by name and all accounts by user, as of one revision.
 #[derive(Clone, Default)]
@@ -63,14 +75,29 @@ fn write_changes<T: Record + PartialEq>(
 
 impl Configuration {
     pub async fn load(store: &Store) -> Result<Self, Error> {
-        let mut before = revision(store).await?;
         loop {
-            let (targets, accounts) = (read_all(store, TARGETS).await?, read_all(store, ACCOUNTS).await?);
-            let after = revision(store).await?;
-            if after == std::mem::replace(&mut before, after) {
-                return Ok(Self { revision: after, targets, accounts });
+            let config = Self::read(store, Scope::All).await?;
+            if revision(store).await? == config.revision {
+                return Ok(config);
             }
         }
+    }
+
+    /// Its records may be newer than its revision.
+    async fn read(store: &Store, scope: Scope<'_>) -> Result<Self, Error> {
+        let revision = revision(store).await?;
+        let name = match scope {
+            Scope::Target(name) => Some(name.to_ascii_lowercase()),
+            Scope::All => None,
+        };
+        let targets = match name.filter(|name| name.len() <= targets::NAME_SIZE_MAX && !is_iscsi_name(name)) {
+            Some(name) => {
+                let stored = store.get::<Target>(&format!("{TARGETS}{name}")).await?;
+                stored.map(|stored| (name, stored.value)).into_iter().collect()
+            }
+            None => read_all(store, TARGETS).await?,
+        };
+        Ok(Self { revision, targets, accounts: read_all(store, ACCOUNTS).await? })
     }
 
     fn target(&mut self, name: &str) -> Result<&mut Target, Error> {
@@ -81,9 +108,18 @@ impl Configuration {
 
 /// Commits what `edit` makes of the configuration, and waits for the gateways.
 async fn change<T>(handle: &Handle, edit: impl Fn(&mut Configuration) -> Result<T, Error>) -> Result<T, Error> {
+    change_in(handle, Scope::All, edit).await
+}
+
+async fn change_in<T>(
+    handle: &Handle,
+    scope: Scope<'_>,
+    edit: impl Fn(&mut Configuration) -> Result<T, Error>,
+) -> Result<T, Error> {
     let (store, mut attempts) = (handle.store(), 0);
+    let turn = CHANGE_TURN.lock().await;
     loop {
-        let old = Configuration::load(&store).await?;
+        let old = Configuration::read(&store, scope).await?;
         let mut new = old.clone();
         let result = edit(&mut new)?;
         if (&old.targets, &old.accounts) == (&new.targets, &new.accounts) {
@@ -94,14 +130,29 @@ async fn change<T>(handle: &Handle, edit: impl Fn(&mut Configuration) -> Result<
         attempts += 1;
         match store.commit(write_changes(batch, ACCOUNTS, &old.accounts, &new.accounts)).await {
             Ok(revision) => {
+                drop(turn);
                 // The change is made, whether or not the gateways can be asked.
-                let _ = await_gateways(&store, APPLY_WAIT, |status| status.revision >= revision).await;
+                let _ = await_revision(&store, revision).await;
                 return Ok(result);
             }
             Err(Error::Conflict { .. }) if attempts < ATTEMPTS_MAX => {}
             Err(error) => return Err(error),
         }
     }
+}
+
+/// Waits until the running gateways have applied a revision, or [`APPLY_WAIT`] has passed.
+async fn await_revision(store: &Store, revision: u64) -> Result<(), Error> {
+    let start = tokio::time::Instant::now();
+    for port in cairn_target::ports(store, crate::PROTOCOL).await? {
+        let key = format!("{GATEWAYS}{}", port.id);
+        while start.elapsed() < APPLY_WAIT
+            && store.get::<GatewayStatus>(&key).await?.is_some_and(|status| status.value.revision < revision)
+        {
+            tokio::time::sleep(POLL_PERIOD).await;
+        }
+    }
+    Ok(())
 }
 
 /// The reports of the running gateways, as soon as all satisfy `is_done` or `limit` has passed.

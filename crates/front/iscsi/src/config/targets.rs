@@ -1,7 +1,9 @@
 //! Operations on targets and their LUNs.
 
 use super::records::{Lun, Target};
-use super::{Configuration, SectorFormat, await_gateways, change, exists, invalid, not_found, refused};
+use super::{
+    Configuration, Scope, SectorFormat, await_gateways, change, change_in, exists, invalid, not_found, refused,
+};
 use cairn_admin::volumes::check_not_internal;
 use cairn_admin::{inheritance, sectors};
 use cairn_records::iscsi::{Allowed, is_iscsi_name};
@@ -17,7 +19,7 @@ use utoipa::ToSchema;
 
 /// Generated names go on with the start of the cluster's id and the target's name.
 const IQN_PREFIX: &str = "iqn.2026-01.local.cairn";
-const NAME_SIZE_MAX: usize = 63;
+pub(super) const NAME_SIZE_MAX: usize = 63;
 /// Most portals, users and allowed initiators of a target, each.
 const ENTRIES_MAX: usize = 1024;
 /// Gateways report a logout a moment after it happened.
@@ -224,18 +226,18 @@ pub async fn create_target(handle: &Handle, new: &NewTarget) -> Result<String, E
 
 /// Changes the access rules of a target, which may be running.
 pub async fn set_target(handle: &Handle, name: &str, edit: &TargetChange) -> Result<(), Error> {
-    change(handle, |config| config.edit_target(name, edit)).await
+    change_in(handle, Scope::Target(name), |config| config.edit_target(name, edit)).await
 }
 
 /// Makes all gateways offer a target.
 pub async fn start_target(handle: &Handle, name: &str) -> Result<(), Error> {
-    change(handle, |config| config.target(name).map(|target| target.started = true)).await
+    change_in(handle, Scope::Target(name), |config| config.target(name).map(|target| target.started = true)).await
 }
 
 /// Withdraws a target. While initiators are connected this needs `force`, which disconnects them.
 pub async fn stop_target(handle: &Handle, name: &str, force: bool) -> Result<(), Error> {
     let store = handle.store();
-    let target = Configuration::load(&store).await?.target(name)?.clone();
+    let target = Configuration::read(&store, Scope::Target(name)).await?.target(name)?.clone();
     if target.started && !force {
         let gateways = await_gateways(&store, LOGOUT_WAIT, |it| it.sessions.iter().all(|it| it.target != target.iqn));
         let sessions = gateways.await?.into_iter().flat_map(|it| it.sessions).filter(|it| it.target == target.iqn);
@@ -245,13 +247,13 @@ pub async fn stop_target(handle: &Handle, name: &str, force: bool) -> Result<(),
             return Err(refused(format!("target {name} is in use by {list}; log them out, or force the stop")));
         }
     }
-    change(handle, |config| config.target(name).map(|target| target.started = false)).await
+    change_in(handle, Scope::Target(name), |config| config.target(name).map(|target| target.started = false)).await
 }
 
 /// Deletes a target, which must be stopped unless `force` is given. Its volumes are kept.
 pub async fn delete_target(handle: &Handle, name: &str, force: bool) -> Result<(), Error> {
     keep_sector_sizes(handle, name, None).await?;
-    change(handle, |config| {
+    change_in(handle, Scope::Target(name), |config| {
         let Target { name, started, .. } = config.target(name)?.clone();
         if started && !force {
             return Err(refused(format!("target {name} is started; stop it first, or force the deletion")));
@@ -277,7 +279,7 @@ pub async fn add_lun(handle: &Handle, name: &str, new: &NewLun) -> Result<u8, Er
         (volume, Some(size)) => {
             check_size(size)?;
             // No volume is created for a LUN that will be refused.
-            let mut config = Configuration::load(&handle.store()).await?;
+            let mut config = Configuration::read(&handle.store(), Scope::Target(name)).await?;
             let (lun, target) = (config.free_lun(name, new.lun)?, config.target(name)?);
             let name = volume.unwrap_or_else(|| format!("{}-lun{lun}", target.name));
             check_not_internal(&name, "exported")?;
@@ -292,7 +294,7 @@ pub async fn add_lun(handle: &Handle, name: &str, new: &NewLun) -> Result<u8, Er
     let volume = find_volume(handle, volume).await?;
     let new = NewLun { sector_size: Some(sector_size(handle, &volume, new.sector_size).await?), ..new.clone() };
     // Nothing is recorded for a LUN that will be refused.
-    Configuration::load(&handle.store()).await?.insert_lun(name, &volume, &new)?;
+    Configuration::read(&handle.store(), Scope::All).await?.insert_lun(name, &volume, &new)?;
     let (info, size) = (volume.clone(), new.sector_size.unwrap_or_default().to_string());
     let record = async move |local: Local| sectors::record(&local.cluster, &info, &size).await;
     handle.run(record).await.map_err(cairn_admin::Error::into_service)?;
@@ -308,7 +310,7 @@ async fn sector_size(handle: &Handle, info: &VolumeInfo, wanted: Option<SectorFo
 
 /// Leaves the sector size of one LUN, or of all, with its volume.
 async fn keep_sector_sizes(handle: &Handle, name: &str, only: Option<u8>) -> Result<(), Error> {
-    let luns = Configuration::load(&handle.store()).await?.target(name)?.luns.clone();
+    let luns = Configuration::read(&handle.store(), Scope::Target(name)).await?.target(name)?.luns.clone();
     let keep = async move |local: Local| {
         for lun in luns.into_iter().filter(|it| only.is_none_or(|only| only == it.lun)) {
             sectors::keep(&local.cluster, lun.volume, &lun.sector_size.to_string()).await?;
@@ -321,7 +323,8 @@ async fn keep_sector_sizes(handle: &Handle, name: &str, only: Option<u8>) -> Res
 /// Grows the volume of a LUN. Connected initiators get a unit attention.
 pub async fn grow_lun(handle: &Handle, name: &str, lun: u8, size: u64) -> Result<(), Error> {
     check_size(size)?;
-    let volume = VolumeId(Configuration::load(&handle.store()).await?.target(name)?.lun(lun)?.volume);
+    let volume =
+        VolumeId(Configuration::read(&handle.store(), Scope::Target(name)).await?.target(name)?.lun(lun)?.volume);
     let info = find_volume(handle, volume.0.to_string()).await?;
     let current = info.size;
     if size < current {
@@ -341,7 +344,7 @@ pub async fn grow_lun(handle: &Handle, name: &str, lun: u8, size: u64) -> Result
 /// Removes a LUN from its target, also while initiators use it. Its volume is kept.
 pub async fn delete_lun(handle: &Handle, name: &str, lun: u8) -> Result<(), Error> {
     keep_sector_sizes(handle, name, Some(lun)).await?;
-    change(handle, |config| {
+    change_in(handle, Scope::Target(name), |config| {
         let target = config.target(name)?;
         target.lun(lun).map(|_| target.luns.retain(|it| it.lun != lun))
     })
