@@ -52,12 +52,14 @@ def configure_provider():
     clients = {name: {**client, "ClientID": name, "ClientSecret": secret} for name, secret in SECRETS.items()}
     configuration = {
         "cfgNum": 1,
+        "cfgDate": 1,
         "portal": f"{ISSUER}/",
         "domain": "127.0.0.1",
         "key": "the key of this test",
         "authentication": "Demo",
         "userDB": "Same",
         "passwordDB": "Null",
+        "locationRules": {},
         "requireToken": 0,
         "whatToTrace": "uid",
         "groups": {"admins": '$uid eq "dwho"'},
