@@ -2,6 +2,7 @@
 
 pub(crate) mod client;
 mod management;
+mod renames;
 pub(crate) mod sides;
 pub(crate) mod version4;
 

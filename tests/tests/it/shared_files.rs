@@ -4,7 +4,9 @@ use crate::mounting::MountPoint;
 use crate::{needs, needs_fuse};
 use cairn_tests::cluster::Cluster;
 use cairn_tests::process::{self, HANGS, poll};
+use cairn_wire::mds::services::{ServiceReply, ServiceRequest};
 use std::fs::{self, File};
+use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 
 /// A cluster with a second mount. Fields drop in order: first the mount.
@@ -31,13 +33,13 @@ impl Pair {
     }
 
     fn run(&self, script: &str) {
-        self.run_in(script, self.dirs());
+        self.run_in(script, self.dirs(), &[]);
     }
 
-    fn run_in(&self, script: &str, dirs: [PathBuf; 2]) {
+    fn run_in(&self, script: &str, dirs: [PathBuf; 2], arguments: &[String]) {
         let mut command = self.cluster.command("python3");
         command.arg("-B").arg(format!("{}/tests/it/shared_files/{script}", env!("CARGO_MANIFEST_DIR")));
-        process::run(command.args(dirs), HANGS).must_succeed(script);
+        process::run(command.args(dirs).args(arguments), HANGS).must_succeed(script);
     }
 }
 
@@ -53,6 +55,40 @@ fn a_counter_under_a_lock_file_loses_no_update_with_default_options() {
     needs_fuse!();
     needs!("python3");
     Pair::new(Cluster::shared(), "rw").run("counter.py");
+}
+
+#[test]
+fn lock_files_are_opened_for_writing_on_two_default_mounts() {
+    needs_fuse!();
+    needs!("python3", "flock");
+    Pair::new(Cluster::shared(), "lease-wait=600").run("lock_files.py");
+}
+
+#[test]
+fn a_lock_that_no_other_mount_wants_costs_no_commit() {
+    needs_fuse!();
+    let pair = Pair::new(Cluster::shared(), "rw");
+    let [here, there] = pair.dirs().map(|dir| dir.join("lock"));
+    let theirs = File::create(there).expect("create");
+    let prefix = format!("files/locks/{}/", theirs.metadata().expect("stat").ino());
+    let handle = cairn_service::Handle::spawn(pair.cluster.client_config()).expect("connect");
+    let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
+    let revision_after_locks = || {
+        for lock in [File::lock, File::lock_shared, File::lock_shared] {
+            lock(&theirs).expect("lock");
+            theirs.unlock().expect("unlock");
+        }
+        let request = ServiceRequest::List { prefix: prefix.clone(), after: String::new(), limit: 1 };
+        let Ok(ServiceReply::Entries { entries, .. }) = runtime.block_on(handle.service_call(request)) else {
+            return None;
+        };
+        entries.first().map(|entry| entry.revision)
+    };
+    poll("the record stays as it is", HANGS, || (revision_after_locks()? == revision_after_locks()?).then_some(()));
+    handle.shutdown().expect("disconnect");
+    let mine = File::open(here).expect("open");
+    mine.try_lock().expect("the cached lock is recalled");
+    assert!(matches!(theirs.try_lock_shared(), Err(fs::TryLockError::WouldBlock)));
 }
 
 #[test]
@@ -141,7 +177,7 @@ fn on_shared_mounts(script: &str) {
     let options = format!("shared,lease-wait=600,log={}", pair.cluster.beside("third.log").display());
     pair.cluster.cairn(&["mount", third.0.to_str().expect("UTF-8"), "-o", &options]).must_succeed("mount");
     let [_, dir] = pair.dirs();
-    pair.run_in(script, [third.0.join(dir.file_name().expect("a name")), dir]);
+    pair.run_in(script, [third.0.join(dir.file_name().expect("a name")), dir], &[]);
 }
 
 #[test]
@@ -175,7 +211,7 @@ fn the_dirty_pages_of_a_holder_hide_and_undo_nothing() {
         pair.cluster.cairn(&["mount", holder.0.to_str().expect("UTF-8"), "-o", &all]).must_succeed("mount");
         let directory = holder.0.join(guest.file_name().expect("a name")).join(options);
         fs::create_dir(&directory).expect("mkdir");
-        pair.run_in("dirty_pages.py", [directory, guest.join(options)]);
+        pair.run_in("dirty_pages.py", [directory, guest.join(options)], &[]);
     }
 }
 
@@ -192,4 +228,41 @@ fn qemu_migrates_live_between_two_mounts() {
     needs_fuse!();
     needs!("python3", "qemu-system-x86_64", "qemu-img", "qemu-io");
     on_shared_mounts("migration.py");
+}
+
+#[test]
+#[ignore = "soak"]
+fn sqlite_readers_see_whole_transactions_of_two_mounts() {
+    needs_fuse!();
+    needs!("python3");
+    on_shared_mounts("transfers.py");
+}
+
+#[test]
+#[ignore = "soak"]
+fn dovecot_keeps_one_mailbox_on_two_mounts() {
+    needs_fuse!();
+    needs!("python3", "doveconf");
+    on_shared_mounts("mail.py");
+}
+
+#[test]
+#[ignore = "soak"]
+fn samba_serves_files_and_previous_versions_from_two_mounts() {
+    needs_fuse!();
+    needs!("python3", "smbd", "smbclient");
+    if !process::is_root() {
+        return process::skip("smbd needs root");
+    }
+    let pair = Pair::new(Cluster::start(HANGS), "rw");
+    let ports = [(); 2].map(|()| cairn_testkit::reserve_port().to_string());
+    pair.run_in("windows_shares.py", pair.dirs(), &ports);
+}
+
+#[test]
+#[ignore = "soak"]
+fn backup_tools_read_only_what_changed_between_snapshots() {
+    needs_fuse!();
+    needs!("python3", "restic", "borg", "tar", "diff");
+    Pair::new(Cluster::shared(), "rw").run("backup_tools.py");
 }

@@ -139,6 +139,9 @@ fn locks_are_shared_with_a_mount_and_end_with_an_eviction() {
     waits_for(Lock::WHOLE, &|| local.unlock().expect("unlock"));
     assert!(is_locked(&local));
     assert_eq!(lock_range(&local, libc::F_WRLCK, 0), Err(Errno::EAGAIN));
+    let mut found = libc::flock { l_type: libc::F_RDLCK as i16, l_whence: 0, l_start: 5, l_len: 1, l_pid: 0 };
+    fcntl(&local, FcntlArg::F_GETLK(&mut found)).expect("ask who has the lock");
+    assert_eq!((found.l_type, found.l_start, found.l_len), (libc::F_WRLCK as i16, 0, 0));
 
     let clients = site.cluster.json(&["nfs", "client", "list"]).expect("list the clients");
     let listed = clients.as_array().expect("a list").iter().find(|it| it["name"] == site.path[..]).expect("listed");

@@ -6,10 +6,10 @@ import os
 from common import A, B, eventually, fails, get, put
 
 
-def open_on_b():
+def open_on_b(name="log", flags=os.O_RDONLY):
     while True:
         try:
-            return os.open(f"{B}/log", os.O_RDONLY)
+            return os.open(f"{B}/{name}", flags)
         except OSError as error:
             assert error.errno == errno.EBUSY
 
@@ -32,6 +32,14 @@ assert os.lseek(late, 0, os.SEEK_HOLE) == os.fstat(log).st_size
 
 # A second writer is still refused.
 fails(errno.EBUSY, os.open, f"{B}/log", os.O_WRONLY)
+
+# So is one that has opened the file while it was empty.
+first = os.open(f"{A}/empty", os.O_WRONLY | os.O_CREAT)
+second = open_on_b("empty", os.O_WRONLY)
+os.write(first, b"first")
+fails(errno.EBUSY, os.write, second, b"second")
+fails(errno.EBUSY, os.ftruncate, second, 0)
+assert get(f"{A}/empty") == b"first"
 
 # The readers outlive the file's name and its writer.
 os.unlink(f"{A}/log")
