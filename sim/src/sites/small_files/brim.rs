@@ -18,6 +18,7 @@ use cairn_types::{Duration, InodeId};
 use cairn_wire::mds::jobs::JobState;
 use cairn_wire::mds::{ClusterHealth, MdsReply, MdsRequest, SetAttr};
 use disks::{CLONE, Disks, LAYERED, PLAIN};
+use std::cell::Cell;
 use std::rc::Rc;
 
 pub(in crate::sites) const DISK_SIZE: u64 = 32 << 20;
@@ -146,15 +147,30 @@ impl Sites {
         self.overwrite_open_file()
     }
 
+    /// The mount has a machine of its own, because the checker's has no node left for its listener.
     fn overwrite_open_file(&mut self) -> Verdict {
         let shared = Rc::clone(&self.shared);
-        let machine = Rc::clone(&self.processes[0].machine);
-        let config = self.servers[0].client_config("mount");
-        self.free("overwriting an open file after its snapshot was deleted", async move |cluster| {
-            let disks = Disks::new(Rc::clone(&shared));
-            disks.create_filler(&cluster).await?;
-            let mount = Mount::new(shared, (0, &machine), config, below(2) == 0).await;
-            open_file::overwrite(&mount, &disks, &cluster).await
+        let process = self.processes.len();
+        let outcome = Rc::new(Cell::new(None));
+        let reported = Rc::clone(&outcome);
+        self.add(("database", Some(0), Role::Spared), move |machine, config| {
+            let shared = Rc::clone(&shared);
+            let reported = Rc::clone(&reported);
+            async move {
+                let site = connect(&config).await;
+                let disks = Disks::new(Rc::clone(&shared));
+                let mount = Mount::new(shared, (process, &machine), config, below(2) == 0).await;
+                reported.set(Some(open_file::overwrite(&mount, &disks, &site.cluster).await));
+                std::future::pending().await
+            }
+        });
+        self.free("overwriting an open file after its snapshot was deleted", async move |_| {
+            loop {
+                match outcome.take() {
+                    Some(result) => return result,
+                    None => sleep(Duration::from_secs(1)).await,
+                }
+            }
         })?;
         self.check_metadata();
         Ok(())

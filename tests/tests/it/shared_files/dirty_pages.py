@@ -10,7 +10,8 @@ from common import A, B, fails, get, put
 PAGE = mmap.PAGESIZE
 OLD = 1_000_000_000
 
-put(f"{A}/mapped", b"." * 2 * PAGE)
+# A file in a pack could be opened without asking its holder.
+put(f"{A}/mapped", b"." * 32 * PAGE)
 a = os.open(f"{A}/mapped", os.O_RDWR)
 view = mmap.mmap(a, 2 * PAGE)
 b = os.open(f"{B}/mapped", os.O_RDONLY)

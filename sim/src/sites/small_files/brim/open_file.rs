@@ -14,6 +14,7 @@ use cairn_wire::mds::directory_snapshots::DirectorySnapshotRequest;
 const SIZE: usize = 48 * BLOCK_SIZE;
 
 pub(super) async fn overwrite(mount: &Mount, disks: &Disks, cluster: &Cluster) -> Result<()> {
+    disks.create_filler(cluster).await?;
     let directory = mount.mkdir(&(InodeId::ROOT, "db".to_owned())).await.map_err(refused)?;
     let name = (directory, "table".to_owned());
     let file = mount.create(&name).await.map_err(refused)?;
