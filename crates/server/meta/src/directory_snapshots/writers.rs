@@ -36,7 +36,10 @@ pub(super) fn note_holders<K: Kv>(tx: &mut Tx<K>, directory: InodeId, file: Inod
         let holder = tx.inode(data).ok().and_then(|inode| inode.lease.exclusive);
         if let Some(client) = holder {
             note_writer(tx, client, directory);
-            attempt::note_arrival(tx, directory, client);
+            // A snapshot reads no chunk of an empty file, such as a new one.
+            if tx.inode(file).is_ok_and(|inode| inode.size > 0) {
+                attempt::note_arrival(tx, directory, client);
+            }
         }
     }
 }

@@ -221,6 +221,8 @@ fn a_writer_may_except_files_from_its_pause_while_they_stay_outside_the_root() {
     let (inside, _) = site.written(writer, "inside");
     let outside = site.world.make(writer, InodeId::ROOT, "outside", InodeKind::File).unwrap().inode;
     site.world.acquire(writer, VolumeId::of_inode(outside), LeaseMode::Exclusive).unwrap();
+    let set = SetAttr { grow_to: Some(SIZE), ..SetAttr::default() };
+    site.call(writer, MdsRequest::SetAttr { inode: outside, set }).unwrap();
     let pause = |site: &mut Site, attempt, unsettled| {
         site.send(writer, Request::ReportExcept { attempt, readiness: Readiness::Paused, unsettled }).unwrap()
     };
