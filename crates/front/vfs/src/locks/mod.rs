@@ -65,13 +65,15 @@ impl Locks {
 
     /// True when a process here has a write lock on all of the file.
     pub fn holds_whole_file(&self, inode: InodeId) -> bool {
-        self.files.borrow().get(&inode).is_some_and(|locks| locks.is_whole_file_held.get())
+        let is_whole = |lock: &Lock| lock.span.exclusive && lock.span.start == 0 && lock.span.end >= OFFSET_MAX;
+        self.files.borrow().get(&inode).is_some_and(|locks| locks.granted.borrow().0.iter().any(is_whole))
     }
 
     /// The locks of a file, with those that the front end has granted meanwhile.
     fn of_file(&self, inode: InodeId) -> Rc<FileLocks> {
         let locks = Rc::clone(self.files.borrow_mut().entry(inode).or_default());
         if let Some(table) = self.read_locks.borrow().take_back(inode) {
+            locks.granted.replace(table.clone());
             *locks.table.try_lock().expect("a table is lent out only while it has no request") = table;
         }
         locks
@@ -87,7 +89,8 @@ struct FileLocks {
     used_at: Cell<u64>,
     /// A task is about to make the record exact.
     is_dropping_cache: Cell<bool>,
-    is_whole_file_held: Cell<bool>,
+    /// A copy of the table for those who cannot wait for their turn.
+    granted: RefCell<Table>,
 }
 
 /// Which locks to release.
@@ -223,8 +226,7 @@ impl Core {
         }
         let released: Vec<u64> = table.0.iter().filter(|old| !new.0.contains(old)).map(|old| old.owner).collect();
         self.locks.waits_for.borrow_mut().retain(|_, holder| !released.contains(holder));
-        let is_whole = |span: Span| span.exclusive && span.start == 0 && span.end >= OFFSET_MAX;
-        locks.is_whole_file_held.set(new.0.iter().any(|lock| is_whole(lock.span)));
+        locks.granted.replace(new.clone());
         *table = new;
         locks.changed.notify_waiters();
     }
@@ -235,6 +237,7 @@ impl Core {
         locks: &FileLocks,
         wanted: Lock,
     ) -> Result<Option<Conflict>, Errno> {
+        let session = self.locks.session.get();
         let mut table = locks.table.lock().await;
         // The caller may have been killed, and its file closed.
         self.handle(wanted.handle)?;
@@ -253,6 +256,10 @@ impl Core {
                 }
                 let Some(obstacle) = self.record_lock(inode, locks, &table, &new, wanted.span).await? else {
                     self.set_locks(locks, &mut table, new);
+                    if self.locks.session.get() != session {
+                        // The lock may have ended with that session, and the reclaim may still wait for its turn.
+                        self.fail_lock_holders(&table);
+                    }
                     return Ok(None);
                 };
                 Conflict::OtherHost(obstacle)
@@ -319,8 +326,7 @@ impl Core {
         let inodes: Vec<InodeId> = self.locks.files.borrow().keys().copied().collect();
         for inode in inodes {
             let locks = self.locks.of_file(inode);
-            // Where a change is in progress, this is done as soon as that has ended.
-            locks.table.try_lock().iter().for_each(|table| self.fail_lock_holders(table));
+            self.fail_lock_holders(&locks.granted.borrow());
             self.on_locks(inode, Box::new(|_| ()), async move |core: &Rc<Self>, locks: &FileLocks| {
                 let mut table = locks.table.lock().await;
                 core.fail_lock_holders(&table);
