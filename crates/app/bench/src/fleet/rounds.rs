@@ -120,12 +120,13 @@ pub(super) async fn run(client: &LocalClient, cluster: &Cluster, clones: u64) ->
     let first_half_us = meter.used_us();
     let meter = Meter::of_servers(&ROLES);
     encoding::kill_a_server_with_data(cluster, client, encoded[0].id).await?;
-    let second_half = live(cluster, &machines, ROUNDS / 2..ROUNDS);
-    let ((), repair) = futures::try_join!(second_half, watch_repair(client, cluster))?;
-    let rounds_ended = Instant::now();
+    let round = live(cluster, &machines, ROUNDS / 2..ROUNDS / 2 + 1);
+    let ((), repair) = futures::try_join!(round, watch_repair(client, cluster))?;
+    let round_ended = Instant::now();
     while cluster.stripe_counts().await?.degraded > 0 {
-        pause(rounds_ended, "the repairs to end").await?;
+        pause(round_ended, "the repairs to end").await?;
     }
+    live(cluster, &machines, ROUNDS / 2 + 1..ROUNDS).await?;
     let job_count = await_jobs(cluster).await? - first_job;
     let cpu_seconds = (first_half_us + meter.used_us()) / 1e6;
     let jobs_per_second = job_count as f64 / begun.elapsed().as_secs_f64();
