@@ -168,3 +168,38 @@ fn a_tag_limited_token_uses_only_what_it_was_given_and_takes_nothing_reserved() 
     admin.post("/tokens", json!({"name": "x", "role": "viewer", "keys": ["acme"]})).expect_problem(400, "invalid");
     admin.post("/tokens", json!({"name": "x", "role": "viewer", "tag": "a=b", "keys": ["absent"]})).expect(404);
 }
+
+#[test]
+fn the_audit_log_outlasts_other_events_and_reaches_a_syslog_server_that_was_down() {
+    let cluster = Cluster::start(HANGS);
+    let api = Api::of(&cluster);
+    let address = format!("127.0.0.1:{}", cairn_testkit::reserve_port());
+    api.patch("/syslog", json!({"destination": address})).expect_problem(400, "invalid");
+    cluster.cairn(&["event", "syslog", "--to", &format!("tcp://{address}")]).must_succeed("set the destination");
+    api.post("/volumes", json!({"name": "payroll", "size": MIB})).expect(201);
+    // Each pair is an event, which leaves gaps of more than a page between the audit events.
+    for _ in 0..2 {
+        let words = [vec!["config", "set"], vec!["mds.events.kept=100"; 1500]].concat();
+        cluster.cairn(&words).must_succeed("fill the event log");
+    }
+    let newest_first = api.list("/events?audit=true");
+    let mut oldest_first = api.list("/events?audit=true&order=asc");
+    oldest_first.reverse();
+    assert_eq!(newest_first, oldest_first);
+    assert!(newest_first[0]["number"].as_u64() > Some(3000), "{newest_first:?}");
+    assert!(cluster.cairn(&["event", "list", "--audit"]).must_succeed("list").contains("payroll"));
+
+    process::poll("the failure is shown", HANGS, || api.get("/syslog").expect(200)["error"].as_str().map(drop));
+    let server = std::net::TcpListener::bind(&address).expect("listen");
+    server.set_nonblocking(true).expect("set the mode");
+    let mut received = String::new();
+    process::poll("all is sent", HANGS, || {
+        if let Ok((stream, _)) = server.accept() {
+            received += &std::io::read_to_string(stream).expect("read");
+        }
+        api.get("/syslog").expect(200)["waiting_since_ns"].is_null().then_some(())
+    });
+    let parts = ["event syslog", "payroll", "config set"];
+    assert_eq!(parts.map(|part| received.matches(part).count()), [1, 1, 2], "{received}");
+    assert!(received.lines().all(|line| line.starts_with("<85>1 ")), "{received}");
+}

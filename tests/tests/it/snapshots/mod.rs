@@ -7,6 +7,7 @@ mod encoding;
 mod encryption;
 mod faults;
 mod schedules;
+mod sparse;
 mod streams;
 mod trash;
 
