@@ -271,7 +271,7 @@ fn the_key_value_store_compares_and_lists() {
 fn parameters_are_checked_and_misspelt_ones_explained() {
     let mut world = World::new();
     let session = world.session();
-    for level in [Level::BUSY, Level::SERVICES, Level::FORWARD_PORTS, Level::PROBATION] {
+    for level in [Level::BUSY, Level::SERVICES, Level::FORWARD_PORTS, Level::PROBATION, Level::CURRENT] {
         world.call(session, MdsRequest::LevelRaise { level }).unwrap();
     }
     let set = |world: &mut World, key: &str, value: &str| {
