@@ -108,9 +108,8 @@ fn run() -> i32 {
         cairn_command::audit::arm(change);
     }
     daemon::protect(invocation.facts.life);
-    readiness::limit_wait();
     verbs::clusters::multi::set_own_words(&invocation.words);
-    output::run(&invocation, || dispatch(&invocation))
+    output::run(&invocation, || readiness::run(invocation.facts.life, &|| dispatch(&invocation)))
 }
 
 /// Runs the command in the cluster that it is for.

@@ -1,5 +1,8 @@
 //! Tells systemd when a gateway serves, as sd_notify(3) describes, so that the host's mounts of it start afterwards.
 
+use crate::report::Report;
+use cairn_client::ConnectError;
+use cairn_command::facts::Life;
 use std::ffi::OsStr;
 use std::io;
 use std::os::linux::net::SocketAddrExt;
@@ -9,6 +12,7 @@ use std::sync::{Condvar, Mutex, PoisonError};
 use std::time::Duration;
 
 const WAIT_VARIABLE: &str = "CAIRN_START_WAIT_SECONDS";
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 static IS_SERVING: Mutex<bool> = Mutex::new(false);
 static STARTED: Condvar = Condvar::new();
@@ -21,13 +25,30 @@ pub fn report_serving() {
     notify("READY=1\nSTATUS=Serving");
 }
 
+/// Runs a command. A gateway whose unit waits for it goes on trying until it reaches the cluster. If it ended instead,
+/// each restart would hold up the boot again, and several gateways could do so in turn for ever.
+#[expect(clippy::disallowed_methods, reason = "waits for servers to start")]
+pub fn run(life: Life, command: &dyn Fn() -> anyhow::Result<Report>) -> anyhow::Result<Report> {
+    let Some(text) = std::env::var(WAIT_VARIABLE).ok().filter(|_| life == Life::Daemon) else { return command() };
+    let invalid = |_| crate::exit::usage(format!("{WAIT_VARIABLE} is {text:?}, which is not a number of seconds"));
+    limit_wait(text.parse().map_err(invalid)?);
+    loop {
+        let error = match command() {
+            Err(error) => error,
+            done => return done,
+        };
+        let is_unreachable = matches!(error.downcast_ref(), Some(ConnectError::Unreachable { refused: None, .. }));
+        if !is_unreachable || *IS_SERVING.lock().unwrap_or_else(PoisonError::into_inner) {
+            return Err(error);
+        }
+        eprintln!("waiting for the cluster: {error:#}");
+        std::thread::sleep(RETRY_PAUSE);
+    }
+}
+
 /// Lets the boot go on after the time that the unit allows, even if the cluster is still down. systemd's own timeout
 /// would kill the process, which may already serve some of its volumes.
-pub fn limit_wait() {
-    let Ok(text) = std::env::var(WAIT_VARIABLE) else { return };
-    let Ok(seconds) = text.parse() else {
-        return eprintln!("warning: {WAIT_VARIABLE} is ignored, because {text:?} is not a number of seconds");
-    };
+fn limit_wait(seconds: u64) {
     let wait = move || {
         let guard = IS_SERVING.lock().unwrap_or_else(PoisonError::into_inner);
         let waited = STARTED.wait_timeout_while(guard, Duration::from_secs(seconds), |is_serving| !*is_serving);
