@@ -3,7 +3,7 @@
 use super::disks::Disks;
 use super::refused;
 use crate::sites::below;
-use crate::sites::small_files::mount::Mount;
+use crate::sites::small_files::mount::{FILE_SIZE_MAX, Mount};
 use cairn_admin::{Error, Result};
 use cairn_env_real::runtime::sleep;
 use cairn_layers::Cluster;
@@ -11,7 +11,8 @@ use cairn_types::{BLOCK_SIZE, Duration, InodeId};
 use cairn_wire::mds::SetAttr;
 use cairn_wire::mds::directory_snapshots::DirectorySnapshotRequest;
 
-const SIZE: usize = 48 * BLOCK_SIZE;
+/// Too large for a pack, and small enough for one read.
+const SIZE: usize = FILE_SIZE_MAX;
 
 pub(super) async fn overwrite(mount: &Mount, disks: &Disks, cluster: &Cluster) -> Result<()> {
     disks.create_filler(cluster).await?;
