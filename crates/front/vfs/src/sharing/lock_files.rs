@@ -1,7 +1,7 @@
 //! Lets a mount without the option `shared` open an empty file for writing while another mount writes it.
 //!
-//! Programs open their lock files for writing, and often truncate them, before they ask for the lock. Neither changes an
-//! empty file. Any other change waits for the lease, unless this mount has locked the whole file.
+//! Programs open their lock files for writing, and often truncate them, before they ask for the lock. Neither changes
+//! an empty file. Any other change waits for the lease, unless this mount has locked the whole file.
 
 use super::FORWARD;
 use super::message::FileAction;
