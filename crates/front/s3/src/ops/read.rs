@@ -103,7 +103,7 @@ async fn open(
     (name, key, version): (&str, &str, Option<&str>),
     part: Option<i32>,
 ) -> Result<(Found, std::ops::Range<u64>, Option<Cipher>)> {
-    subresources::refuse_in_read(&call.uri)?;
+    subresources::refuse_in_object_read(&call.uri, call.user.is_none())?;
     let bucket = call.addressed_bucket(name).await?;
     let found = call.object(&bucket, key, version, Access::READ).await?;
     let object = &found.object;

@@ -20,12 +20,32 @@ const PARAMETERS: [&str; 13] = [
     "start-after",
     "versionId",
 ];
+/// The subresources that Amazon has.
+const AT_AMAZON: &str = "abac accelerate acl analytics annotation attributes cors delete encryption \
+    intelligent-tiering inventory legal-hold lifecycle location logging metadataConfiguration metadataInventoryTable \
+    metadataJournalTable metadataTable metrics notification object-lock ownershipControls policy policyStatus \
+    publicAccessBlock renameObject replication requestPayment restore retention select session tagging torrent \
+    uploads versioning versions website";
+/// Words in links, also signed ones, that ask for the object itself.
+const LINK_WORDS: [&str; 6] = ["attachment", "download", "inline", "no-cache", "nocache", "raw"];
 /// That of `acl`.
 const NAME_SIZE_MIN: usize = 3;
 const HASH_SIZE_MIN: usize = 6;
 
 pub fn refuse_in_read(uri: &Uri) -> Result {
-    match parameters(uri).find(|(name, value)| value.is_empty() && is_subresource(name)) {
+    refuse(uri, is_subresource)
+}
+
+/// An anonymous read comes from a web page, whose links may carry any word: icon fonts append random letters.
+pub fn refuse_in_object_read(uri: &Uri, is_anonymous: bool) -> Result {
+    if is_anonymous {
+        return refuse(uri, |name| AT_AMAZON.split(' ').any(|known| known == name));
+    }
+    refuse(uri, |name| is_subresource(name) && !LINK_WORDS.contains(&name))
+}
+
+fn refuse(uri: &Uri, is_refused: fn(&str) -> bool) -> Result {
+    match parameters(uri).find(|(name, value)| value.is_empty() && is_refused(name)) {
         Some((name, _)) => Err(fail!(NotImplemented, "this request is not supported with `{name}`")),
         None => Ok(()),
     }
@@ -42,6 +62,17 @@ fn is_subresource(name: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_links_of_web_pages_get_the_object() {
+        for (query, signed, anonymous) in
+            [("download", true, true), ("kqzpwm", false, true), ("ver=", false, true), ("versioning", false, false)]
+        {
+            let uri = format!("/bucket/key?{query}").parse().unwrap();
+            assert_eq!(refuse_in_object_read(&uri, false).is_ok(), signed, "{query}");
+            assert_eq!(refuse_in_object_read(&uri, true).is_ok(), anonymous, "{query}");
+        }
+    }
 
     #[test]
     fn a_word_without_a_value_is_refused_and_other_parameters_pass() {
