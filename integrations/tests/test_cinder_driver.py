@@ -170,6 +170,15 @@ class OverlapTest(unittest.TestCase):
         new.connector = new.sent
         self.assertEqual(self.detach(new), [])
 
+    def test_either_of_two_first_attaches_keeps_the_host_when_the_other_ends(self):
+        for order in (list, reversed):
+            self.rows.clear()
+            quick, slow = order([self.begin_attach("a", "vdb"), self.begin_attach("a", "vdc")])
+            quick.connector = quick.sent
+            self.assertEqual(self.detach(quick), ["a"])
+            slow.connector = slow.sent
+            self.assertEqual(self.detach(slow), [])
+
     def test_equal_connectors_keep_their_host_until_the_rows_are_gone(self):
         first = self.attach("a", "vdb")
         second = self.attach("a", "vdb")

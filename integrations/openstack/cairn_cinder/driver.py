@@ -263,9 +263,16 @@ class CairnDriver(driver.VolumeDriver):
         self.validate_connector(connector)
         with _reporting(f"attach {_name(volume)}"):
             overlaps = self._overlaps(volume)
-            overlaps.attach(connector, connector["nqn" if self._uses_nvme else "initiator"])
+            host = connector["nqn" if self._uses_nvme else "initiator"]
+            overlaps.attach(connector, host, lambda: self._admitted_hosts(volume))
             self._settle(volume, overlaps)
             return self._connect_nvme(volume, connector) if self._uses_nvme else self._connect_iscsi(volume, connector)
+
+    def _admitted_hosts(self, volume: Any) -> list[str]:
+        if not self._uses_nvme:
+            return exports.initiators(self._client, _name(volume))
+        subsystem = subsystems.find(self._client, _name(volume))
+        return subsystem.hosts if subsystem else []
 
     def _connect_nvme(self, volume: Any, connector: Connector) -> dict[str, Any]:
         export = subsystems.grant(self._client, _name(volume), connector["nqn"])

@@ -7,7 +7,7 @@ find a row that has ended, or one that does not name its host yet. Notes in the 
 
 import hashlib
 import textwrap
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 TAG_PREFIX = "cinder.overlap."
@@ -40,13 +40,17 @@ class Overlaps:
     def live_rows(self) -> list[Any]:
         return [row for row in self._rows if not self._ended or _digest(row.id) not in self._ended]
 
-    def attach(self, connector: Mapping[str, Any], host: str) -> None:
+    def attach(self, connector: Mapping[str, Any], host: str, admitted: Callable[[], list[str]]) -> None:
         unnamed = {_digest(row.id) for row in self._rows if not row.connector}
         if self._ended and not unnamed:
             # An existing attachment is connected again.
             self._ended -= {_digest(row.id) for row in self._rows if row.connector == connector}
         elif unnamed and len(self._rows) > 1:
             self._waiting |= unnamed
+            is_known = _digest(host) in self._needed_hosts() | self._kept
+            if len(unnamed) > 1 and not is_known and _digest(host) in map(_digest, admitted()):
+                # The volume's first attach is still in progress. It was alone then, and so has left no note.
+                self._attaching.append(_digest(host))
             if self._attaching.count(_digest(host)) < len(self._waiting):
                 self._attaching.append(_digest(host))
 
