@@ -5,6 +5,8 @@ use cairn_alerts::{FailingChannel, Figures, Finding, Latency, RULES, Shortfall, 
 use cairn_types::{CsId, HostId, LayerId, Level, MdsId, VolumeId};
 use cairn_wire::mds::damage::{Loss, LossCause};
 use cairn_wire::mds::jobs::{JobInfo, JobKind, JobState};
+use cairn_wire::mds::layers::LongChain;
+use cairn_wire::mds::risks::Risks;
 use cairn_wire::mds::{ClusterEvent, ClusterHealth, CsFlags, CsState, MdsCondition, MdsInfo, MdsLag, Severity};
 use clap::Parser;
 use std::collections::BTreeSet;
@@ -151,6 +153,8 @@ fn troubled() -> View {
             .to_vec(),
         duties: vec![cairn_admin::duties::Duty { state: "failing", since_ns: Some(0), ..Default::default() }],
         network: troubled_network(),
+        long_chains: vec![LongChain { volume: VolumeId(7), name: "vm 1".into(), depth: 990 }],
+        risks: Risks { colocated_chunks: 1, colocated_example: Some("vm 1".into()), lost_writes: vec![(MdsId(3), 0)] },
         clocks: ClockReport {
             step_seconds: Some(90_000),
             wrong: vec![WrongClock { host: "a b".into(), offset_seconds: 600 }],
@@ -165,7 +169,10 @@ fn all_findings() -> Vec<Finding> {
     let (mut suspended, mut empty) = (troubled(), troubled());
     suspended.stat.brake = Some("mds.wd.max_offline_cs: why".into());
     empty.stat.cs.clear();
-    let conditions: Vec<_> = [troubled(), suspended, empty].iter().flat_map(cairn_alerts::evaluate).collect();
+    let mut behind = troubled();
+    behind.jobs = vec![JobInfo { error: None, ..behind.jobs[1].clone() }; 20];
+    behind.timeline.now_ns = 3_600_000_000_000;
+    let conditions: Vec<_> = [troubled(), suspended, empty, behind].iter().flat_map(cairn_alerts::evaluate).collect();
     let outage = cairn_alerts::outage_alert("-test", "a", "why", 0);
     let seen: BTreeSet<&str> = conditions.iter().map(|it| it.rule).chain([outage.rule.as_str()]).collect();
     assert_eq!(seen, RULES.iter().map(|rule| rule.name).collect(), "the test must trigger every rule");
