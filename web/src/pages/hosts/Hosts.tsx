@@ -18,8 +18,8 @@ import { type Columns, Table } from "../../ui/Table";
 import { Invite } from "../security/Invite";
 import { AddDisk } from "./AddDisk";
 import { MetadataBackupAction } from "./downloads";
+import { DrainHostAction, DrainedHosts } from "./drains";
 import { Drives } from "./Drives";
-import { DrainHostAction, Maintenance } from "./Maintenance";
 import { Network } from "./Network";
 import { RemoveMetadataServer } from "./RemoveMetadataServer";
 import { Services } from "./Services";
@@ -77,7 +77,7 @@ export function Hosts() {
       <Panel>
         <Loaded query={hosts}>{(all) => <Tree nodes={treeOf(all).filter(isShown)} empty={empty} />}</Loaded>
       </Panel>
-      <Maintenance />
+      <DrainedHosts />
       <MetadataServers />
       <Network />
       <Services />
