@@ -65,6 +65,13 @@ fn lock_files_are_opened_for_writing_on_two_default_mounts() {
 }
 
 #[test]
+fn a_deletion_refuses_an_ambiguous_relative_path() {
+    needs_fuse!();
+    needs!("python3");
+    Pair::new(Cluster::shared(), "rw").run("relative_paths.py");
+}
+
+#[test]
 fn a_lock_that_no_other_mount_wants_costs_no_commit() {
     needs_fuse!();
     let pair = Pair::new(Cluster::shared(), "rw");

@@ -20,6 +20,8 @@ pub struct Invocation {
     pub words: Vec<OsString>,
     /// The arguments that name directories of the cluster.
     pub directories: Vec<String>,
+    /// The command may delete or replace what those name.
+    pub is_destructive: bool,
 }
 
 impl Invocation {
@@ -40,6 +42,7 @@ impl Invocation {
             change: audit::change_of(typed, &facts, command, arguments),
             words: aliases::for_any_release(&words, &root),
             directories: mounted_paths::directories_of(command, arguments),
+            is_destructive: matches!(command.get_name(), "delete" | "restore"),
         })
     }
 

@@ -126,7 +126,7 @@ fn dispatch(invocation: &Invocation) -> anyhow::Result<Report> {
     }
     // The mounts of this host mean nothing to a user elsewhere.
     let directories = if cairn_command::audit::is_requested_remotely() { &[][..] } else { &invocation.directories };
-    let (context, translations) = mounted_paths::translate(&context, directories)?;
+    let (context, translations) = mounted_paths::translate(&context, directories, invocation.is_destructive)?;
     if translations.is_empty() {
         return verbs::run(&context, &cli.verb);
     }

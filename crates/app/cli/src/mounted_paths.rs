@@ -1,6 +1,7 @@
 //! Lets an argument that names a directory of the cluster be its path on a mount.
 //!
-//! A path that can be read both ways is one of the cluster, unless it begins with `.` or `..`.
+//! A path that can be read both ways is one of the cluster, unless it begins with `.` or `..`. A destructive command
+//! refuses a relative path that a script may have meant from the cluster's root.
 
 use crate::context::Context;
 use anyhow::{Context as _, Result, bail};
@@ -78,7 +79,7 @@ struct MountedPath {
 }
 
 /// Translates those of `paths` that are on a mount. Returns the context of their cluster too.
-pub fn translate(context: &Context, paths: &[String]) -> Result<(Context, Translations)> {
+pub fn translate(context: &Context, paths: &[String], is_destructive: bool) -> Result<(Context, Translations)> {
     let mut translations = Translations::default();
     let mut context = context.clone();
     let mut is_chosen = context.is_named();
@@ -93,10 +94,33 @@ pub fn translate(context: &Context, paths: &[String]) -> Result<(Context, Transl
         is_chosen = true;
         let found = context.with_local(async |local| mounted.in_cluster(local).await);
         if let Some(found) = found.with_context(|| format!("find {path:?} in the cluster"))? {
+            if is_destructive {
+                context.with_local(async |local| check_unambiguous(local, Path::new(path), &found).await)?;
+            }
             translations.0.push((path.clone(), found));
         }
     }
     Ok((context, translations))
+}
+
+/// Release 0.4 took `x` and `./x` from the cluster's root, in any working directory.
+async fn check_unambiguous(local: &Local, typed: &Path, found: &str) -> Result<()> {
+    let from_root: PathBuf = Path::new("/").join(typed).components().collect();
+    if typed.is_absolute() || typed.starts_with("..") || typed == Path::new(".") || from_root == Path::new(found) {
+        return Ok(());
+    }
+    if !typed.starts_with(".") || exists(local, &from_root).await? {
+        bail!("{typed:?} could mean {from_root:?} or {found:?} in the cluster; give one of these");
+    }
+    Ok(())
+}
+
+async fn exists(local: &Local, path: &Path) -> Result<bool> {
+    match local.client.call(MdsRequest::Resolve { path: path.as_os_str().as_bytes().to_vec() }).await {
+        Ok(_) => Ok(true),
+        Err(MdsError::Posix(_)) => Ok(false),
+        Err(error) => Err(error.into()),
+    }
 }
 
 /// The shortest start of an absolute path that is on a mount of a cluster.
@@ -136,12 +160,10 @@ impl MountedPath {
     }
 
     async fn in_cluster(&self, local: &Local) -> Result<Option<String>> {
-        if let Some(prefix) = &self.prefix {
-            match local.client.call(MdsRequest::Resolve { path: prefix.as_os_str().as_bytes().to_vec() }).await {
-                Ok(_) => return Ok(None),
-                Err(MdsError::Posix(_)) => {}
-                Err(error) => return Err(error.into()),
-            }
+        if let Some(prefix) = &self.prefix
+            && exists(local, prefix).await?
+        {
+            return Ok(None);
         }
         if cairn_vfs::snapshots::is_shown_in_snapshot(self.directory) {
             bail!("it is in a snapshot; name the live directory");
