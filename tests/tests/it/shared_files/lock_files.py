@@ -2,6 +2,7 @@
 
 import errno
 import fcntl
+import mmap
 import os
 import subprocess
 
@@ -43,6 +44,21 @@ def count(mount):
 put(f"{A}/counter")
 finish(*[start(count, mount) for mount in (A, B, A, B)])
 assert len(get(f"{B}/counter")) == 20
+
+# The next owner of the lock maps the file while its lease is still on the way.
+with open(f"{A}/mapped", "wb", 0) as first, open(f"{B}/mapped", "r+b", 0) as second:
+    first.write(b"first")
+    fcntl.flock(second, EX)
+    try:
+        view = mmap.mmap(second.fileno(), 5)
+    except OSError as error:
+        assert error.errno == errno.ENODEV, "as before Linux 6.6"
+    else:
+        with view:
+            first.close()
+            view[:1] = b"F"
+            view.flush()
+        assert second.read() == b"First"
 
 # A recall frees what was released, and nothing that is held.
 put(f"{A}/cached")

@@ -1,9 +1,12 @@
 """A file that is open for writing on A is read on B, which has `lease-wait=1` and not `shared`."""
 
 import errno
+import mmap
 import os
+import resource
+import signal
 
-from common import A, B, eventually, fails, get, put
+from common import A, B, eventually, fails, get, put, start
 
 
 def open_on_b(name="log", flags=os.O_RDONLY):
@@ -40,6 +43,28 @@ os.write(first, b"first")
 fails(errno.EBUSY, os.write, second, b"second")
 fails(errno.EBUSY, os.ftruncate, second, 0)
 assert get(f"{A}/empty") == b"first"
+
+# A reader's map follows the writer.
+with mmap.mmap(open_on_b("empty"), 5, mmap.MAP_PRIVATE, mmap.PROT_READ) as view:
+    assert view[:] == b"first"
+    os.pwrite(first, b"later", 0)
+    eventually(lambda: view[:] == b"later")
+
+
+def store(descriptor):
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+    try:
+        mmap.mmap(descriptor, 1)[0] = 1
+    except OSError as error:
+        os._exit(error.errno)
+
+
+# A second writer's map takes no store that would be lost. Before Linux 6.6, `mmap` itself fails.
+first = os.open(f"{A}/mapped", os.O_WRONLY | os.O_CREAT)
+second = open_on_b("mapped", os.O_RDWR)
+os.write(first, b"first")
+status = os.waitstatus_to_exitcode(os.waitpid(start(store, second), 0)[1])
+assert status in (-signal.SIGBUS, errno.ENODEV), status
 
 # The readers outlive the file's name and its writer.
 os.unlink(f"{A}/log")

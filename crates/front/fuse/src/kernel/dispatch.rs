@@ -565,7 +565,7 @@ impl Filesystem for Kernel {
         offset: u64,
         size: u32,
         _flags: OpenFlags,
-        _owner: Option<LockOwner>,
+        owner: Option<LockOwner>,
         reply: ReplyData,
     ) {
         let caller = caller_of(request);
@@ -574,7 +574,9 @@ impl Filesystem for Kernel {
                 Ok(pieces) => reply.data(&join(pieces)),
                 Err(errno) => reply.error(code(errno)),
             };
-            core.read(handle.0, offset, size, core.answer_to(caller, Box::new(reply)));
+            // Only direct reads name a lock owner.
+            let read = if owner.is_some() { Core::read } else { Core::read_pages };
+            read(core, handle.0, offset, size, core.answer_to(caller, Box::new(reply)));
         });
     }
 

@@ -174,13 +174,29 @@ impl Core {
     /// Reads up to `len` bytes; fewer only at the end of the file. A read during which the lease was lost waits for the
     /// next one, as a read that comes later does.
     pub fn read(self: &Rc<Self>, number: u64, offset: u64, len: u32, done: Done<Vec<Buf>>) {
+        let cached = self.handle(number).is_ok_and(|handle| !handle.direct);
+        self.read_handle(number, offset, len, cached, done);
+    }
+
+    /// As [`Core::read`], into the page cache. A memory map fills that even through a handle for direct I/O.
+    pub fn read_pages(self: &Rc<Self>, number: u64, offset: u64, len: u32, done: Done<Vec<Buf>>) {
+        let handle = self.handle(number).ok();
+        let Some(handle) = handle.filter(|handle| self.lock_files.has_handle(handle.file.inode, number)) else {
+            return self.read_handle(number, offset, len, true, done);
+        };
+        self.spawn(done, async move |core: Rc<Self>| {
+            core.wait_until_mappable(&handle.file).await?;
+            crate::completion(|done| core.read_handle(number, offset, len, true, done)).await
+        });
+    }
+
+    fn read_handle(self: &Rc<Self>, number: u64, offset: u64, len: u32, cached: bool, done: Done<Vec<Buf>>) {
         let handle = match self.live_handle(number) {
             Ok(handle) => handle,
             Err(errno) => return done(Err(errno)),
         };
         let file = Rc::clone(&handle.file);
         let (core, read, fences) = (Rc::clone(self), Rc::clone(&file), file.fences.get());
-        let cached = !handle.direct;
         let forwarded = Rc::clone(&file);
         let finish = move |core: &Rc<Self>, (_, data): (u64, Buf), done: Done<Vec<Buf>>| {
             if cached {
@@ -188,7 +204,7 @@ impl Core {
             }
             done(Ok(vec![data]));
         };
-        let again = move |core: &Rc<Self>, done| core.read(number, offset, len, done);
+        let again = move |core: &Rc<Self>, done| core.read_handle(number, offset, len, cached, done);
         let done = self.or_forward(&file, (FileAction::Read { offset, len }, Buf::default()), done, finish, again);
         if cached {
             file.pages.begin_cached_read(offset..offset.saturating_add(len.into()));
@@ -199,7 +215,7 @@ impl Core {
             }
             match result {
                 Err(errno) if errno == Errno::EIO && read.fences.get() != fences => {
-                    core.read(number, offset, len, done);
+                    core.read_handle(number, offset, len, cached, done);
                 }
                 Ok(_) if cached && core.would_pad_with_zeros(&read, offset + u64::from(len)) => {
                     done(Err(Errno::ESTALE))

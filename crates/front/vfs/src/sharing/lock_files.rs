@@ -9,11 +9,16 @@ use crate::core::{Core, Done};
 use crate::file::table::{File, Waiter};
 use crate::{Errno, completion};
 use cairn_env::Buf;
+use cairn_env_real::runtime;
 use cairn_types::InodeId;
 use cairn_wire::mds::LeaseMode;
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::rc::Rc;
+use std::time::Duration;
+
+/// How often a page fault asks whether the holder has gone.
+const HOLDER_POLL: Duration = Duration::from_millis(50);
 
 /// The handles that were opened in this way, by file.
 #[derive(Default)]
@@ -22,6 +27,10 @@ pub(crate) struct LockFiles(RefCell<BTreeSet<(InodeId, u64)>>);
 impl LockFiles {
     pub fn contains(&self, inode: InodeId) -> bool {
         self.0.borrow().range((inode, 0)..=(inode, u64::MAX)).next().is_some()
+    }
+
+    pub fn has_handle(&self, inode: InodeId, handle: u64) -> bool {
+        self.0.borrow().contains(&(inode, handle))
     }
 
     pub fn note_opened(&self, inode: InodeId, handle: u64) {
@@ -51,6 +60,32 @@ impl Core {
             Err(errno) => (waiter.then)(&core, Err(errno)),
         };
         self.is_empty_elsewhere(Rc::clone(file), Box::new(then));
+    }
+
+    /// Holds a page fault back until the page could be written back. The kernel does not tell of `mmap` itself, and few
+    /// programs notice a write-back that fails.
+    pub(crate) async fn wait_until_mappable(self: &Rc<Self>, file: &Rc<File>) -> Result<(), Errno> {
+        let acquire = async {
+            loop {
+                let wait = |done: Done<()>| {
+                    self.with_volume(file, LeaseMode::Exclusive, move |_, volume| done(volume.map(drop)));
+                };
+                match completion(wait).await {
+                    // This forgets a holder that has gone, so that the lease is requested.
+                    Err(FORWARD) => _ = self.forward(file, FileAction::Size, Buf::default()).await,
+                    Err(Errno::EBUSY) => {}
+                    outcome => return outcome,
+                }
+                runtime::sleep(HOLDER_POLL).await;
+            }
+        };
+        let limit = Duration::from_secs(self.lease_wait + 1);
+        // An invalidation cannot be awaited, because it needs the page that this fault has locked.
+        if matches!(runtime::timeout(limit, acquire).await, Ok(Ok(()))) && file.pages.is_valid() {
+            return Ok(());
+        }
+        self.log.line(format_args!("{}: cannot be mapped while another mount has it open for writing", file.inode));
+        Err(Errno::EBUSY)
     }
 
     /// Waits until the file has a holder, and tells whether that is another mount, at which the file is empty.
