@@ -2,7 +2,7 @@
 
 use super::{FrozenStack, Windows};
 use crate::Error;
-use crate::blocks::{self, BlockSet, Blocks, PIECE, Stored, WINDOW, WhiteoutPage};
+use crate::blocks::{self, BlockSet, Blocks, PIECE, REGION, Stored, WINDOW, WhiteoutPage};
 use crate::open_layer::OpenLayer;
 use cairn_env::Buf;
 use futures::future::try_join_all;
@@ -103,13 +103,32 @@ impl View {
     /// The parts of `blocks` in which the head needs whiteouts to hide the layers below it.
     pub(crate) async fn used_below(&self, blocks: Blocks) -> Result<BlockSet, Error> {
         let is_known = self.open.len() == 1 && self.frozen.is_settled();
-        if !is_known || blocks.end - blocks.start < WINDOW / 2 {
+        // A small range is not worth the look.
+        if blocks.end - blocks.start < if is_known { REGION } else { WINDOW } {
             return Ok([blocks].into());
+        }
+        if !is_known {
+            return self.used_anywhere(blocks).await;
         }
         let mut used = BlockSet::new();
         let mut windows = Windows::within(blocks);
         while let Some(window) = windows.next(self.frozen.layers()).await? {
             used.insert(window);
+        }
+        Ok(used)
+    }
+
+    /// An unfinished job may copy any block of the chain, also one of the head, to a layer below.
+    async fn used_anywhere(&self, mut rest: Blocks) -> Result<BlockSet, Error> {
+        let mut used = BlockSet::new();
+        while !rest.is_empty() {
+            let first = self.hole_end(rest.clone()).await?;
+            if first >= rest.end {
+                break;
+            }
+            let start = first / WINDOW * WINDOW;
+            used.insert(start.max(rest.start)..(start + WINDOW).min(rest.end));
+            rest.start = start + WINDOW;
         }
         Ok(used)
     }
