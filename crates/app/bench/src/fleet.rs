@@ -47,7 +47,7 @@ fn run_fleet(context: &Context, args: &BenchArgs, clones: u64) -> Result<Outcome
 
 fn lines(small: &Outcome, large: &Outcome) -> [Line; 4] {
     let rate_note = format!("merges without data; {:.0} jobs/s beside writes and snapshots", large.jobs_per_second);
-    let copy_note = format!("bytes that jobs read in {} rounds, with the repairs", rounds::ROUNDS);
+    let copy_note = format!("bytes that jobs read in {} rounds, with indexes and repairs", rounds::ROUNDS);
     let wait_note = format!("from when the disk is offline; {} other jobs were queued", large.repair.queued_count);
     let cpu_note = format!(
         "{:.1} s for {} clones, {:.1} s for {}; servers, agent and management",

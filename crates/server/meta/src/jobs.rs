@@ -1,5 +1,6 @@
 //! The queue of jobs that agents run. A job belongs to a session, and is free for another agent when that has ended.
 
+mod history;
 pub(crate) mod index;
 pub(crate) mod locks;
 mod order;
@@ -27,7 +28,7 @@ use cairn_wire::mds::{MdsError, MdsReply, Severity};
 use index::Index;
 use locks::JobLocks;
 
-/// Finished jobs are kept until so many later ones were queued.
+/// Finished jobs are kept until so many others have ended, or below [`LEVEL`] were queued.
 pub(crate) const HISTORY_MAX: u64 = 1000;
 /// Attempts with an error after which a job has failed.
 const FAILURES_MAX: u32 = 5;
@@ -85,7 +86,9 @@ impl<K: Kv> JobHandler<'_, K> {
         if job.info.state.is_final() {
             self.tx.delete(&keys::two(keys::UNFINISHED_JOB, 0, id));
             end_wait(self.tx, id);
-            if id + HISTORY_MAX <= last_job(self.tx) {
+            if is_indexed(self.tx) {
+                history::note_end(self.tx, id);
+            } else if id + HISTORY_MAX <= last_job(self.tx) {
                 self.tx.delete(&keys::one(keys::JOB, id));
             }
         }
@@ -276,15 +279,16 @@ pub(crate) fn candidates<K: Kv>(tx: &Tx<K>, sessions: &Sessions, kind: JobKind) 
 }
 
 fn has_lost_subject<K: Kv>(tx: &Tx<K>, job: &Job) -> bool {
-    if !is_indexed(tx) || job.info.state != JobState::Running {
-        return false;
-    }
-    match job.info.kind {
-        JobKind::Merge { layer, .. } => layers::layer(tx, layer).is_err(),
-        JobKind::Flatten { volume } | JobKind::Seal { volume, .. } => files::layer_owner(tx, volume).is_err(),
-        JobKind::Repair { data } => stripes::sealed_in_use(tx, data).is_none(),
+    is_indexed(tx) && job.info.state == JobState::Running && !has_subject(tx, job.info.kind)
+}
+
+fn has_subject<K: Kv>(tx: &Tx<K>, kind: JobKind) -> bool {
+    match kind {
+        JobKind::Merge { layer, .. } => layers::layer(tx, layer).is_ok(),
+        JobKind::Flatten { volume } | JobKind::Seal { volume, .. } => files::layer_owner(tx, volume).is_ok(),
+        JobKind::Repair { data } => stripes::sealed_in_use(tx, data).is_some(),
         // A compaction frees its pack itself, and then still closes the packs that it has written.
-        JobKind::Compact { .. } | JobKind::Index => false,
+        JobKind::Compact { .. } | JobKind::Index => true,
     }
 }
 
@@ -306,7 +310,9 @@ pub(crate) fn next_job<K: Kv>(tx: &mut Tx<K>, sessions: &Sessions) -> u64 {
     let id = last_job(tx) + 1;
     tx.put_row(&keys::one(keys::JOB, 0), &id);
     if id > HISTORY_MAX && !is_unfinished(tx, sessions, id - HISTORY_MAX) {
-        tx.delete(&keys::one(keys::JOB, id - HISTORY_MAX));
+        if !is_indexed(tx) {
+            tx.delete(&keys::one(keys::JOB, id - HISTORY_MAX));
+        }
         moves::forget_if_finished(tx, id - HISTORY_MAX);
     }
     id

@@ -72,6 +72,7 @@ pub(crate) fn raise_and_migrate<K: Kv>(tx: &mut Tx<K>, sessions: &Sessions, leve
     directory_snapshots::note_earlier_writers(tx, sessions);
     if is_new && level == jobs::LEVEL {
         jobs::index::build(tx, sessions);
+        crate::layers::long_chains::adopt(tx);
     }
     if is_new && level == audit_log::LEVEL {
         audit_log::adopt(tx);

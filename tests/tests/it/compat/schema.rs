@@ -39,6 +39,7 @@ const JSON_FILES: &[&str] = &[
     "objects/src/scheme.rs",
     "objects/src/splits.rs",
     "vfs/src/locks/cluster.rs",
+    "vfs/src/locks/recall.rs",
     "vfs/src/locks/table.rs",
     "vfs/src/sharing/record.rs",
 ];

@@ -13,6 +13,7 @@ use cairn_command::facts::{Api, Facts, Mark, Stdout};
 use cairn_wire::mds::{ClusterEvent, MdsError, MdsReply, MdsRequest, SessionKind};
 use clap::{Args, Subcommand};
 use serde_json::json;
+use std::cell::Cell;
 
 const EVENT: Thing = Thing::new("event", "event").by(&["number"]);
 
@@ -176,13 +177,22 @@ async fn page(client: &LocalClient, after: u64) -> Result<Vec<ClusterEvent>> {
 async fn read(client: &LocalClient, args: &GetEventArgs, after: &mut u64) -> Result<Vec<ClusterEvent>> {
     *after = events::newest_number(client).await?.max(args.after);
     let count = args.count as usize;
-    // An event up to `--after` counts as found, which ends the search there.
-    let is_found = |event: &ClusterEvent| args.wants(event) || event.number <= args.after;
+    // Below the first gap there are only audit events, and there may be millions.
+    let ends_at_gap = args.code.as_deref().is_some_and(|code| !code.to_ascii_uppercase().starts_with("API-"));
+    let floor = Cell::new(args.after);
+    let previous = Cell::new(*after);
+    // An event up to the floor counts as found, which ends the search there.
+    let is_found = |event: &ClusterEvent| {
+        if ends_at_gap && previous.replace(event.number) > event.number + 1 {
+            floor.set(floor.get().max(event.number));
+        }
+        args.wants(event) || event.number <= floor.get()
+    };
     let mut newest = Vec::new();
     let mut end = Some(after.saturating_add(1));
-    while newest.len() < count && end.is_some_and(|end| end > args.after) {
+    while newest.len() < count && end.is_some_and(|end| end > floor.get()) {
         let (found, next) = events::search(client, end, true, count - newest.len(), is_found).await?;
-        newest.extend(found.into_iter().filter(|event| event.number > args.after));
+        newest.extend(found.into_iter().filter(|event| event.number > floor.get()));
         end = next;
     }
     newest.reverse();

@@ -193,7 +193,13 @@ async fn wait_for_all(cluster: &Cluster) -> Result<Vec<Job>> {
         if ids.is_empty() {
             return Ok(finished);
         }
-        finished.extend(wait(cluster, &ids).await?);
+        for id in ids {
+            match wait(cluster, &[id]).await {
+                // It has left the history while a longer job was awaited. A failed job would have stayed.
+                Err(error) if error.downcast_ref().is_some_and(cairn_admin::Error::is_not_found) => {}
+                ended => finished.extend(ended?),
+            }
+        }
     }
 }
 

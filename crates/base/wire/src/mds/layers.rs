@@ -287,7 +287,7 @@ pub enum LayerReply {
     Continuity(Continuity),
     /// Whether the holder of a volume may merge its head.
     LiveMerge(LiveMerge),
-    /// The first few long chains, by volume.
+    /// A few long chains, the longest first.
     LongChains(Vec<LongChain>),
 }
 

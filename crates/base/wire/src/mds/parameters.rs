@@ -164,7 +164,7 @@ pub const PARAMETERS: &[Parameter] = &[
     },
     Parameter {
         key: "mds.audit.kept",
-        default: 1_000_000,
+        default: 5_000_000,
         min: 1000,
         max: 100_000_000,
         unit: Unit::Count,

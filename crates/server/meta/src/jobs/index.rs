@@ -1,4 +1,4 @@
-//! Indexes of the unfinished jobs, so that no request has to read the queue. They exist from [`super::LEVEL`] on.
+//! Indexes of the jobs, so that no request has to read the queue. They exist from [`super::LEVEL`] on.
 
 use super::locks::{self, JobLocks};
 use super::{is_indexed, job};
@@ -20,6 +20,10 @@ pub(super) enum Index {
     Repairs = 4,
     SealByVolume = 5,
     FlattenByVolume = 6,
+    /// By the order of their ends. Number 0 has the last of these.
+    Ended = 7,
+    /// Failed jobs that have left [`Index::Ended`].
+    Failed = 8,
 }
 
 impl Index {
@@ -94,6 +98,7 @@ pub(crate) fn build<K: Kv>(tx: &mut Tx<K>, sessions: &Sessions) {
         }
     }
     locks::lock_running(tx, &running);
+    super::history::adopt(tx);
 }
 
 /// For [`crate::Meta::check`].

@@ -71,7 +71,7 @@ impl JobLocks {
     }
 
     /// Whether a job can start beside these locks.
-    pub(super) fn admit<K: Kv>(&self, tx: &Tx<K>, kind: JobKind) -> bool {
+    pub(super) fn admit<K: Kv>(&mut self, tx: &Tx<K>, kind: JobKind) -> bool {
         // Most jobs that wait do so for their own volume, which takes no walk along a chain to find.
         let volume = match kind {
             JobKind::Merge { layer, .. } => layers::layer(tx, layer).ok().map(|layer| layer.volume),
@@ -80,10 +80,20 @@ impl JobLocks {
         if volume.is_some_and(|volume| self.volumes.contains(&volume)) {
             return false;
         }
+        let origin = match kind {
+            JobKind::Flatten { volume } => merge::clone_root(tx, volume).and_then(|(_, root)| root.parent),
+            _ => None,
+        };
+        if origin.is_some_and(|origin| self.written.contains(&origin)) {
+            return false;
+        }
         let needed = Self::needed_by(tx, kind);
-        needed.volumes.is_disjoint(&self.volumes)
-            && needed.written.is_disjoint(&self.read)
-            && needed.read.is_disjoint(&self.written)
+        if !needed.read.is_disjoint(&self.written) {
+            // That spares the other clones of this origin the walk.
+            self.written.extend(origin);
+            return false;
+        }
+        needed.volumes.is_disjoint(&self.volumes) && needed.written.is_disjoint(&self.read)
     }
 }
 

@@ -25,12 +25,12 @@ pub(super) fn next_job<K: Kv>(tx: &Tx<K>, sessions: &Sessions) -> Option<Job> {
     if let Some(repair) = next_repair(tx, sessions) {
         return Some(repair);
     }
-    let held = JobLocks::held(tx, sessions);
-    let may_start = |job: &Job| !waits_for_parent(tx, sessions, job) && held.admit(tx, job.info.kind);
-    let startable = |id| unowned(tx, sessions, id).filter(may_start);
+    let mut held = JobLocks::held(tx, sessions);
+    let mut may_start = |job: &Job| !waits_for_parent(tx, sessions, job) && held.admit(tx, job.info.kind);
+    let mut startable = |id| unowned(tx, sessions, id).filter(&mut may_start);
     let mut waiting = Vec::from_iter(Index::WaitingForSpace.numbers(tx).take(WAITING_MAX));
     let others = Index::All.numbers(tx).filter(|id| waiting.binary_search(id).is_err());
-    if let Some(job) = others.take(PASSED_MAX).find_map(startable) {
+    if let Some(job) = others.take(PASSED_MAX).find_map(&mut startable) {
         return Some(job);
     }
     waiting.sort_by_cached_key(|id| last_turn(tx, *id));

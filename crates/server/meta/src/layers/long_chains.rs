@@ -31,6 +31,15 @@ pub(super) fn note_new_head<K: Kv>(tx: &mut Tx<K>, head: &Layer) {
     }
 }
 
+/// Marks the block volumes whose chains have grown long at an earlier level. A full one never gets another head.
+pub(crate) fn adopt<K: Kv>(tx: &mut Tx<K>) {
+    for (_, volume) in tx.kv().scan(&[keys::NAME], &[keys::NAME + 1], usize::MAX) {
+        if let Some((_, head)) = layers::head(tx, crate::state::decode_record(&volume)) {
+            note_new_head(tx, &head);
+        }
+    }
+}
+
 pub(super) fn forget<K: Kv>(tx: &mut Tx<K>, volume: VolumeId) {
     if tx.kv().get(&key(volume)).is_some() {
         tx.delete(&key(volume));
@@ -47,9 +56,11 @@ pub(super) fn list<K: Kv>(tx: &Tx<K>) -> Vec<LongChain> {
             chains.push(LongChain { volume, name: files::owner_name(tx, volume), depth: depth as u32 });
         }
         layer_count += depth;
-        if chains.len() == LISTED_MAX || layer_count >= LAYERS_MAX {
+        if layer_count >= LAYERS_MAX {
             break;
         }
     }
+    chains.sort_by_key(|chain| std::cmp::Reverse(chain.depth));
+    chains.truncate(LISTED_MAX);
     chains
 }

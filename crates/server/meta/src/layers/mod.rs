@@ -9,7 +9,7 @@ pub(crate) mod cut;
 pub(crate) mod files;
 pub(crate) mod lease;
 mod live_merge;
-mod long_chains;
+pub(crate) mod long_chains;
 pub(crate) mod merge;
 pub(crate) mod query;
 mod receive;

@@ -93,7 +93,7 @@ pub const RECEIVE: u8 = b'p';
 pub const JOB: u8 = b'j';
 /// Job that moves replicas: job.
 pub const MOVE: u8 = b'>';
-/// Indexes of the unfinished jobs: the number of the index, and a job or a volume.
+/// Indexes of the jobs: the number of the index, and a job or a volume.
 pub const UNFINISHED_JOB: u8 = b'q';
 /// Volume or file whose chain was long when it got its head: volume.
 pub const LONG_CHAIN: u8 = b'\'';

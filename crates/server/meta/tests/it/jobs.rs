@@ -199,7 +199,7 @@ fn a_job_ends_with_its_subject() {
 #[test]
 fn a_long_chain_is_listed_until_it_is_short_again() {
     let mut world = World::new();
-    let mut operator = Operator::at(LEVEL, &mut world);
+    let mut operator = Operator::at(Level(LEVEL.0 - 1), &mut world);
     let depths = |operator: &mut Operator<'_>| {
         let MdsReply::Layer(LayerReply::LongChains(chains)) = operator.layer(LayerRequest::LongChains) else {
             panic!()
@@ -207,11 +207,41 @@ fn a_long_chain_is_listed_until_it_is_short_again() {
         Vec::from_iter(chains.iter().map(|chain| (chain.volume, chain.depth as usize)))
     };
     let (volume, layers) = operator.image::<{ CHAIN_DEPTH_LONG - 2 }>();
-    assert_eq!(depths(&mut operator), []);
     let top = operator.snapshot(volume);
+    operator.raise(LEVEL);
+    operator.create(VolumeSource::Clone(layers[layers.len() - 1]));
     let clone = operator.create(VolumeSource::Clone(top));
     assert_eq!(depths(&mut operator), [(volume, CHAIN_DEPTH_LONG), (clone, CHAIN_DEPTH_LONG)]);
     operator.layer(LayerRequest::Rollback { layer: layers[0] });
     operator.call(MdsRequest::VolumeDelete { volume: clone });
     assert_eq!(depths(&mut operator), []);
+}
+
+#[test]
+fn a_long_job_is_remembered_after_its_end_and_a_failure_until_its_work_is_done() {
+    let mut world = World::new();
+    let mut operator = Operator::at(LEVEL, &mut world);
+    let (_, [golden]) = operator.image();
+    let fill_history = |operator: &mut Operator<'_>| {
+        for _ in 0..1000 {
+            let volume = operator.flattened_clone(golden);
+            operator.call(MdsRequest::VolumeDelete { volume });
+        }
+    };
+    let is_known =
+        |operator: &Operator<'_>, id| operator.world.meta.query(&MdsRequest::Job(JobRequest::Get { id })).is_ok();
+    operator.flattened_clone(golden);
+    operator.flattened_clone(golden);
+    while !operator.claim_all().is_empty() {
+        operator.job(JobRequest::Finish { id: 2, error: Some("no".into()) });
+    }
+    fill_history(&mut operator);
+    operator.finish(1);
+    assert_eq!([1, 2, 3].map(|id| is_known(&operator, id)), [true, true, false]);
+
+    let retry = operator.job(JobRequest::Retry { id: 2 }).unwrap().id;
+    operator.claim_all();
+    operator.finish(retry);
+    fill_history(&mut operator);
+    assert_eq!([1, 2, retry].map(|id| is_known(&operator, id)), [false; 3]);
 }

@@ -135,7 +135,10 @@ impl Sender<'_> {
         }
         // The old server should learn who has ended its log, and that event follows the change.
         runtime::sleep(PERIOD).await;
-        self.duty.step(self.send_next(&mut record)).await.map(drop)
+        if let Err(error) = self.send_next(&mut record).await {
+            tracing::warn!("the former syslog server has not got its last events: {error}");
+        }
+        Ok(())
     }
 
     /// Sends the audit events in the next page of the log, and returns how many there were.
