@@ -211,14 +211,20 @@ fn the_dirty_pages_of_a_holder_hide_and_undo_nothing() {
     needs!("python3");
     let pair = Pair::new(Cluster::shared(), "shared,lease-wait=600");
     let [_, guest] = pair.dirs();
+    let name = guest.file_name().expect("a name");
+    let unshared = MountPoint(pair.cluster.beside("unshared"));
+    fs::create_dir(&unshared.0).expect("make a mount point");
+    let impatient = format!("lease-wait=1,log={}", pair.cluster.beside("unshared.log").display());
+    pair.cluster.cairn(&["mount", unshared.0.to_str().expect("UTF-8"), "-o", &impatient]).must_succeed("mount");
     for options in ["rw", "writeback", "local-locks"] {
         let holder = MountPoint(pair.cluster.beside(options));
         fs::create_dir(&holder.0).expect("make a mount point");
         let all = format!("{options},lease-wait=600,log={}", pair.cluster.beside("holder.log").display());
         pair.cluster.cairn(&["mount", holder.0.to_str().expect("UTF-8"), "-o", &all]).must_succeed("mount");
-        let directory = holder.0.join(guest.file_name().expect("a name")).join(options);
+        let directory = holder.0.join(name).join(options);
         fs::create_dir(&directory).expect("mkdir");
-        pair.run_in("dirty_pages.py", [directory, guest.join(options)], &[]);
+        let third = unshared.0.join(name).join(options).display().to_string();
+        pair.run_in("dirty_pages.py", [directory, guest.join(options)], &[third]);
     }
 }
 

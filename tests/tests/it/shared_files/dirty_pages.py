@@ -1,12 +1,19 @@
-"""Data and times that are still in the kernel of the holder A, which is named after its mount option. B has `shared`."""
+"""Data and times that are still in the kernel of the holder A, which is named after its mount option. B has `shared`.
+
+C is the same directory on a mount with only `lease-wait=1`.
+"""
 
 import errno
 import fcntl
 import mmap
 import os
+import resource
+import signal
+import sys
 
-from common import A, B, fails, get, put
+from common import A, B, eventually, fails, get, put, start
 
+C = sys.argv[3]
 PAGE = mmap.PAGESIZE
 OLD = 1_000_000_000
 
@@ -52,3 +59,69 @@ for number, setter in enumerate((A, B)):
     os.close(fd)
     assert get(f"{B}/timed{number}") == b"Written"
     assert os.stat(f"{B}/timed{number}").st_mtime == OLD, setter
+
+if not A.endswith("rw"):
+    sys.exit()
+
+
+def open_on_c(name, flags=os.O_RDONLY):
+    """On a busy machine, the holder may need more than that second to announce itself."""
+    while True:
+        try:
+            return os.open(f"{C}/{name}", flags)
+        except OSError as error:
+            assert error.errno == errno.EBUSY, error
+
+
+def map_for_reading(descriptor):
+    try:
+        return mmap.mmap(descriptor, PAGE, prot=mmap.PROT_READ)
+    except OSError as error:
+        assert error.errno == errno.ENODEV, "as before Linux 6.6"
+        return mmap.mmap(descriptor, PAGE, mmap.MAP_PRIVATE, mmap.PROT_READ)
+
+
+# Maps from before and after the writer's open follow it: at once under a lock on either file, and soon without one.
+put(f"{A}/early", b"." * 32 * PAGE)
+early = map_for_reading(open_on_c("early"))
+assert early[:1] == b"."
+writer = os.open(f"{A}/early", os.O_RDWR)
+c = open_on_c("mapped")
+late = map_for_reading(c)
+for value in range(1, 6):
+    fcntl.lockf(a, fcntl.LOCK_EX, 1)
+    view[9] = value
+    os.pwrite(writer, bytes([value]), 9)
+    fcntl.lockf(a, fcntl.LOCK_UN, 1)
+    fcntl.lockf(c, fcntl.LOCK_SH, 1)
+    assert late[9] == value
+    assert early[9] == value
+    fcntl.lockf(c, fcntl.LOCK_UN, 1)
+os.pwrite(a, b"x", 9)
+os.pwrite(writer, b"x", 9)
+eventually(lambda: late[9:10] == early[9:10] == b"x")
+
+
+def store(name, reads_first):
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+    second = open_on_c(name, os.O_RDWR)
+    fcntl.flock(second, fcntl.LOCK_EX)
+    os.ftruncate(second, PAGE)
+    try:
+        writable = mmap.mmap(second, PAGE)
+    except OSError as error:
+        os._exit(error.errno)
+    if reads_first:
+        readable = map_for_reading(open_on_c(name))
+        assert readable[0] == 0
+    writable[0] = 7
+
+
+# The map of a lock file takes no store that would be lost, even if another descriptor reads the page.
+children = []
+for name, reads_first in [("stored", False), ("read", True)]:
+    os.open(f"{A}/{name}", os.O_RDWR | os.O_CREAT)
+    children.append(start(store, name, reads_first))
+for child in children:
+    status = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+    assert status in (-signal.SIGBUS, errno.ENODEV), status

@@ -84,7 +84,8 @@ fn released_range(old: &Table, new: &Table) -> Option<(u64, u64)> {
         let is_same_kind = kept.owner == lock.owner && kept.span.flock == lock.span.flock && kept.span.exclusive;
         is_same_kind && kept.span.start <= lock.span.start && lock.span.end <= kept.span.end
     };
-    let released = old.0.iter().filter(|lock| lock.span.exclusive && !new.0.iter().any(|kept| covers(kept, lock)));
+    let changed = old.difference(new);
+    let released = changed.iter().filter(|lock| lock.span.exclusive && !new.0.iter().any(|kept| covers(kept, lock)));
     let start = released.clone().map(|lock| lock.span.start).min()?;
     let last = released.map(|lock| lock.span.end).max()?;
     let len = if last >= i64::MAX as u64 { 0 } else { last - start + 1 };

@@ -168,7 +168,7 @@ impl Core {
     async fn revalidate(self: &Rc<Self>, inode: InodeId) -> Result<(), Errno> {
         let Some(file) = self.file_if_known(inode).filter(|file| !file.is_held()) else { return Ok(()) };
         if file.sharing.is_guest() {
-            completion(|done| self.with_valid_pages(&file, Box::new(|_| done(Ok(()))))).await?;
+            self.refresh_forwarded_pages(&file).await?;
         }
         completion(|done| self.notify(inode, false, Box::new(|_| done(Ok(()))))).await
     }
@@ -221,10 +221,10 @@ impl Core {
 
     /// Replaces the table of a file and wakes its waiters, which then note again whom they wait for.
     fn set_locks(&self, locks: &FileLocks, table: &mut Table, new: Table) {
-        for added in new.0.iter().filter(|lock| !table.0.contains(lock)) {
+        for added in &new.difference(table) {
             assert_eq!(new.conflict(added), None, "{added:?} is granted beside a lock that excludes it");
         }
-        let released: Vec<u64> = table.0.iter().filter(|old| !new.0.contains(old)).map(|old| old.owner).collect();
+        let released: Vec<u64> = table.difference(&new).iter().map(|old| old.owner).collect();
         self.locks.waits_for.borrow_mut().retain(|_, holder| !released.contains(holder));
         locks.granted.replace(new.clone());
         *table = new;
@@ -371,7 +371,7 @@ impl Core {
 }
 
 fn ends_write_lock(old: &Table, new: &Table) -> bool {
-    old.0.iter().any(|lock| lock.span.exclusive && !new.0.contains(lock))
+    old.difference(new).iter().any(|lock| lock.span.exclusive)
 }
 
 fn without(table: &Table, which: Unlock) -> Table {

@@ -28,7 +28,7 @@ impl Span {
 }
 
 /// A lock, or a request for one.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Lock {
     /// What it covers.
     pub span: Span,
@@ -86,6 +86,15 @@ impl Table {
         self.0.push(new);
     }
 
+    /// The locks that `other` lacks.
+    pub(crate) fn difference(&self, other: &Self) -> Vec<Lock> {
+        // A change keeps the order and appends, so there is often little to sort.
+        let common = self.0.iter().zip(&other.0).take_while(|(ours, theirs)| ours == theirs).count();
+        let mut rest = other.0[common..].to_vec();
+        rest.sort_unstable();
+        self.0[common..].iter().filter(|lock| rest.binary_search(lock).is_err()).copied().collect()
+    }
+
     pub(super) fn record(&self) -> LockRecord {
         let mut locks: Vec<Span> = self.0.iter().map(|lock| lock.span).collect();
         locks.sort_unstable();
@@ -122,6 +131,16 @@ mod tests {
         table.remove(&whole);
         table.remove(&lock(1, false, 50, u64::MAX));
         assert_eq!(spans(&table), [(false, 0, 49)]);
+    }
+
+    #[test]
+    fn a_difference_has_only_the_changed_locks() {
+        let old = Table(vec![lock(1, true, 40, 49), lock(1, true, 0, 9), lock(2, true, 20, 29)]);
+        let mut new = old.clone();
+        assert_eq!(old.difference(&new), []);
+        new.remove(&lock(1, true, 0, 4));
+        assert_eq!(old.difference(&new), [lock(1, true, 0, 9)]);
+        assert_eq!(new.difference(&old), [lock(1, true, 5, 9)]);
     }
 
     #[test]

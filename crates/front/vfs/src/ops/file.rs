@@ -181,7 +181,7 @@ impl Core {
     /// As [`Core::read`], into the page cache. A memory map fills that even through a handle for direct I/O.
     pub fn read_pages(self: &Rc<Self>, number: u64, offset: u64, len: u32, done: Done<Vec<Buf>>) {
         let handle = self.handle(number).ok();
-        let Some(handle) = handle.filter(|handle| self.lock_files.has_handle(handle.file.inode, number)) else {
+        let Some(handle) = handle.filter(|handle| self.could_lose_stores(&handle.file, number)) else {
             return self.read_handle(number, offset, len, true, done);
         };
         self.spawn(done, async move |core: Rc<Self>| {
@@ -205,6 +205,7 @@ impl Core {
             done(Ok(vec![data]));
         };
         let again = move |core: &Rc<Self>, done| core.read_handle(number, offset, len, cached, done);
+        let done = if cached && !file.is_held() { self.track_guest_read(&file, done) } else { done };
         let done = self.or_forward(&file, (FileAction::Read { offset, len }, Buf::default()), done, finish, again);
         if cached {
             file.pages.begin_cached_read(offset..offset.saturating_add(len.into()));

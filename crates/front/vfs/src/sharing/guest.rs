@@ -227,9 +227,42 @@ impl Core {
         self.forwarded_pages.borrow_mut().insert(file.inode);
     }
 
+    /// Wraps the reply to a read into the page cache, which the holder may answer before a lock that arrives first.
+    pub(crate) fn track_guest_read(&self, file: &Rc<File>, done: Done<Vec<Buf>>) -> Done<Vec<Buf>> {
+        if file.sharing.is_guest() {
+            self.forwarded_pages.borrow_mut().insert(file.inode);
+        }
+        let file = Rc::clone(file);
+        file.pages.begin_guest_read();
+        Box::new(move |result| {
+            file.pages.end_guest_read();
+            done(result);
+        })
+    }
+
     pub(crate) fn drop_forwarded_pages(self: &Rc<Self>) {
         let files = self.forwarded_pages.take().into_iter().filter_map(|inode| self.file_if_known(inode));
-        files.for_each(|file| self.clean_pages(&file));
+        for file in files.filter(|file| file.pages.may_lag()) {
+            if file.sharing.is_guest() {
+                // A lock must still find it until the pages are gone.
+                self.forwarded_pages.borrow_mut().insert(file.inode);
+            }
+            self.clean_pages(&file);
+        }
+    }
+
+    /// Drops all pages that came from holders, after a lock on `locked` was granted. A lock often guards other files
+    /// too, as that on the index of an SQLite database does.
+    pub(crate) async fn refresh_forwarded_pages(self: &Rc<Self>, locked: &File) -> Result<(), Errno> {
+        let mut inodes = self.forwarded_pages.borrow().clone();
+        inodes.insert(locked.inode);
+        for inode in inodes {
+            if self.file_if_known(inode).is_some_and(|file| file.sharing.is_guest() && file.pages.may_lag()) {
+                // One pass is enough, because later reads are newer than the lock.
+                completion(|done| self.notify(inode, true, Box::new(|_| done(Ok(()))))).await?;
+            }
+        }
+        Ok(())
     }
 }
 

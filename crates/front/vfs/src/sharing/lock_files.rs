@@ -62,6 +62,13 @@ impl Core {
         self.is_empty_elsewhere(Rc::clone(file), Box::new(then));
     }
 
+    /// True when a page that is read through `handle` could be changed through the map of a lock file. All descriptors
+    /// of a file share its pages.
+    pub(crate) fn could_lose_stores(&self, file: &File, handle: u64) -> bool {
+        let has_mappable_guest = self.lock_files.contains(file.inode) && file.pages.may_be_dirty();
+        self.lock_files.has_handle(file.inode, handle) || (has_mappable_guest && !file.is_exclusive())
+    }
+
     /// Holds a page fault back until the page could be written back. The kernel does not tell of `mmap` itself, and few
     /// programs notice a write-back that fails.
     pub(crate) async fn wait_until_mappable(self: &Rc<Self>, file: &Rc<File>) -> Result<(), Errno> {

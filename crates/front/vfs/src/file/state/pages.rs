@@ -43,6 +43,8 @@ pub(crate) struct PageCache {
     reads_in_flight: Cell<u32>,
     /// Unanswered reads through the page cache, including those that wait for the lease.
     cached_reads: Cell<u32>,
+    /// Reads through the page cache that began without a lease, until the kernel has their answer.
+    guest_reads: Cell<u32>,
     last_cached_read_tick: Cell<Option<u64>>,
     /// Invalidations in progress that began while the file was open for writing.
     live_invalidations: Cell<u32>,
@@ -65,6 +67,19 @@ impl PageCache {
 
     pub fn is_valid(&self) -> bool {
         self.validity.get() == Validity::Valid
+    }
+
+    /// True when a guest's kernel has pages from the holder, or is about to get some.
+    pub fn may_lag(&self) -> bool {
+        !self.is_valid() || self.guest_reads.get() > 0
+    }
+
+    pub fn begin_guest_read(&self) {
+        self.guest_reads.update(|count| count + 1);
+    }
+
+    pub fn end_guest_read(&self) {
+        self.guest_reads.update(|count| count - 1);
     }
 
     pub fn mark_stale(&self) {
