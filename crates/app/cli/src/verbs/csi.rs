@@ -123,7 +123,8 @@ pub fn run(context: &Context, command: &CsiCommand) -> Result<()> {
             )
         }
         CsiCommand::Node { socket, node } => block_on(async {
-            let (stop, listener) = (super::nbd::catch_stop_signal()?, cairn_csi::listen(socket)?);
+            let stop = super::nbd::catch_stop_signal()?;
+            let listener = cairn_csi::listen(socket)?;
             eprintln!("serving the CSI node plug-in on {}", socket.display());
             Ok(node::serve(&node.node_name, &node.state_dir, listener, stop).await?)
         }),
@@ -146,7 +147,8 @@ fn serve_controller(context: &Context, socket: &Path, settings: controller::Sett
     config.patience = PATIENCE_MAX;
     block_on_config(config, async |client| {
         let cluster = upgraded(&client).await?;
-        let (signal, listener) = (super::nbd::catch_stop_signal()?, cairn_csi::listen(socket)?);
+        let signal = super::nbd::catch_stop_signal()?;
+        let listener = cairn_csi::listen(socket)?;
         eprintln!("serving the CSI controller on {}", socket.display());
         let stop = or_revoked(signal, &client);
         controller::serve(Handle::attach(&client, &cluster), settings, listener, stop).await?;

@@ -24,7 +24,7 @@ pub enum RiskRequest {
     },
 }
 
-/// The answers.
+/// Replies to [`RiskRequest`]. New variants go at the end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RiskReply {
     /// For the whole cluster.

@@ -57,7 +57,9 @@ impl Core {
     /// Returns how many listings it took.
     pub(crate) async fn count_blocks(self: &Rc<Self>, file: &Rc<File>, rounds_max: u64) -> Result<u64, Errno> {
         let version = || (file.writes.answered(), file.size());
-        let (before, size, was_quiet) = (version(), file.size(), file.writes.is_idle());
+        let before = version();
+        let size = file.size();
+        let was_quiet = file.writes.is_idle();
         let estimate_before = file.attributes.allocated();
         let (mut offset, mut allocated, mut rounds) = (0, 0, 0);
         while offset < size {

@@ -269,7 +269,8 @@ impl Core {
         if !file.is_held() {
             return;
         }
-        let (waiting, recalled) = (file.lease.is_awaited(), file.lease.is_recalled());
+        let waiting = file.lease.is_awaited();
+        let recalled = file.lease.is_recalled();
         if why == Departure::Idle && (file.handles.count() > 0 || waiting || recalled) {
             // Things changed while the kernel was told: the lease stays, or goes the way that drops pages.
             file.lease.cancel_departure();

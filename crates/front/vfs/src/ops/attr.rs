@@ -260,7 +260,8 @@ impl Core {
                 if let Err(errno) = admitted {
                     return done(Err(errno));
                 }
-                let (inside, done) = (Rc::clone(&cut), gate::in_flight(core, &cut, done));
+                let inside = Rc::clone(&cut);
+                let done = gate::in_flight(core, &cut, done);
                 let zeroed = move |core: &Rc<Self>, file| core.cut_off(fences, file, size, set, done);
                 core.enter_attr(&cut, Box::new(move |core| core.zero_remains(inside, zeroed)));
             });
