@@ -61,6 +61,7 @@ pub async fn start(site: &Site, new: NewMove) -> Result<Move> {
     }
     let tracked = site.primary(&volume.0.to_string()).await?;
     refuse_if_moving(site, &tracked).await?;
+    site.refuse_if_too_large(&tracked).await?;
     dependents::check(&site.local, &site.info(volume).await?, Operation::Move).await?;
     let name = &tracked.name;
     if !outgoing(&site.store, Some(volume)).await?.is_empty() {

@@ -134,6 +134,15 @@ impl Site {
         }
         Ok(())
     }
+
+    /// A move and an asynchronous replication send snapshots, which the largest volumes cannot have.
+    pub(crate) async fn refuse_if_too_large(&self, tracked: &Tracked) -> Result<()> {
+        if self.info(tracked.id()).await?.size > cairn_wire::mds::layers::LAYERED_SIZE_MAX {
+            let name = &tracked.name;
+            return Err(Error::Refused(format!("volume {name} is larger than 1 PiB, so it has no snapshots to send")));
+        }
+        Ok(())
+    }
 }
 
 /// Starts a replication, or changes the settings of one. Returns those that it covers now.
@@ -152,6 +161,7 @@ pub async fn create(site: &Site, new: NewReplication) -> Result<Vec<Replication>
     };
     for tracked in &chosen {
         crate::moves::refuse_if_moving(site, tracked).await?;
+        site.refuse_if_too_large(tracked).await?;
     }
     let (mut fresh, known) = (chosen.clone(), outgoing(&site.store, None).await?);
     let schedule_of = |volume: u64| {
