@@ -9,7 +9,7 @@ use cairn_wire::mds::layers::CHAIN_DEPTH_LONG;
 
 /// Layers are merged when the result is this many times as large as the largest of them.
 const GROWTH_MIN: u64 = 16;
-const DEPTH_MAX: usize = 32;
+const DEPTH_MAX: usize = 48;
 
 /// Most layers of one snapshot. The runs that have several layers share a part of what the others leave of a chain.
 pub(super) fn depth_max(single_count: usize, deep_count: usize) -> usize {
@@ -90,7 +90,7 @@ mod tests {
     #[test]
     fn a_year_of_hourly_snapshots_copies_at_most_five_times_the_changes() {
         let mut rng = Rng::new(1);
-        for (size_max, hot_blocks) in [(0, 0), (4, 0), (16, 0), (16, 8), (64, 0), (64, 64), (256, 0)] {
+        for (size_max, hot_blocks) in [(0, 0), (4, 0), (8, 0), (16, 0), (16, 8), (64, 0), (64, 64), (256, 0)] {
             let (changed, copied) = rotate(8760, |_| {
                 let size = rng.below(size_max + 1);
                 (0..size).map(|_| rng.below(BLOCKS)).chain(0..hot_blocks).collect()
@@ -103,6 +103,6 @@ mod tests {
 
     #[test]
     fn many_snapshots_get_fewer_layers_each() {
-        assert_eq!([depth_max(24, 1), depth_max(24, 60), depth_max(900, 1)], [32, 6, 3]);
+        assert_eq!([depth_max(24, 1), depth_max(24, 60), depth_max(900, 1)], [48, 6, 3]);
     }
 }
