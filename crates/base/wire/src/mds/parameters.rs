@@ -168,7 +168,7 @@ pub const PARAMETERS: &[Parameter] = &[
         min: 1000,
         max: 100_000_000,
         unit: Unit::Count,
-        doc: "Most audit events of changes that are kept; refused requests get a tenth as many again.",
+        doc: "Number of audit events of changes kept at most; refused requests get a tenth as many again.",
     },
     Parameter {
         key: "mds.audit.retention",
