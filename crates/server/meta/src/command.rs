@@ -146,7 +146,7 @@ pub enum Command {
     },
     /// A metadata server has found that its disk lost acknowledged writes.
     MdsLostWrites {
-        /// The server.
+        /// The member whose disk it is.
         mds: MdsId,
         /// What it found.
         loss: crate::LostWrites,

@@ -143,7 +143,8 @@ async fn ports_of(store: &Store, kind: &str) -> Result<Vec<KnownPort>, Error> {
     let marks = store.list::<Forgotten>(&Forgotten::prefix(kind)).await?;
     let records = store.list::<PortRecord>(&cairn_records::ports::known_prefix(kind)).await?;
     let describe = |port: cairn_target::Port| {
-        let (key, address) = (Forgotten::key(kind, port.id), *port.portals.first()?);
+        let key = Forgotten::key(kind, port.id);
+        let address = *port.portals.first()?;
         let (record, mark) = (records.iter().find(|it| it.value.id == port.id), marks.iter().find(|it| it.key == key));
         let (revision, host_id) = (record.map_or(0, |it| it.revision), record.map(|it| it.value.host_id.clone()));
         let service = Service { kind: kind.to_owned(), host: port.host, address, certificate: None, is_up: port.is_up };

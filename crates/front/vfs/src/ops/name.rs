@@ -127,7 +127,8 @@ impl Core {
     pub fn enter_handle(&self, file: &Rc<File>, flags: i32) -> u64 {
         let number = self.new_handle();
         let (writer, direct) = (flags & libc::O_ACCMODE != libc::O_RDONLY, flags & libc::O_DIRECT != 0);
-        let (fences, losses) = (Cell::new(file.fences.get()), Cell::new(file.writes.losses()));
+        let fences = Cell::new(file.fences.get());
+        let losses = Cell::new(file.writes.losses());
         let (opened_after, used, opener) = (file.fences.get(), Cell::new(false), Cell::new(0));
         let generation = self.kernel_inodes.generation(file.inode);
         let handle = Handle {

@@ -159,7 +159,9 @@ impl Core {
             let answer = completion(|done| self.call_done(MdsRequest::GetAttr { inode }, done)).await;
             return answer.err().filter(|errno| *errno != Errno::EIO).map(Err);
         }
-        let (holder, peers, store) = (file.sharing.holder()?, self.peers.get()?, self.backend.store()?);
+        let holder = file.sharing.holder()?;
+        let peers = self.peers.get()?;
+        let store = self.backend.store()?;
         // The holder cannot see how long a change waits here. Its writer keeps its locks for as long as the session is
         // seen to stand, without a pause in which another could have taken its place.
         let served = Cell::new(Some(monotonic()));

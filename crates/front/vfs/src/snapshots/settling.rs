@@ -117,7 +117,9 @@ fn flush_file(core: &Rc<Core>, file: &Rc<File>, done: Done<()>) {
     if !file.is_exclusive() {
         return done(Ok(()));
     }
-    let (owner, failed, fences) = (Rc::clone(core), Rc::clone(file), file.fences.get());
+    let owner = Rc::clone(core);
+    let failed = Rc::clone(file);
+    let fences = file.fences.get();
     let done: Done<()> = Box::new(move |result: Result<(), Errno>| {
         // The loss of the lease tells of itself.
         if let Some(errno) = result.err().filter(|_| failed.fences.get() == fences) {
@@ -125,7 +127,8 @@ fn flush_file(core: &Rc<Core>, file: &Rc<File>, done: Done<()>) {
         }
         done(result);
     });
-    let (owner, flushed) = (Rc::clone(core), Rc::clone(file));
+    let owner = Rc::clone(core);
+    let flushed = Rc::clone(file);
     let report = move |result: Result<(), Errno>| match result {
         Ok(()) => owner.report(&flushed, done),
         Err(errno) => done(Err(errno)),
